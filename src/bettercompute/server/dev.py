@@ -59,6 +59,9 @@ STEADY_S = 10.0
 RESTART_PAUSE_MAX_S = 30.0
 # After this many short runs in a row, the user is told that the node does not stay up.
 ENDS_TOLD = 3
+# Signs releases of bcd for the stack's nodes. A real control plane never has this key.
+RELEASE_KEY = "release.key"
+RELEASE_TRIAL_S = 2
 
 Say = Callable[[str], None]
 
@@ -155,6 +158,7 @@ async def dev_stack(folder: Path, *, dsn: str, nodes: int, world: World, say: Sa
     if not keys.names():
         pki_setup.initialise(keys, world=world)
     pki_setup.issue_gateway(keys, names=SERVING_NAMES, world=world)
+    _make_release_key(folder)
     kept = _kept_ports(folder)
     api_port = _port_or_another(kept.get("api", 0), of="the API", say=say) or _free_port()
     # The nodes need the port before the gateway listens.
@@ -230,6 +234,14 @@ async def _keep_running(node: DevNode, *, say: Say) -> None:
         node.process = await _start(node, "node")
 
 
+def _make_release_key(folder: Path) -> None:
+    public = folder / f"{RELEASE_KEY}.pub"
+    if not public.exists():
+        key = certificates.generate_key()
+        durable_files.replace_file(LocalFiles(), folder / RELEASE_KEY, keyfiles.key_to_pem(key))
+        durable_files.replace_file(LocalFiles(), public, keyfiles.public_key_to_pem(key.public_key()))
+
+
 def _write_node(folder: Path, node_id: str, running: RunningServer) -> DevNode:
     home = folder / "nodes" / node_id
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -238,6 +250,7 @@ def _write_node(folder: Path, node_id: str, running: RunningServer) -> DevNode:
     # them as itself, whatever it is told.
     config_path.write_text(
         f'state_dir = "{home / "state"}"\nvolatile_state = true\ngateway_url = ["{running.gateway_url}"]\n\n'
+        f'[update]\nrelease_keys = ["{folder / RELEASE_KEY}.pub"]\ntrial_s = {RELEASE_TRIAL_S}\n\n'
         '[reboot]\nallowed = false\n\n[access]\nuser = "root"\nroot = true\n',
         encoding="utf-8",
     )
