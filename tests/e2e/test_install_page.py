@@ -13,7 +13,7 @@ import pytest
 
 from tests.e2e.installing import BOUND_S, ROOT, UV, install
 
-SECTIONS = ("On each machine", "A server", "A node")
+SECTIONS = ("From a checkout", "A server", "A node")
 UNSHARE = ("unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
 # No service sees a home folder, and many a Python lies in one.
 PYTHONS = ("/usr/bin/python3", "/usr/local/bin/python3")
@@ -77,14 +77,12 @@ except TimeoutError:
 """
 
 
-def commands() -> str:
-    """Return the shell commands of the page's sections that install, in their order."""
+def commands(*names: str) -> str:
+    """Return the shell commands of these sections of the page."""
     page = (ROOT / "docs/install.md").read_text("utf-8")
     sections = {part.partition("\n")[0]: part for part in page.split("\n## ")}
     return "\n".join(
-        block
-        for name in SECTIONS
-        for block in re.findall(r"^```sh\n(.*?)^```", sections[name], re.MULTILINE | re.DOTALL)
+        block for name in names for block in re.findall(r"^```sh\n(.*?)^```", sections[name], re.MULTILINE | re.DOTALL)
     )
 
 
@@ -122,7 +120,11 @@ def test_a_server_and_a_node_are_installed_as_the_page_says(tmp_path: Path) -> N
         uv=UV,
     )
     done = subprocess.run(
-        [*UNSHARE, "sh", "-c", machine + commands()], capture_output=True, text=True, timeout=BOUND_S, check=False
+        [*UNSHARE, "sh", "-c", machine + commands(*SECTIONS)],
+        capture_output=True,
+        text=True,
+        timeout=BOUND_S,
+        check=False,
     )
     assert done.returncode == 0, done.stderr[-6000:]
     assert re.search(r"^state +connected$", done.stdout, re.MULTILINE)

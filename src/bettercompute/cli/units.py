@@ -72,6 +72,11 @@ def shared(name: str) -> str:
     return resources.files("bettercompute").joinpath("share", name).read_text(encoding="utf-8")
 
 
+def program(name: str) -> Path:
+    """Return the path of a program of this installation."""
+    return Path(sys.prefix).parent / "bin" / name if _is_release() else Path(sys.executable).with_name(name)
+
+
 def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "") -> str:
     """Return the unit of a program with the paths of this installation; `command` is a module and its arguments."""
     edit = f"systemctl {'--user ' * where.own}edit {unit_name or name}"
@@ -79,8 +84,10 @@ def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "
     template = shared(f"{name}.service")
     for line in template[template.index("[Unit]") :].splitlines():
         if line.startswith("ExecStart="):
+            module, *arguments = command
             # -P: what lies in the working folder is no module of ours.
-            words = [sys.executable, "-P", "-m", *command, "--config", str(where.config)]
+            start = [str(program(name))] if _is_release() else [sys.executable, "-P", "-m", module]
+            words = [*start, *arguments, "--config", str(where.config)]
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))
         elif line.startswith("EnvironmentFile="):
             lines.append("EnvironmentFile=-" + str(_environment_file(where)).replace("%", "%%"))
@@ -150,8 +157,16 @@ def compile_byte_code() -> None:
 
     Importing every module compiles what is used, of other packages and of the standard library, too.
     """
+    if _is_release():  # it has its byte code, and not every module
+        return
     writing = {name: value for name, value in environment().items() if name != "PYTHONDONTWRITEBYTECODE"}
     subprocess.run([sys.executable, "-P", "-c", _IMPORT_ALL], env=writing, check=False)
+
+
+def _is_release() -> bool:
+    """Return whether this runs from an archive of `packaging/build-release`."""
+    prefix = Path(sys.prefix)
+    return prefix.name == "python" and prefix.with_name("release.json").is_file()
 
 
 def _environment_file(where: Places) -> Path:

@@ -36,6 +36,7 @@ from bettercompute.world import Clock
 
 log = structlog.get_logger("bcd.releases")
 
+PLATFORM: Final = f"linux-{os.uname().machine}"
 MANIFEST_FILE: Final = "release.json"
 ARCHIVE_FILE: Final = "release.tar.gz"
 # The file, its content, and room for what other programs write meanwhile.
@@ -67,7 +68,7 @@ class Releases:
 
     def __init__(self, state_dir: Path, started: Launch, *, config_path: Path, clock: Clock) -> None:
         self.started = started
-        self.config_path = config_path
+        self.config_path = config_path.absolute()  # `bcd check` runs in another folder
         self.folder = state_dir / RELEASES_FOLDER
         self.switched = asyncio.Event()
         """Set when the daemon must end, so that the release in `switch.json` runs."""
@@ -117,20 +118,19 @@ class Releases:
     def check_manifest(self, place: Path, *, version: str, minimum: str) -> None:
         """Refuse a release that is not what the command names, or from which there is no way back."""
         manifest = read_manifest(place)
-        platform = f"linux-{os.uname().machine}"
-        if (manifest.version, manifest.platform) != (version, platform):
+        if (manifest.version, manifest.platform) != (version, PLATFORM):
             raise ReleaseRefused(
                 "bad-release",
-                f"the release is {manifest.version} for {manifest.platform}, and not {version} for {platform}",
+                f"the release is {manifest.version} for {manifest.platform}, and not {version} for {PLATFORM}",
             )
         lowest = minimum or self.started.version
         if release_order(version) < release_order(lowest):
             cure = "[update] version_min in bcd's configuration" if minimum else "the version installed by hand"
             raise ReleaseRefused("below-minimum", f"{version} is below {lowest}, the lowest for this host by {cure}")
-        if manifest.journal_format != records.FORMAT:
+        if manifest.journal_format not in records.READABLE_FORMATS:
             raise ReleaseRefused(
                 "no-way-back",
-                f"{version} writes a journal of format {manifest.journal_format}, and this bcd reads {records.FORMAT}: "
+                f"{version} writes a journal of format {manifest.journal_format}, which this bcd cannot read: "
                 "upgrade to a version between them first",
             )
 

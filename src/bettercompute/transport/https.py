@@ -21,6 +21,12 @@ _NOT_YET_VALID = 9
 _BEGIN = "-----BEGIN"
 # OpenSSL's errors for an answer that is not TLS.
 _NOT_TLS = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
+# Where Debian, Red Hat and SUSE keep their CAs. The OpenSSL in a release of bcd knows none of these places.
+_BUNDLES = (
+    Path("/etc/ssl/certs/ca-certificates.crt"),
+    Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),
+    Path("/etc/ssl/ca-bundle.pem"),
+)
 
 
 def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSLContext:
@@ -37,6 +43,8 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
         if named:
             # OpenSSL ignores an unreadable file. Then every server's certificate would seem to be invalid.
             _believe(context, Path(named), "SSL_CERT_FILE")
+    elif bundle := next((path for path in _BUNDLES if path.is_file() and path.stat().st_size), None):
+        _believe(context, bundle, "this machine's file of authorities")
     else:
         # Some containers have no CAs, so use Mozilla's list.
         import certifi

@@ -62,3 +62,11 @@ def test_a_unit_binds_no_shell_that_bcd_starts():
     assert "KillMode=process" in unit
     for word in ("NoNewPrivileges", "Protect", "Restrict", "MemoryMax", "PrivateTmp"):
         assert word not in unit
+
+
+def test_the_unit_of_a_release_starts_its_program(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys, "prefix", str(tmp_path / "python"))
+    (tmp_path / "release.json").write_text("{}")
+    where = own_places(tmp_path)
+    text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
+    assert f"ExecStart={tmp_path}/bin/bcd node --config {where.config}" in text.splitlines()

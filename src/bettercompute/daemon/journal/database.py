@@ -23,6 +23,7 @@ from bettercompute.daemon.journal.records import (
     FORMAT,
     LIMITS,
     NAMES,
+    READABLE_FORMATS,
     TABLES,
     EventEntry,
     JournalContents,
@@ -232,13 +233,13 @@ class JournalDatabase:
             raise JournalUnfinishedError("it has no tables, and never had a seal: it was killed while it was made")
         found_format = self._pragma("user_version")
         known = self._connection.execute(_NAMES_FOUND).fetchall() == NAMES
-        if found_format > FORMAT and not known:
+        if found_format > max(READABLE_FORMATS) and not known:
             raise refuse(
                 Reason.INVALID_CONFIG,
                 f"the journal {self.path} is of format {found_format}, and this bcd reads {FORMAT}: run the newer bcd "
                 "that wrote it; the journal is as it was",
             )
-        if found_format != FORMAT:
+        if found_format not in READABLE_FORMATS:
             raise JournalDamagedError(f"it is of format {found_format}, and this bcd reads {FORMAT}")
         if not known:
             raise JournalDamagedError("its tables have other names or columns than they were made with")

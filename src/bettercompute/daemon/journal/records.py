@@ -142,8 +142,10 @@ class JournalContents:
 
 # The tables with their columns in order. The first column is the key. A row of `commands` is a `JournalEntry`; its
 # delivered `Command` is dropped when it is done. A change of the tables needs a new `FORMAT`, and a new
-# `FORMAT` changes a name in them: else it looks like a flipped bit. Read it for one release before you write it.
+# `FORMAT` changes a name in them: else it looks like a flipped bit.
 FORMAT = 1
+# One release reads a format before the next one writes it. Otherwise a failed upgrade would have no way back.
+READABLE_FORMATS = frozenset({FORMAT})
 TABLES: dict[str, tuple[str, ...]] = {
     "commands": (
         *("command_id", "kind", "lane", "attempt", "state", "not_after_ms", "process_id", "started", "start_boot_id"),
