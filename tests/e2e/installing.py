@@ -30,3 +30,11 @@ def make_environment(folder: Path, *, python: str, lock: str = "requirements.loc
     subprocess.run([python, "-m", "venv", "--without-pip", str(folder)], check=True, timeout=BOUND_S)
     install(folder / "bin/python", "--require-hashes", "-r", lock)
     return folder / "bin/python"
+
+
+def skip_unless_it_runs(*command: str) -> None:
+    """Skip the test, with the reason, where this machine or this user cannot run a command."""
+    try:
+        subprocess.run(command, check=True, capture_output=True, text=True, timeout=BOUND_S)
+    except (OSError, subprocess.CalledProcessError) as error:
+        pytest.skip(f"{command[0]} cannot be used here: {getattr(error, 'stderr', error)}")

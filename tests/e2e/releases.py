@@ -9,7 +9,6 @@ import asyncio
 import hashlib
 import io
 import json
-import os
 import shlex
 import signal
 import sys
@@ -20,11 +19,11 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.daemon.journal.records import FORMAT
+from bettercompute.daemon.releases import PLATFORM
 from bettercompute.pki import signatures
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import release_input
 
-PLATFORM = f"linux-{os.uname().machine}"
 # What systemd takes for an orderly end, with exit code 0.
 CLEAN = frozenset({0, *(-int(number) for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE))})
 PREVENTS_RESTART = 2
@@ -87,6 +86,7 @@ class Supervisor:
 
     config: Path
     log: Path
+    program: tuple[str, ...] = (sys.executable, "-P", "-m", "bettercompute.cli.bcd")
     ends: list[int] = field(default_factory=list)
     process: asyncio.subprocess.Process | None = None
     task: asyncio.Task[None] | None = None
@@ -98,7 +98,8 @@ class Supervisor:
         while True:
             with self.log.open("ab") as log:
                 self.process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, "-P", "-m", "bettercompute.cli.bcd", "node", "--config", str(self.config)),
+                    *(*self.program, "node", "--config", self.config.name),
+                    cwd=self.config.parent,
                     stdin=asyncio.subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
+import sqlite3
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,6 +15,8 @@ import pytest
 from bettercompute import __version__
 from bettercompute.pki import certificates, keyfiles
 from bettercompute.protocol import messages
+from tests.e2e.bad_releases import FAULTS, bad_release
+from tests.e2e.installing import skip_unless_it_runs
 from tests.e2e.releases import Release, Supervisor, make_release, sign
 from tests.e2e.test_bcd_process import Bcd, bcd  # noqa: F401 - a fixture
 from tests.unit.daemon.fake_gateway import FakeSession
@@ -40,7 +45,7 @@ class Host:
             if session.hello.daemon_version == version:
                 return session
 
-    def upgrade(self, session: FakeSession, release: Release, command_id: str, *, timeout_ms: int = 60_000) -> None:
+    def upgrade(self, session: FakeSession, release: Release, command_id: str, *, timeout_ms: int = 600_000) -> None:
         """Ask for an upgrade."""
         self.bcd.gateway.releases[release.sha256] = release.data
         kind = {"kind": "daemon.upgrade", "lane": messages.LANE_BULK, "timeout_ms": timeout_ms}
@@ -48,15 +53,21 @@ class Host:
 
 
 @pytest.fixture
-async def host(bcd: Bcd, tmp_path: Path) -> AsyncIterator[Host]:  # noqa: F811 - the fixture above
+async def idle_host(bcd: Bcd, tmp_path: Path) -> AsyncIterator[Host]:  # noqa: F811 - the fixture above
+    """A host whose daemon has not been started."""
     public = tmp_path / "release.pub"
     public.write_bytes(keyfiles.public_key_to_pem(KEY.public_key()))
     with bcd.config.open("a") as config:
         config.write(f'[update]\nrelease_keys = ["{public}"]\ntrial_s = 1\n')
     supervisor = Supervisor(bcd.config, bcd.log)
-    supervisor.start()
     yield Host(bcd, supervisor)
     await supervisor.stop()
+
+
+@pytest.fixture
+async def host(idle_host: Host) -> Host:
+    idle_host.supervisor.start()
+    return idle_host
 
 
 async def ended(session: FakeSession, command_id: str) -> messages.CommandUpdate:
@@ -80,6 +91,12 @@ async def test_a_node_goes_to_another_version_and_back(host: Host) -> None:
     assert (result.previous_version, result.version) == (__version__, "9.0.0")
     code, out, _ = await host.bcd.run("status", "--json")
     assert (code, json.loads(out)["version"]) == (0, "9.0.0")
+    if os.geteuid() == 0:
+        # Root runs no program from the folder of another user's daemon.
+        assert (await host.bcd.run("--version"))[1].strip() == "9.0.0"
+        os.chown(host.releases, 65534, -1)
+        assert (await host.bcd.run("--version"))[1].strip() == __version__
+        os.chown(host.releases, 0, -1)
 
     host.upgrade(second, make_release(__version__, KEY), "c2")
     third = await host.session(__version__)
@@ -90,55 +107,14 @@ async def test_a_node_goes_to_another_version_and_back(host: Host) -> None:
     assert len([place for place in host.releases.iterdir() if place.is_dir()]) == 2
 
 
-PATCH = "import bettercompute.daemon.agent as agent\n"
-NEVER_CONNECTS = """
-from bettercompute.errors import Unavailable
-import bettercompute.daemon.session.dial as dial
-async def open_stream(self, **_): raise Unavailable('no way to the gateway')
-dial.GatewayLink.open_stream = open_stream
-"""
-DIES_CONNECTED = """
-import os, bettercompute.daemon.session.stream as stream
-stream.SessionStream.after_step = lambda self, _: self._driver.state.phase == 'live' and os._exit(1)
-"""
-BAD = {
-    "crashes": ("", 'case "$1" in node) exit 1 ;; esac', "it ended 3 times"),
-    "raises": (PATCH + "def run(self): raise RuntimeError('no such part')\nagent.Agent.run = run", "", "no such part"),
-    "ends-with-2": (
-        PATCH
-        + "from bettercompute.protocol.statuses import Reason, refuse\n"
-        + "async def run(self): raise refuse(Reason.INVALID_CONFIG, 'a key is missing')\nagent.Agent.run = run",
-        "",
-        "a key is missing",
-    ),
-    "hangs": (
-        PATCH + "import time\nasync def run(self): time.sleep(600)\nagent.Agent.run = run",
-        "",
-        "held no session",
-    ),
-    "never-connects": (
-        NEVER_CONNECTS,
-        "",
-        "no way to the gateway",
-    ),
-    "connects-and-dies": (
-        DIES_CONNECTED,
-        "",
-        "it ended 3 times",
-    ),
-}
-
-
-@pytest.mark.parametrize("fault", BAD)
+@pytest.mark.parametrize("fault", FAULTS)
 async def test_the_version_before_comes_back_from_a_bad_release(host: Host, fault: str) -> None:
-    spoil, script, why = BAD[fault]
     first = await host.session(__version__)
-    timeout_ms = 10_000 if fault in ("hangs", "never-connects") else 60_000
-    host.upgrade(first, make_release("9.0.0", KEY, spoil=spoil, script=script), "c1", timeout_ms=timeout_ms)
+    host.upgrade(first, bad_release(fault, KEY), "c1")
     back = await host.session(__version__)
     update = await ended(back, "c1")
     assert (update.state, update.reason) == (FAILED, "rolled-back")
-    assert why in update.message
+    assert FAULTS[fault].why in update.message
     assert not [place for place in host.releases.iterdir() if place.is_dir()]
     assert back.hello.journal_id == first.hello.journal_id
     # It stays at the version before, also after another start.
@@ -175,4 +151,63 @@ async def test_what_is_refused_leaves_the_node_and_its_disk_as_they_were(host: H
         update = await session.update(name, SUCCEEDED, FAILED)
         assert (name, update.reason) == (name, reason), update.message
         assert not host.releases.exists(), name
+    host.upgrade(session, good, "hasty", timeout_ms=1_000)
+    assert (await ended(session, "hasty")).reason == "timeout-too-short"
     assert host.supervisor.ends == []
+
+
+async def test_a_release_on_trial_is_not_yet_the_version_of_the_host(idle_host: Host) -> None:
+    host, config = idle_host, idle_host.bcd.config
+    config.write_text(config.read_text().replace("trial_s = 1", 'trial_s = 500\nversion_min = "8.1"'))
+    host.supervisor.start()
+    session = await host.session(__version__)
+    host.upgrade(session, make_release("8.0.0", KEY), "old")
+    update = await ended(session, "old")
+    assert (update.reason, "version_min" in update.message, host.releases.exists()) == ("below-minimum", True, False)
+
+    host.upgrade(session, make_release("9.0.0", KEY), "c1")
+    session = await host.session("9.0.0")
+    session.send(cancel=messages.Cancel(command_id="c1"))
+    host.upgrade(session, make_release("9.0.0", KEY), "c2")
+    assert (await ended(session, "c2")).reason == "conflict"
+    assert host.supervisor.ends == []
+
+
+@pytest.mark.foreign
+async def test_a_disk_that_fills_while_a_release_is_unpacked_is_left_empty(idle_host: Host) -> None:
+    host = idle_host
+    host.releases.mkdir()
+    small_disk = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=256k none "$0" && exec "$@"')
+    skip_unless_it_runs(*small_disk, str(host.releases), "true")
+    host.supervisor.program = (*small_disk, str(host.releases), *host.supervisor.program)
+    host.supervisor.start()
+    session = await host.session(__version__)
+    host.upgrade(session, make_release("9.0.0", KEY, script="#" * 1_000_000), "c1")
+    update = await ended(session, "c1")
+    assert (update.reason, update.message) == ("no-space", "the disk became full: free some space")
+    assert not files_of(Path(f"/proc/{host.supervisor.process.pid}/root{host.releases}"))
+
+
+def files_of(folder: Path) -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
+
+
+async def test_formats_of_a_newer_bcd_end_the_daemon_and_stay_as_they_are(host: Host) -> None:
+    await host.session(__version__)
+    await host.supervisor.stop()
+    state = host.releases.parent
+
+    async def is_refused(path: Path) -> None:
+        before = files_of(state)
+        code, _, said = await host.bcd.run("node")
+        assert (code, f"{path.name} is of format 2" in said) == (2, True), said
+        after = files_of(state)
+        assert after[path] == before[path]
+        assert after.keys() <= before.keys()
+
+    [identity] = {path.resolve() for path in state.rglob("identity.json")}
+    identity.write_text(json.dumps({**json.loads(identity.read_text()), "format": 2}))
+    await is_refused(identity)
+    with contextlib.closing(sqlite3.connect(state / "journal.db")) as journal:
+        journal.executescript("ALTER TABLE events ADD COLUMN node; PRAGMA user_version = 2")
+    await is_refused(state / "journal.db")

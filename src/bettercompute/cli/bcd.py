@@ -58,7 +58,7 @@ def main() -> None:
     except SystemExit as end:  # how argparse ends
         code = end.code
     except Exception as error:
-        launcher.note_error(started, f"{type(error).__name__}: {error}")
+        launcher.note_error(started, redacted(f"{type(error).__name__}: {error}"))
         raise
     # systemd starts nothing again after exit code 2, and the next start is the way back to the version before.
     sys.exit(EXIT_FAILED if code == EXIT_USAGE and launcher.on_trial(started) else code)
@@ -74,15 +74,16 @@ def run(arguments: list[str], started: Launch | None = None) -> int:
     except Bug:
         raise
     except BetterComputeError as error:
-        if started is not None:
-            launcher.note_error(started, error.message)
-        return _fail(error.message, code=EXIT_UNAVAILABLE if error.status in _PASSING_STATUSES else EXIT_USAGE)
+        sentence, code = error.message, EXIT_UNAVAILABLE if error.status in _PASSING_STATUSES else EXIT_USAGE
     except OSError as error:
         # What the machine refuses: a full disk, a permission. Not EXIT_USAGE, after which systemd restarts no daemon.
         where = f"{error.filename}: " if error.filename else ""
-        return _fail(f"{where}{error.strerror or error}", code=EXIT_FAILED)
+        sentence, code = f"{where}{error.strerror or error}", EXIT_FAILED
     except KeyboardInterrupt:
         return 130
+    if started is not None:
+        launcher.note_error(started, redacted(sentence))
+    return _fail(sentence, code=code)
 
 
 def node(options: argparse.Namespace) -> int:
@@ -124,13 +125,17 @@ def check(options: argparse.Namespace) -> int:
     """Say whether this bcd can run on this host."""
     from bettercompute.daemon.agent import Agent
     from bettercompute.daemon.handlers import handler_modules
+    from bettercompute.daemon.identity import tpm_tls
     from bettercompute.daemon.identity.store import IdentityStore
+    from bettercompute.daemon.identity.tpm import Tpm
     from bettercompute.protocol.statuses import Reason, refuse
 
     config = _config(options)
-    identity = IdentityStore(config.state_dir).load()
+    identity = IdentityStore(config.state_dir, tpm=Tpm(config.tpm_device)).load()
     if identity is None and config.identity_import is None:
         raise refuse(Reason.NOT_JOINED, f"this node has no identity in {config.state_dir}: join it with `bcd join`")
+    if identity is not None:
+        tpm_tls.prepare(identity.key)  # not every OpenSSL can use a key in a TPM
     # What is missing in an installation shows when it is imported.
     parts = {Agent.__module__, *(name for name, _ in handler_modules())}
     found = {
@@ -218,7 +223,7 @@ def install_unit(options: argparse.Namespace) -> int:
             _note(f"{refused.message}. Until then operators' programs run as `nobody`")
     units.compile_byte_code()
     option = "" if where.config == DEFAULT_CONFIG else f" --config {shlex.quote(str(where.config))}"
-    program = shlex.quote(str(Path(sys.executable).with_name("bcd")))
+    program = shlex.quote(str(units.program("bcd")))
     _note(f"next:\n  {program} join{option}\n  systemctl {'--user ' * options.user}enable --now bcd")
     return 0
 

@@ -99,7 +99,7 @@ def launch(arguments: Sequence[str]) -> Launch:
     command = arguments[0] if arguments else ""
     folder = None if command in _OWN_COMMANDS else _releases_folder(arguments)
     switch = None if folder is None else read_switch(folder)
-    if folder is None or switch is None or switch.installed != own.build:
+    if folder is None or switch is None or switch.installed != own.build or not _trusted(folder):
         return own
     trial, now_ms = switch.trial, SystemClock().now_ms()
     if trial is None:
@@ -197,6 +197,11 @@ def _releases_folder(arguments: Sequence[str]) -> Path | None:
     except (OSError, ValueError):
         return None
     return Path(state_dir if isinstance(state_dir, str) and state_dir else _DEFAULT_STATE) / RELEASES_FOLDER
+
+
+def _trusted(folder: Path) -> bool:
+    """Return whether programs in this folder may run. Root may ask about a user's daemon, and must not run its code."""
+    return all(path.stat().st_uid in (0, os.geteuid()) for path in (folder, folder.parent))
 
 
 def _installed_build() -> str:

@@ -32,6 +32,7 @@ from bettercompute.protocol.kinds import KINDS, encode_result
 from bettercompute.protocol.limits import MAX_FRAME_BYTES
 from bettercompute.protocol.statuses import Status
 from bettercompute.protocol.versions import UPGRADE_KIND, release_order
+from bettercompute.text.quantities import format_duration
 from bettercompute.transport.calls import Connection
 from bettercompute.transport.client import raise_for_status
 
@@ -65,13 +66,21 @@ class DaemonUpgrade:
         payload, releases, began = context.payload, self._releases, asyncio.get_running_loop().time()
         assert isinstance(payload, messages.DaemonUpgradePayload), "the kind table names the payload"
         self._check_allowed(context, payload)
+        # Also if this is the version asked for: it may be gone in a moment.
+        if (releases is not None and releases.on_trial) or self._busy.locked():
+            raise HandlerFailed("conflict", "another upgrade of this node is under way: wait for its end")
         if payload.target_version == __version__:
             result = messages.DaemonUpgradeResult(previous_version=__version__, version=__version__)
             return encode_result(KINDS[UPGRADE_KIND], result)
         if releases is None:
             raise HandlerFailed("unsupported", "this bcd runs inside another program, and cannot replace itself")
-        if releases.on_trial or self._busy.locked():
-            raise HandlerFailed("conflict", "another upgrade of this node is under way: wait for its end")
+        trial_ms = context.config.value.update.trial_s * 1000
+        if context.timeout_ms <= trial_ms:
+            raise HandlerFailed(
+                "timeout-too-short",
+                f"a new version must hold its session for {format_duration(trial_ms)} ([update] trial_s), and the "
+                f"command's timeout is {format_duration(context.timeout_ms)}: give it a longer one",
+            )
         async with self._busy:
             try:
                 await self._switch(context, payload, releases, until=began + context.timeout_ms / 1000 - MARGIN_S)
