@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from fastapi import APIRouter, FastAPI, Response
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
@@ -21,6 +23,7 @@ from bettercompute.api import (
     nodes,
     pending_reasons,
     problems,
+    releases,
     rollouts,
     secrets,
     sessions,
@@ -74,6 +77,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app.state.context = context
     app.state.batches = batches.BatchBoard(context)
     app.state.fleet = fleet.FleetCopy(context)
+    app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
 
     async def admit(authorization: str) -> Principal:
         return await authenticate(context.database, authorization)
@@ -98,6 +102,7 @@ def create_app(context: ApiContext) -> FastAPI:
         batches.router,
         batch_steps.router,
         rollouts.router,
+        releases.router,
         tokens.router,
         api_tokens_router,
         sessions.router,

@@ -23,6 +23,7 @@ from bettercompute.api.auth import Principal
 from bettercompute.api.problems import answer, problem
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.limits import KIB, MIB
+from bettercompute.rollouts.release_file import RELEASE_BYTES_MAX
 from bettercompute.text.quoting import shown
 
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB.
@@ -69,6 +70,8 @@ def body_bytes_max(method: str, path: str) -> int:
         return SPEC_BODY_BYTES_MAX
     if method == "PUT" and path.startswith("/v1/secrets/"):
         return SECRET_BODY_BYTES_MAX
+    if method == "POST" and path == "/v1/releases":
+        return RELEASE_BYTES_MAX
     return BODY_BYTES_MAX
 
 

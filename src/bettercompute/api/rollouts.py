@@ -12,7 +12,7 @@ from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, JsonObject, NodeId, Text
+from bettercompute.api.fields import Body, Id, JsonObject, NodeId, Text
 from bettercompute.api.id_prefixes import RolloutId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.schemas import rfc3339
@@ -24,7 +24,7 @@ from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIME
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import NodeSeen, RolloutSeen, why_waits
-from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.rollouts import RolloutRequest
@@ -38,12 +38,14 @@ router = APIRouter(prefix="/v1/rollouts", tags=["rollouts"])
 
 
 class NewRollout(Body):
-    """A command by `kind` and `payload`, or sections of the spec, and the nodes that get it."""
+    """A command by `kind` and `payload`, sections of the spec, or a version of `bcd`, and the nodes that get it."""
 
     kind: Text | None = None
     payload: JsonObject = Field(default_factory=dict)
     sections: JsonObject | None = None
     """Sections of the spec by name, in place of `kind`. The others of each node stay as they are."""
+    version: Id | None = None
+    """A version of `/v1/releases`, in place of `kind`. Each node gets the release for its platform."""
     nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
     selector: SelectorText | None = None
     all: bool = False
@@ -94,9 +96,10 @@ class RolloutShape(BaseModel):
 
     rollout_id: str
     type: str
-    """`command` or `spec`."""
+    """`command`, `spec` or `upgrade`."""
     kind: str
     sections: list[str]
+    version: str
     state: str
     """`running`, `paused`, `halted`, `succeeded`, `failed` or `cancelled`."""
     waits_for: str
@@ -149,8 +152,11 @@ async def begin(
     idempotency_key: Annotated[IdempotencyKey | None, Header()] = None,
 ) -> RolloutShape:
     """Begin a rollout. The control plane leads it from then on."""
-    if (request.kind is None) == (request.sections is None):
-        raise refuse(Reason.BAD_REQUEST, "name what to do: a command by `kind`, or `sections` of the spec; one of both")
+    if [request.kind, request.sections, request.version or None].count(None) != 2:
+        raise refuse(
+            Reason.BAD_REQUEST,
+            "name what to do: a command by `kind`, `sections` of the spec, or a `version` of bcd; one of the three",
+        )
     if (request.all, bool(request.nodes), request.selector is not None).count(True) != 1:
         raise refuse(
             Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
@@ -163,6 +169,7 @@ async def begin(
             kind=request.kind or "",
             payload=request.payload,
             spec=None if request.sections is None else _sections(request.sections),
+            version=request.version or "",
             targets=Targets(node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *wanted)),
             asked_by=caller.name,
             login=caller.login,
@@ -325,6 +332,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         type=rollout.type,
         kind=rollout.kind,
         sections=list(rollout.sections),
+        version=rollout.version,
         state=rollout.state,
         waits_for=rollout.waits_for,
         waits_until=rfc3339(rollout.waits_until_ms),
@@ -378,7 +386,7 @@ def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
                 connected=bool(node.connected),
                 away_since_ms=node.away_since_ms,
                 locked=node.locked,
-                upgrade_only=node.upgrade_only,
+                upgrade_only=node.upgrade_only and rollout.type != WorkflowType.UPGRADE,
                 other_work=node.other_work,
             ),
         )

@@ -99,6 +99,10 @@ class ApiClient:
         headers = {"idempotency-key": idempotency_key} if idempotency_key else {}
         return self._request("POST", path, json=dict(body), headers=headers)
 
+    def upload(self, path: str, file: bytes, content_type: str, **query: str) -> Any:
+        """Return the JSON of `POST path` with a file as its body."""
+        return self._request("POST", path, params=query, file=file, headers={"content-type": content_type})
+
     def put(self, path: str, body: Mapping[str, Any]) -> Any:
         """Return the JSON of `PUT path`: all of a thing."""
         return self._request("PUT", path, json=dict(body))

@@ -48,6 +48,7 @@ COMMANDS = {
     "api-token": Late(f"{_CLI}.api_tokens:app", "API tokens: who may do what, on which nodes."),
     "gateway": Late(f"{_CLI}.gateways:app", "The gateways that hold the nodes' sessions."),
     "secrets": Late(f"{_CLI}.secrets:app", "Secrets that commands refer to."),
+    "releases": Late(f"{_CLI}.releases:app", "Signed releases of bcd."),
     "doctor": Late(f"{_CLI}.doctor:doctor", "Check database, gateways, keys and nodes."),
     "dev": Late(f"{_CLI}.dev:dev", "Run database, control plane and nodes on this machine."),
     "serve": Late(f"{_CLI}.serve:serve", "Run the control plane until it is stopped."),

@@ -6,6 +6,7 @@ httpx, which the control plane uses, takes 0.2 s to import: as long as a whole c
 from __future__ import annotations
 
 import http.client
+import io
 import json as json_module
 import select
 from collections.abc import Iterator, Mapping, Sequence
@@ -77,16 +78,20 @@ class HttpClient:
         *,
         params: Mapping[str, object] | None = None,
         json: object = None,
+        file: bytes | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         """Ask, and give the answer to read. Raises `HttpError`, and `ValueError` for what no request can carry."""
         query = "?" + urlencode(_written(params), doseq=True) if params else ""
         target = self.route.before_path + self.folder + path + query
         sent = {**self.headers, **self.route.headers, **(headers or {})}
-        body = None
+        body: bytes | io.BytesIO | None = None
         if json is not None:
             body = json_module.dumps(json, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
             sent["content-type"] = "application/json"
+        elif file is not None:
+            # Sent in blocks, so that the timeout is for each of them and a slow link gets through.
+            body, sent["content-length"] = io.BytesIO(file), str(len(file))
         connection = self._open()
         whole = False
         try:

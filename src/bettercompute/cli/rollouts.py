@@ -24,6 +24,9 @@ SPEC_BYTES_MAX: Final = 2 << 20
 NAMED_MAX: Final = 3
 
 Rollout = Annotated[str, typer.Argument(metavar="ROLLOUT", help="Its id, or the beginning of it.")]
+AtOnce = Annotated[str, typer.Option(metavar="N|P%", help="At most so many nodes at once.")]
+Canary = Annotated[str, typer.Option(metavar="N|P%|LABELS", help="These nodes go first; '' for none.")]
+NotAfter = Annotated[str | None, typer.Option(help="Wait so long for nodes that are away, at most 7d. Default: 24h.")]
 
 
 @app.command("list")
@@ -154,14 +157,12 @@ def spec(
     node: options.Node = None,
     selector: options.Selector = None,
     all_nodes: options.AllNodes = False,
-    max_concurrency: Annotated[str, typer.Option(metavar="N|P%", help="At most so many nodes at once.")] = "10%",
+    max_concurrency: AtOnce = "10%",
     max_failures: options.MaxFailures = None,
-    canary: Annotated[str, typer.Option(metavar="N|P%|LABELS", help="These nodes go first; '' for none.")] = "1",
+    canary: Canary = "1",
     soak: options.Soak = None,
     window: options.Window = None,
-    not_after: Annotated[
-        str | None, typer.Option(help="Wait so long for nodes that are away, at most 7d. Default: 24h.")
-    ] = None,
+    not_after: NotAfter = None,
     why: Annotated[str, typer.Option(help="The reason, for the audit log and the history of each spec.")] = "",
     detach: options.Detach = False,
     api: Api = None,
@@ -180,7 +181,50 @@ def spec(
         window=window,
         not_after=not_after,
     )
-    body = request_body(wanted) | {"sections": given if section is None else {section: given}, "why": why}
+    change = {"sections": given if section is None else {section: given}, "why": why}
+    _begin(change, wanted, detach=detach, api=api, json=json)
+
+
+@app.command()
+def upgrade(
+    version: Annotated[str, typer.Argument(help="A version of `releases list`. An older one is the way back.")],
+    node: options.Node = None,
+    selector: options.Selector = None,
+    all_nodes: options.AllNodes = False,
+    max_concurrency: AtOnce = "10%",
+    max_failures: options.MaxFailures = None,
+    canary: Canary = "1",
+    soak: options.Soak = None,
+    window: options.Window = None,
+    timeout: Annotated[
+        str | None, typer.Option(help="A node goes back if the new version holds no session by then. Default: 30m.")
+    ] = None,
+    not_before: options.NotBefore = None,
+    not_after: NotAfter = None,
+    why: Annotated[str, typer.Option(help="The reason, for the audit log.")] = "",
+    detach: options.Detach = False,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Upgrade bcd on many nodes. Nodes that run the version, are pinned or have no release keys are skipped."""
+    wanted = RunOptions(
+        node=node,
+        selector=selector,
+        all_nodes=all_nodes,
+        max_concurrency=max_concurrency,
+        max_failures=max_failures,
+        canary=canary,
+        soak=soak,
+        window=window,
+        timeout=timeout,
+        not_before=not_before,
+        not_after=not_after,
+    )
+    _begin({"version": version, "why": why}, wanted, detach=detach, api=api, json=json)
+
+
+def _begin(change: dict[str, Any], wanted: RunOptions, *, detach: bool, api: str | None, json: bool) -> None:
+    body = request_body(wanted) | change
     client = output.run(lambda: ApiClient.from_environment(api))
     begun = output.run(lambda: begin_rollout(client, body, wanted))
     if not detach:
@@ -206,16 +250,19 @@ def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
         output.print_json(rollout)
     else:
         _print(client, rollout)
-        failed = output.run(
-            lambda: list(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state="failed"))
-        )
-        alike: dict[str, list[str]] = {}
-        for node in failed:
-            alike.setdefault(_why(node), []).append(node["node_id"])
-        for why, names in alike.items():
-            output.console.print(output.one_line(f"{fold(names)}: {why}"), style="red", markup=False)
+        if rollout["version"]:
+            _print_reasons(client, rollout, state="skipped", style="yellow")
+        _print_reasons(client, rollout, state="failed", style="red")
     if rollout["state"] != "succeeded":
         raise typer.Exit(output.EXIT_FAILED)
+
+
+def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:
+    alike: dict[str, list[str]] = {}
+    for node in output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state=state)):
+        alike.setdefault(_why(node), []).append(node["node_id"])
+    for why, names in alike.items():
+        output.console.print(output.one_line(f"{fold(names)}: {why}"), style=style, markup=False)
 
 
 def _print(client: ApiClient, rollout: dict[str, Any]) -> None:
@@ -271,6 +318,8 @@ def _ordinal(number: int) -> str:
 
 
 def _what(rollout: dict[str, Any]) -> str:
+    if rollout["version"]:
+        return f"upgrade to {rollout['version']}"
     return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}"
 
 

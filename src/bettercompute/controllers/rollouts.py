@@ -7,10 +7,10 @@ twice. See docs/rollouts.md, "How it works".
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
@@ -19,10 +19,11 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.rollouts import pace as pacing
 from bettercompute.rollouts import workflows
-from bettercompute.rollouts.pace import Ask, Halt, Over, Pace, Pause, Progress, RolloutState, WaitsFor
+from bettercompute.rollouts.pace import Ask, ChooseAgain, Halt, Over, Pace, Pause, Progress, RolloutState, WaitsFor
 from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
+    UNCHANGED,
     CommandSeen,
     End,
     PutBack,
@@ -32,6 +33,7 @@ from bettercompute.rollouts.workflows import (
     WorkflowType,
     next_step,
 )
+from bettercompute.services import releases
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
 from bettercompute.services.context import ServiceContext
@@ -40,6 +42,7 @@ from bettercompute.store import approvers, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StartedNode, StoredRollout
+from bettercompute.text.quoting import shown
 
 log = structlog.get_logger("bettercompute.controllers.rollouts")
 
@@ -160,8 +163,11 @@ class RolloutController:
             case Ask(count, canaries_only):
                 if canaries_only and not rollout.canaries_chosen:
                     first = [node.workflow_id for node in ready[: rollout.canaries]]
-                    await rollouts.choose_canaries(transaction, workflow_ids=first)
+                    await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=first)
                 return await self._ask(transaction, rollout, ready[:count])
+            case ChooseAgain():
+                await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
+                return True
             case Pause(waits_for, until_ms):
                 if waits_for in _NODES_AWAITED and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
@@ -185,6 +191,8 @@ class RolloutController:
         try:
             if rollout.type == WorkflowType.SPEC:
                 started = await self._publish_sections(transaction, rollout, nodes)
+            elif rollout.type == WorkflowType.UPGRADE:
+                started = await self._send_upgrades(transaction, rollout, nodes)
             else:
                 started = await self._send_commands(transaction, rollout, nodes)
         except Refused as refused:
@@ -193,7 +201,7 @@ class RolloutController:
             return False
         if started:
             await rollouts.start(transaction, rollout, started)
-        await self._store(transaction, rollout, RolloutState.RUNNING, begun=True)
+        await self._store(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
         return len(started) < len(nodes)
 
     async def _send_commands(
@@ -204,6 +212,33 @@ class RolloutController:
             await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held)
             return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
         payload, _ = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
+        return await self._enqueue(transaction, rollout, nodes, payload)
+
+    async def _send_upgrades(
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> list[StartedNode]:
+        """Ask those of these nodes that have the platform of the first. The others follow in the next step."""
+        offered = await releases.of_version(transaction, rollout.version)
+        platforms = await releases.platforms_of(transaction, [node.subject for node in nodes])
+        platform = platforms.get(nodes[0].subject)
+        alike = [node for node in nodes if platforms.get(node.subject) == platform]
+        if (release := releases.release_for(platform, offered)) is not None:
+            return await self._enqueue(transaction, rollout, alike, releases.payload_of(release))
+        message = (
+            "the node has not reported its architecture: run inventory.refresh on it"
+            if platform is None
+            else f"{rollout.version} has no release for {shown(platform)}: `better-compute releases add` adds one"
+        )
+        failed = [
+            EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="no-release", message=message)
+            for node in alike
+        ]
+        await rollouts.end_workflows(transaction, rollout, failed)
+        return []
+
+    async def _enqueue(
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode], payload: Mapping[str, Any]
+    ) -> list[StartedNode]:
         made = await enqueue_in(
             self._context,
             transaction,
@@ -249,7 +284,7 @@ class RolloutController:
                     EndedNode(
                         workflow_id=node.workflow_id,
                         state=WorkflowState.SKIPPED,
-                        reason="unchanged",
+                        reason=UNCHANGED,
                         message="the node's spec was like this already",
                     )
                 )
@@ -295,6 +330,7 @@ def pace_of(rollout: StoredRollout) -> Pace:
         at_once=rollout.at_once,
         failures_max=rollout.failures_max,
         canaries=rollout.canaries,
+        canaries_named=rollout.canaries_named,
         soak_ms=rollout.soak_ms,
         not_before_ms=rollout.not_before_ms or 0,
         window=parse_window(rollout.hours) if rollout.hours else None,

@@ -25,6 +25,7 @@ from bettercompute.gateway.lease import draw_name
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
 from bettercompute.gateway.peers import GatewayPeers
+from bettercompute.gateway.releases import GatewayReleases
 from bettercompute.gateway.revocation import RevocationFeed
 from bettercompute.gateway.router import CallRouter
 from bettercompute.gateway.server_time import ServerTime
@@ -132,6 +133,7 @@ class Gateway:
             sessions=sessions,
             joins=joins,
             tunnels=self.tunnels,
+            releases=GatewayReleases(database, revocations=self.revocations, trust_domain=config.trust_domain),
             server_time=self.server_time,
             metrics=self.metrics,
         )

@@ -77,7 +77,7 @@ class HttpEntrance:
         elif path in websocket.POST_PATHS and scope["method"] == "POST":
             await self._post(PostCall(scope, receive, send, path=websocket.POST_PATHS[path], clock=self._clock))
         else:
-            found = path == websocket.SESSION_PATH
+            found = path in websocket.STREAM_PATHS
             status = HTTPStatus.UPGRADE_REQUIRED if found else HTTPStatus.NOT_FOUND
             headers = {"content-type": "text/plain; charset=utf-8", **({"upgrade": "websocket"} if found else {})}
             await send({"type": "http.response.start", "status": status.value, "headers": encoded(headers)})
@@ -85,7 +85,7 @@ class HttpEntrance:
 
     async def _prove(self, call: WebSocketCall, path: str) -> None:
         """Verify the node's proof, and let the call answer with the gateway's own."""
-        if path != websocket.SESSION_PATH:
+        if path not in websocket.STREAM_PATHS:
             raise refuse(Reason.NOT_FOUND, f"no WebSocket at {path[:100]!a}: connect to {websocket.SESSION_PATH}")
         if websocket.SUBPROTOCOL not in call.subprotocols:
             raise refuse(Reason.BAD_REQUEST, f"the subprotocol {websocket.SUBPROTOCOL} is missing")

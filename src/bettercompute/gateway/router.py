@@ -9,6 +9,7 @@ import structlog
 from bettercompute.errors import BetterComputeError, Bug
 from bettercompute.gateway.join_relay import JoinRelay
 from bettercompute.gateway.metrics import GatewayMetrics
+from bettercompute.gateway.releases import GatewayReleases
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.gateway.session_opener import SessionOpener
 from bettercompute.gateway.tunnels import GatewayTunnels
@@ -28,12 +29,14 @@ class CallRouter:
         sessions: SessionOpener,
         joins: JoinRelay,
         tunnels: GatewayTunnels,
+        releases: GatewayReleases,
         server_time: ServerTime,
         metrics: GatewayMetrics,
     ) -> None:
         self._sessions = sessions
         self._joins = joins
         self._tunnels = tunnels
+        self._releases = releases
         self._server_time = server_time
         self._metrics = metrics
 
@@ -51,6 +54,8 @@ class CallRouter:
                     await self._joins.renew(call)
                 case service.TUNNEL:
                     await self._tunnels.serve(call)
+                case service.FETCH_RELEASE:
+                    await self._releases.serve(call)
                 case _:
                     refuse_unknown_method(call)
         except CallEnded:

@@ -23,6 +23,10 @@ from bettercompute.protocol.statuses import (
 )
 
 SESSION_PATH: Final = "/v1/session"
+STREAM_PATHS: Final[Mapping[str, str]] = MappingProxyType(
+    {SESSION_PATH: service.SESSION, "/v1/release": service.FETCH_RELEASE}
+)
+"""The calls that are a WebSocket each, by their path."""
 POST_PATHS: Final[Mapping[str, str]] = MappingProxyType({"/v1/join": service.JOIN, "/v1/renew": service.RENEW})
 """The calls with one request and one answer, by their path."""
 SUBPROTOCOL: Final = "bc.agent.v1"

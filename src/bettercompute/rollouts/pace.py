@@ -51,6 +51,8 @@ class Pace:
     failures_max: int
     canaries: int = 0
     """How many nodes go first."""
+    canaries_named: bool = False
+    """A selector named them, so no other node takes the place of one."""
     soak_ms: int = 0
     not_before_ms: int = 0
     window: Window | None = None
@@ -77,6 +79,8 @@ class Progress:
     canaries_failed: int = 0
     canaries_good: int = 0
     """Canaries that have succeeded, or had the change already."""
+    canaries_declined: int = 0
+    """Canaries that were skipped without having the change, such as pinned ones. They prove nothing."""
     canaries_forgiven: int = 0
     """Canaries that did not succeed, and a person went on."""
     canaries_lost: int = 0
@@ -91,6 +95,11 @@ class Ask:
 
     count: int
     canaries_only: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ChooseAgain:
+    """No canary has tried the change: other nodes take their place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +125,7 @@ class Over:
     state: RolloutState
 
 
-Decision: TypeAlias = Ask | Pause | Halt | Over
+Decision: TypeAlias = Ask | ChooseAgain | Pause | Halt | Over
 
 
 def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
@@ -154,6 +163,8 @@ def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> 
     if not progress.canaries_good:
         if progress.canaries_waiting:
             return Pause(WaitsFor.CANARIES)
+        if progress.canaries_declined and not pace.canaries_named:
+            return ChooseAgain()
         return Halt("no-canary", "no canary has done it")
     soaked_ms = progress.last_canary_ended_at_ms + pace.soak_ms
     if now_ms < soaked_ms:

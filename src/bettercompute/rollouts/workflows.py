@@ -104,7 +104,9 @@ Step: TypeAlias = Wait | PutBack | End
 # What a node answers that got the command too late to begin it.
 TOO_LATE: Final = "rejected-expired"
 # What a node answers that a person has kept from upgrading, or that cannot upgrade itself.
-NOT_UPGRADED: Final = frozenset({"pinned", "unsupported"})
+NOT_UPGRADED: Final = frozenset({"pinned", "unsupported", "rejected-unsupported"})
+# Why a node is skipped that had the change already. Only this reason lets a skipped canary count as a good one.
+UNCHANGED: Final = "unchanged"
 
 
 def silent_ms(*, timeout_ms: int, held: bool) -> int:

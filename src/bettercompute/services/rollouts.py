@@ -19,13 +19,14 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import OPEN, RolloutState
 from bettercompute.rollouts.windows import parse_window, starts_at
-from bettercompute.rollouts.workflows import CONVERGE_MS, WorkflowState, WorkflowType
-from bettercompute.services import scripts
+from bettercompute.rollouts.workflows import CONVERGE_MS, UNCHANGED, WorkflowState, WorkflowType
+from bettercompute.services import releases, scripts
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in, plan_run
-from bettercompute.services.commands.targets import Targets, choose_by_role
+from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.rules import check_references
 from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts
@@ -44,12 +45,14 @@ _SHARE = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutRequest:
-    """A change and the nodes that it goes over. Either `kind` or `spec` is given."""
+    """A change and the nodes that it goes over. One of `kind`, `spec` and `version` is given."""
 
     kind: str = ""
     payload: Mapping[str, Any] = field(default_factory=dict)
     spec: messages.NodeSpec | None = None
     """Its sections replace those of each node."""
+    version: str = ""
+    """The version of `bcd` to upgrade to."""
     targets: Targets
     asked_by: str
     login: Login = Login.NONE
@@ -89,6 +92,8 @@ class _Plan:
     timeout_ms: int
     approved: bool
     """Approvers must sign its commands."""
+    unchanged: frozenset[str] = frozenset()
+    """These nodes have the version already. They are skipped at once, so that nothing waits for one that is away."""
 
 
 async def begin(context: ServiceContext, request: RolloutRequest) -> str:
@@ -270,10 +275,12 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         payload=request.payload,
         spec=None if request.spec is None else request.spec.SerializeToString(deterministic=True),
         sections=() if request.spec is None else tuple(field.name for field, _ in request.spec.ListFields()),
+        version=request.version,
         at_once=max(1, share_of(request.max_concurrency, total, name="max_concurrency")),
         failures_max=share_of(request.max_failures, total, name="max_failures"),
         canaries=canaries,
         canaries_chosen=bool(first),
+        canaries_named=bool(first),
         soak_ms=request.soak_ms,
         hours=str(parse_window(request.window)) if request.window else "",
         timeout_ms=plan.timeout_ms,
@@ -294,7 +301,10 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         for node in plan.nodes
     ]
     await rollouts.insert(transaction, rollout, workflows)
+    await _skip_unchanged(transaction, rollout, [one for one in workflows if one.subject in plan.unchanged])
     details = {"type": plan.type.value, "kind": plan.kind, "sections": list(rollout.sections), "nodes": total}
+    if request.version:
+        details["version"] = request.version
     await _audit(context, transaction, "rollout.begin", rollout_id, request.asked_by, details, why=request.why)
     event = {"rolloutId": rollout_id, "by": request.asked_by, "kind": plan.kind or plan.type.value, "nodes": total}
     await _publish_event(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, event)
@@ -302,6 +312,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
 
 
 async def _plan(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> _Plan:
+    if request.version:
+        return await _plan_upgrade(transaction, request)
     if request.spec is not None:
         if not request.spec.ListFields():
             raise refuse(Reason.BAD_REQUEST, "a rollout of the spec names at least one section")
@@ -318,6 +330,32 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
         timeout_ms=request.timeout_ms or run.kind.timeout_ms,
         approved=run.approvers is not None,
     )
+
+
+async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _Plan:
+    kind = KINDS[UPGRADE_KIND]
+    nodes = await choose(transaction, kind, request.targets)
+    node_ids = [node.node_id for node in nodes]
+    unchanged = await rollouts.at_version(transaction, node_ids=node_ids, version=request.version)
+    await releases.check_platforms(transaction, version=request.version, node_ids=sorted(set(node_ids) - unchanged))
+    return _Plan(
+        type=WorkflowType.UPGRADE,
+        kind=kind.name,
+        nodes=nodes,
+        timeout_ms=request.timeout_ms or kind.timeout_ms,
+        approved=False,  # the kind is in no tier of approvers: hosts ask for the signature of a release key instead
+        unchanged=unchanged,
+    )
+
+
+async def _skip_unchanged(transaction: Transaction, rollout: NewRollout, workflows: Sequence[NewWorkflow]) -> None:
+    if workflows:
+        message = f"the node runs {rollout.version} already"
+        ended = [
+            EndedNode(workflow_id=one.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
+            for one in workflows
+        ]
+        await rollouts.end_workflows(transaction, await find(transaction, rollout.rollout_id), ended)
 
 
 def _command_request(request: RolloutRequest) -> EnqueueRequest:
@@ -543,5 +581,6 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         request.not_before_in_ms,
         request.not_after_in_ms,
         request.unbatched,
+        request.version,
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

@@ -19,6 +19,8 @@ INSERT_ROWS = 5_000
 NEWEST: Final = "g"
 """Sorts after every id."""
 ONE_AT_A_TIME: Final = "workflows_one_at_a_time"
+INVENTORY_MS: Final = 60_000
+"""How long an upgrade waits for the first inventory of a node, which names its architecture."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,10 +32,13 @@ class RolloutTerms:
     type: str
     kind: str = ""
     sections: tuple[str, ...] = ()
+    version: str = ""
+    """The version of `bcd` that an upgrade leads to."""
     at_once: int
     failures_max: int
     canaries: int = 0
     canaries_chosen: bool = False
+    canaries_named: bool = False
     soak_ms: int = 0
     hours: str = ""
     timeout_ms: int = 0
@@ -96,7 +101,6 @@ class ReadyNode:
     subject: str
     canary: bool
     command_id: str | None
-    daemon_version: str | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,7 +265,7 @@ async def progress(transaction: Transaction, *, rollout_id: str) -> Progress:
 
 async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> list[ReadyNode]:
     """Return nodes that can be asked now, canaries first."""
-    rows = await transaction.fetch("rollouts.ready", rollout_id=rollout_id, at_most=at_most)
+    rows = await transaction.fetch("rollouts.ready", rollout_id=rollout_id, at_most=at_most, inventory_ms=INVENTORY_MS)
     return [ReadyNode(**dict(row)) for row in rows]
 
 
@@ -365,9 +369,20 @@ async def end_forgotten(transaction: Transaction, rollout: StoredRollout) -> int
     return len(rows)
 
 
-async def choose_canaries(transaction: Transaction, *, workflow_ids: Sequence[str]) -> None:
+async def choose_canaries(transaction: Transaction, *, rollout_id: str, workflow_ids: Sequence[str]) -> None:
     """Have these nodes go first."""
-    await transaction.execute("rollouts.choose_canaries", workflow_ids=list(workflow_ids))
+    await transaction.execute("rollouts.choose_canaries", rollout_id=rollout_id, workflow_ids=list(workflow_ids))
+
+
+async def reopen_canaries(transaction: Transaction, *, rollout_id: str) -> None:
+    """Have the next step choose canaries again."""
+    await transaction.execute("rollouts.reopen_canaries", rollout_id=rollout_id)
+
+
+async def at_version(queries: Queries, *, node_ids: Sequence[str], version: str) -> frozenset[str]:
+    """Return those of these nodes that run this version of `bcd`."""
+    rows = await queries.fetch("rollouts.at_version", node_ids=list(node_ids), version=version)
+    return frozenset(row["node_id"] for row in rows)
 
 
 async def touch(transaction: Transaction, *, rollout_id: str) -> None:

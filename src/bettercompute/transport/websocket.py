@@ -1,4 +1,4 @@
-"""Calls over HTTP/1.1, from the messages of ASGI: a Session is a WebSocket, a Join or a Renew is a POST.
+"""Calls over HTTP/1.1, from the messages of ASGI: a stream is a WebSocket, a Join or a Renew is a POST.
 
 Handlers serve them like calls over gRPC. A WebSocket is accepted at the first `receive()`. A refusal before that is an
 HTTP answer, which the proxies on the way understand and log.
@@ -14,7 +14,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from bettercompute.errors import BetterComputeError, Refused
-from bettercompute.protocol import service, websocket
+from bettercompute.protocol import websocket
 from bettercompute.protocol.frames import refuse_oversize
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, Reason, Status, encode_grpc_message, refuse
@@ -176,7 +176,7 @@ class WebSocketCall(_HttpCall):
         limits: TransportLimits = DEFAULT_LIMITS,
     ) -> None:
         """`lost` is set when the connection is lost, also while nothing is received."""
-        super().__init__(scope, receive, send, path=service.SESSION, clock=clock)
+        super().__init__(scope, receive, send, path=websocket.STREAM_PATHS.get(scope["path"], ""), clock=clock)
         self.subprotocols: list[str] = scope["subprotocols"]
         self.accept_headers: Callable[[], Mapping[str, str]] = dict
         """Returns the headers of the answer that accepts the WebSocket."""

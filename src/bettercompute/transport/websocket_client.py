@@ -1,4 +1,4 @@
-"""The client of a gateway's HTTP/1.1 listener: a Session over a WebSocket, Join and Renew by POST.
+"""The client of a gateway's HTTP/1.1 listener: Session and FetchRelease over WebSockets, Join and Renew by POST.
 
 A WebSocket carries one call. Its upgrade is asked for with the first message, because the node's proof names that
 message's hash. Nothing is sent on it before the gateway has proven itself.
@@ -44,6 +44,7 @@ from bettercompute.world import World
 
 ALPN = "http/1.1"
 _POST_PATHS = {call: path for path, call in websocket.POST_PATHS.items()}
+_STREAM_PATHS = {call: path for path, call in websocket.STREAM_PATHS.items()}
 
 
 class Handshake(Protocol):
@@ -74,7 +75,7 @@ class WebSocketTarget:
 
 
 class WebSocketConnection:
-    """A `Connection` for one Session. Each call by POST uses a TLS connection of its own."""
+    """A `Connection` for one Session. Each other call uses a TLS connection of its own."""
 
     def __init__(self, target: WebSocketTarget, *, world: World, limits: TransportLimits = DEFAULT_LIMITS) -> None:
         """Raises `DialFailed` for a malformed URL. Nothing is dialed before the first call."""
@@ -103,16 +104,17 @@ class WebSocketConnection:
         return 0 if self._call is None else self._call.last_heard_ms
 
     async def call(self, path: str, metadata: Mapping[str, str] = NO_METADATA) -> WebSocketClientCall:
-        """Connect for the Session. Raises `DialFailed`, and `CallEnded` for any other call."""
-        handshake = self._target.handshake
-        if path != service.SESSION or handshake is None or self._call is not None or self.closed.is_set():
+        """Connect for the Session or a FetchRelease. Raises `DialFailed`, and `CallEnded` for any other call."""
+        handshake, is_session = self._target.handshake, path == service.SESSION
+        taken = is_session and self._call is not None
+        if path not in _STREAM_PATHS or handshake is None or taken or self.closed.is_set():
             raise CallEnded(EndKind.CLOSED_HERE, f"a WebSocket carries one session and no {path.rpartition('/')[2]}")
-        uri = WebSocketURI(True, plain_host(self._host), self._port, websocket.SESSION_PATH, "", None, None)
-        call = WebSocketClientCall(
-            uri, metadata, handshake=handshake, closed=self.closed, world=self._world, limits=self._limits
-        )
+        uri = WebSocketURI(True, plain_host(self._host), self._port, _STREAM_PATHS[path], "", None, None)
+        call_type, closed = (WebSocketClientCall, self.closed) if is_session else (_Download, asyncio.Event())
+        call = call_type(uri, metadata, handshake=handshake, closed=closed, world=self._world, limits=self._limits)
         await self._connect(call)
-        self._call = call
+        if is_session:
+            self._call = call
         return call
 
     async def unary(
@@ -193,7 +195,7 @@ def _fields(answer: Response) -> dict[str, str]:
 
 
 class WebSocketClientCall(asyncio.Protocol):
-    """The Session as a `ClientCall`."""
+    """A WebSocket as a `ClientCall`."""
 
     def __init__(
         self,
@@ -415,6 +417,13 @@ class WebSocketClientCall(asyncio.Protocol):
         self._over.set()
         if self._ping is not None:
             self._ping.cancel()
+
+
+class _Download(WebSocketClientCall):
+    """One request, and a stream as its answer."""
+
+    def half_close(self) -> None:
+        """Do nothing: a close frame would end the answer too, and the gateway expects no second message."""
 
 
 class _Post(asyncio.Protocol):

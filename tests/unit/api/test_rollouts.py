@@ -116,7 +116,7 @@ async def test_a_scoped_token_sees_what_goes_over_its_nodes_only(clients, connec
     [
         ({"all": True}, 400, "name what to do"),
         ({"kind": "inventory.refresh"}, 400, "one of the three"),
-        ({"kind": "inventory.refresh", "sections": {}, "all": True}, 400, "one of both"),
+        ({"kind": "inventory.refresh", "sections": {}, "all": True}, 400, "one of the three"),
         ({"sections": {"host": None}, "all": True}, 400, "host is null"),
         ({"sections": {"hots": {}}, "all": True}, 400, "there is no section 'hots'"),
         ({"sections": {}, "all": True}, 400, "at least one section"),

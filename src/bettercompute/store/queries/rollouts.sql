@@ -3,10 +3,11 @@
 -- name: rollouts.insert
 -- other: in the transaction that chooses the nodes
 INSERT INTO rollouts (rollout_id, type, kind, payload, spec, sections, at_once, failures_max, canaries, canaries_chosen,
-                      soak_ms, hours, timeout_ms, not_before, not_after, held, begun, unbatched, why, created_by)
+                      soak_ms, hours, timeout_ms, not_before, not_after, held, begun, unbatched, why, created_by,
+                      version, canaries_named)
 VALUES (:rollout_id, :type, :kind, :payload::jsonb, :spec, :sections::text[], :at_once, :failures_max, :canaries,
         :canaries_chosen, :soak_ms, :hours, :timeout_ms, at_ms(:not_before_ms::bigint), at_ms(:not_after_ms::bigint),
-        :held, :held, :unbatched, :why, :created_by);
+        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named);
 
 -- name: rollouts.insert_workflows
 -- other: in the same transaction
@@ -41,7 +42,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
        r.hours, r.timeout_ms, to_ms(r.not_before) AS not_before_ms, to_ms(r.not_after) AS not_after_ms, r.held, r.begun,
        r.unbatched, r.state, r.waits_for, to_ms(r.waits_until) AS waits_until_ms, r.reason, r.message, r.why,
        r.created_by, to_ms(r.created_at) AS created_at_ms, to_ms(r.changed_at) AS changed_at_ms, l.leader,
-       to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms,
+       to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
        EXISTS (SELECT FROM api_tokens t WHERE t.name = l.leader AND t.revoked_at IS NOT NULL) AS leader_revoked
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
@@ -82,21 +83,25 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.canary AND w.state = 'running') AS canaries_running,
        count(*) FILTER (WHERE w.canary AND w.state = 'failed' AND NOT w.forgiven AND w.reason <> 'away')
          AS canaries_failed,
-       count(*) FILTER (WHERE w.canary AND w.state IN ('succeeded', 'skipped')) AS canaries_good,
+       count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged'))
+         AS canaries_good,
+       count(*) FILTER (WHERE w.canary AND w.state = 'skipped' AND w.reason <> 'unchanged') AS canaries_declined,
        count(*) FILTER (WHERE w.canary AND w.forgiven) AS canaries_forgiven,
-       count(*) FILTER (WHERE w.canary AND w.state IN ('succeeded', 'skipped') AND EXISTS (
+       count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
          SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
        coalesce(to_ms(max(w.ended_at) FILTER (WHERE w.canary)), 0) AS last_canary_ended_at_ms
   FROM workflows w WHERE w.rollout_id = :rollout_id;
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; nodes that wait and can be asked now, in the order of their turns
-SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.daemon_version
+SELECT w.workflow_id, w.subject, w.canary, w.command_id
   FROM workflows w
   JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = w.subject AND (NOT s.upgrade_only OR w.type = 'upgrade')
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
    AND NOT EXISTS (SELECT FROM workflows other WHERE other.subject = w.subject AND other.state = 'running')
+   AND (w.type <> 'upgrade' OR s.connected_at < compute_now() - ms(:inventory_ms)
+        OR (SELECT true FROM inventory_sections i WHERE i.node_id = w.subject AND i.section = 'cpu'))
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;
 
 -- name: rollouts.running
@@ -161,11 +166,24 @@ RETURNING w.workflow_id;
 
 -- name: rollouts.choose_canaries
 -- other: under the rollout's lock
+WITH chosen AS (UPDATE rollouts SET canaries_chosen = true WHERE rollout_id = :rollout_id)
 UPDATE workflows SET canary = true WHERE workflow_id = ANY (:workflow_ids::text[]);
 
+-- name: rollouts.reopen_canaries
+-- other: under the rollout's lock
+UPDATE rollouts SET canaries_chosen = false WHERE rollout_id = :rollout_id;
+
+-- name: rollouts.at_version
+-- other: read when an upgrade begins; a node on which a rollout is at work may be about to leave the version
+SELECT s.node_id FROM node_sessions s
+ WHERE s.node_id = ANY (:node_ids::text[]) AND s.daemon_version = :version
+   AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running');
+
 -- name: rollouts.forgive
--- other: a person resumes the rollout
-UPDATE workflows SET forgiven = true WHERE rollout_id = :rollout_id AND state IN ('failed', 'cancelled');
+-- other: a person resumes the rollout; skipped canaries too, if it has halted because of them
+UPDATE workflows w SET forgiven = true FROM rollouts r
+ WHERE r.rollout_id = :rollout_id AND w.rollout_id = r.rollout_id
+   AND (w.state IN ('failed', 'cancelled') OR w.canary AND w.state = 'skipped' AND r.reason = 'no-canary');
 
 -- name: rollouts.retry_failed
 -- other: a person resumes the rollout; nodes that were away have not failed, and get another turn too
@@ -180,7 +198,7 @@ RETURNING workflow_id;
 UPDATE rollouts
    SET state = :state, waits_for = :waits_for, waits_until = at_ms(:waits_until_ms::bigint), reason = :reason,
        message = :message, changed_by = coalesce(:changed_by, changed_by), changed_at = compute_now(),
-       begun = begun OR :begun::boolean, canaries_chosen = canaries_chosen OR :begun::boolean, revision = revision + 1,
+       begun = begun OR :begun::boolean, revision = revision + 1,
        ended_at = CASE WHEN :over::boolean THEN compute_now() END
  WHERE rollout_id = :rollout_id;
 

@@ -1,0 +1,89 @@
+"""`/v1/releases`: the releases of `bcd` to which nodes upgrade. See docs/rollouts.md, "Upgrade bcd"."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Depends, Query, Request
+from pydantic import BaseModel
+from starlette.requests import ClientDisconnect
+
+from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Id, Text
+from bettercompute.api.paging import Page
+from bettercompute.api.schemas import rfc3339
+from bettercompute.pki.signatures import SIGNATURE_BYTES
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import releases
+from bettercompute.store.releases import StoredRelease
+
+# The route reads the body itself, so that nobody but an admin has it held in memory.
+_ARCHIVE: Final = {
+    "required": True,
+    "content": {"application/gzip": {"schema": {"type": "string", "format": "binary"}}},
+}
+_SIGNATURE: Final = re.compile(f"[0-9a-fA-F]{{{2 * SIGNATURE_BYTES}}}")
+
+router = APIRouter(prefix="/v1/releases", tags=["releases"])
+
+
+class ReleaseShape(BaseModel):
+    """One version of `bcd` for one platform."""
+
+    version: str
+    platform: str
+    sha256: str
+    """Of its file, in hex."""
+    size_bytes: int
+    added_by: str
+    added_at: str | None
+
+
+@router.get("")
+async def list_releases(
+    context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+) -> Page[ReleaseShape]:
+    """List all releases, the highest version first."""
+    return Page(items=list(map(_shape, await releases.newest_first(context.database))), next=None)
+
+
+@router.post("", status_code=201, openapi_extra={"requestBody": _ARCHIVE})
+async def add_release(
+    request: Request,
+    signature: Annotated[Text, Query(description="By a release key over the file's SHA-256: r and s in hex.")],
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN))],
+) -> ReleaseShape:
+    """Add the archive in the body. The same file again only gets the new signature."""
+    if not _SIGNATURE.fullmatch(signature):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"signature is not {SIGNATURE_BYTES} bytes in hex: `better-compute releases add` signs and sends a release",
+        )
+    async with request.app.state.release_upload:
+        try:
+            file = await request.body()
+        except ClientDisconnect:
+            raise refuse(Reason.BAD_REQUEST, "the connection ended before the file did: send it again") from None
+        return _shape(await releases.add(context, file=file, signature=bytes.fromhex(signature), added_by=caller.name))
+
+
+@router.delete("/{version}", status_code=204)
+async def remove_release(
+    version: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
+) -> None:
+    """Remove a version for all platforms. Nodes that run it keep it, and a rollout of it halts."""
+    await releases.remove(context, version=version, removed_by=caller.name)
+
+
+def _shape(release: StoredRelease) -> ReleaseShape:
+    return ReleaseShape(
+        version=release.version,
+        platform=release.platform,
+        sha256=release.sha256.hex(),
+        size_bytes=release.size_bytes,
+        added_by=release.added_by,
+        added_at=rfc3339(release.added_at_ms),
+    )

@@ -1,0 +1,85 @@
+"""Read which release of `bcd` an archive is. The command line does so before it signs, the API before it stores."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import io
+import json
+import re
+import tarfile
+import zlib
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.errors import Refused
+from bettercompute.protocol.limits import KIB, MIB
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.versions import release_order
+from bettercompute.text.quoting import shown
+
+# Several times a release with its Python. The API holds the file in memory.
+RELEASE_BYTES_MAX: Final = 128 * MIB
+UNPACKED_BYTES_MAX: Final = 8 * RELEASE_BYTES_MAX
+MANIFEST_BYTES_MAX: Final = 64 * KIB
+MANIFEST: Final = "release.json"
+PROGRAM: Final = "bin/bcd"
+
+_PLATFORM: Final = re.compile(r"linux-[a-z0-9_]{1,32}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReleaseFile:
+    """The hash of an archive, and what its `release.json` says."""
+
+    sha256: bytes
+    version: str
+    platform: str
+
+
+def read_release(file: bytes, *, name: str) -> ReleaseFile:
+    """Return which release a file is. Raises `Refused` for a file that is damaged, or is no release."""
+    if len(file) > RELEASE_BYTES_MAX:
+        raise _no_release(name, f"it is larger than {RELEASE_BYTES_MAX // MIB} MiB")
+    try:
+        _check_whole(file, name=name)
+        manifest = _manifest(file, name=name)
+    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError):
+        raise _no_release(name, "it is not a whole .tar.gz") from None
+    try:
+        content = json.loads(manifest)
+        version, platform = str(content["version"]), str(content["platform"])
+    except (ValueError, TypeError, KeyError, RecursionError):
+        raise _no_release(name, f"its {MANIFEST} is no JSON object with version and platform") from None
+    try:
+        release_order(version)
+    except ValueError as error:
+        raise _no_release(name, str(error)) from None
+    if not _PLATFORM.fullmatch(platform):
+        raise _no_release(name, f"{shown(platform)} is not a platform such as linux-x86_64")
+    return ReleaseFile(sha256=hashlib.sha256(file).digest(), version=version, platform=platform)
+
+
+def _check_whole(file: bytes, *, name: str) -> None:
+    """Read up to gzip's checksum, which tarfile does not reach."""
+    with gzip.open(io.BytesIO(file)) as unpacked:
+        while unpacked.read(MIB):
+            if unpacked.tell() > UNPACKED_BYTES_MAX:
+                raise _no_release(name, f"it unpacks to more than {UNPACKED_BYTES_MAX // MIB} MiB")
+
+
+def _manifest(file: bytes, *, name: str) -> bytes:
+    manifest, has_program = None, False
+    with tarfile.open(fileobj=io.BytesIO(file), mode="r:gz") as archive:
+        for member in archive:
+            path = member.name.removeprefix("./")
+            has_program |= path == PROGRAM
+            if path == MANIFEST and member.isfile() and (content := archive.extractfile(member)) is not None:
+                manifest = content.read(MANIFEST_BYTES_MAX)
+            if manifest is not None and has_program:
+                return manifest
+    raise _no_release(name, f"it has no {MANIFEST if manifest is None else PROGRAM} at its top")
+
+
+def _no_release(name: str, why: str) -> Refused:
+    return refuse(Reason.BAD_REQUEST, f"{name} is no release of bcd: {why}; `packaging/build-release` makes one")
