@@ -17,13 +17,13 @@ import structlog
 from bettercompute import telemetry
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS
 from bettercompute.rollouts import pace as pacing
 from bettercompute.rollouts import workflows
 from bettercompute.rollouts.pace import Ask, ChooseAgain, Halt, Over, Pace, Pause, Progress, RolloutState, WaitsFor
 from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
-    UNCHANGED,
     CommandSeen,
     End,
     PutBack,
@@ -49,6 +49,8 @@ log = structlog.get_logger("bettercompute.controllers.rollouts")
 NAME: Final = "rollouts"
 # Also runs when a command ends or a node connects.
 INTERVAL_MS: Final = 5_000
+# No notification tells of a node's report on its spec, which usually comes at once.
+REPORTS_INTERVAL_MS: Final = 200
 ACTOR: Final = "controller/rollouts"
 # A node that lost its session so recently gets its turn although the rollout stops waiting for those that are away.
 RECONNECT_MS: Final = 60_000
@@ -61,10 +63,16 @@ class RolloutController:
     """Takes one step in each open rollout."""
 
     name = NAME
-    interval_ms = INTERVAL_MS
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
+        self._reports_due_until_ms = 0
+
+    @property
+    def interval_ms(self) -> int:
+        """Return the time between two runs. It is short after sections were published."""
+        due = self._context.world.clock.monotonic_ms() < self._reports_due_until_ms
+        return REPORTS_INTERVAL_MS if due else INTERVAL_MS
 
     async def reconcile(self) -> bool:
         """Take a step in each open rollout. Return whether one of them can go on at once."""
@@ -75,7 +83,7 @@ class RolloutController:
 
     async def _step(self, transaction: Transaction, *, rollout_id: str) -> bool:
         rollout = await rollouts.lock(transaction, rollout_id=rollout_id)
-        if rollout is None:
+        if rollout is None or not _is_known(rollout):
             return False
         await self._follow(transaction, rollout)
         if rollout.state != RolloutState.RUNNING:
@@ -122,7 +130,7 @@ class RolloutController:
             rollout,
             state=WorkflowState.FAILED,
             reason="away",
-            message="the node had no session until the rollout stopped waiting for it",
+            message="the node could not be asked until the rollout stopped waiting for it",
             away_ms=RECONNECT_MS,
         )
         await services.cancel_commands(
@@ -202,7 +210,7 @@ class RolloutController:
         if started:
             await rollouts.start(transaction, rollout, started)
         await self._store(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
-        return len(started) < len(nodes)
+        return len(started) < len(nodes) or all(node.data.get("unchanged") for node in started)
 
     async def _send_commands(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
@@ -263,10 +271,10 @@ class RolloutController:
     async def _publish_sections(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Set the sections of these nodes. Those that have them already are skipped."""
+        """Set the sections of these nodes. One that has them already is judged by its report too: it may fail."""
         _, spec = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
         wanted = messages.NodeSpec.FromString(spec)
-        started, same = [], []
+        started = []
         for node in nodes:
             result = await set_spec_in(
                 self._context,
@@ -276,19 +284,9 @@ class RolloutController:
                 issued_by=rollout.created_by,
                 why=rollout.why or f"rollout {rollout.rollout_id}",
             )
-            if result.changed:
-                data = {"generation": result.generation}
-                started.append(StartedNode(workflow_id=node.workflow_id, data=data))
-            else:
-                same.append(
-                    EndedNode(
-                        workflow_id=node.workflow_id,
-                        state=WorkflowState.SKIPPED,
-                        reason=UNCHANGED,
-                        message="the node's spec was like this already",
-                    )
-                )
-        await rollouts.end_workflows(transaction, rollout, same)
+            data = {"generation": result.generation, "unchanged": not result.changed}
+            started.append(StartedNode(workflow_id=node.workflow_id, data=data))
+        self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
         return started
 
     async def _halt(self, transaction: Transaction, rollout: StoredRollout, *, reason: str, message: str) -> None:
@@ -324,6 +322,15 @@ class RolloutController:
         )
 
 
+def _is_known(rollout: StoredRollout) -> bool:
+    """Say whether this release can lead the rollout. During an upgrade, a newer one may have begun it."""
+    return (
+        rollout.type in set(WorkflowType)
+        and (not rollout.kind or rollout.kind in KINDS)
+        and all(name in messages.NodeSpec.DESCRIPTOR.fields_by_name for name in rollout.sections)
+    )
+
+
 def pace_of(rollout: StoredRollout) -> Pace:
     """Return the limits of a rollout."""
     return Pace(
@@ -353,7 +360,10 @@ def section_seen(report: messages.StatusReport, sections: Sequence[str], *, gene
     states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[name].number) for name in sections]
     for state in states:
         if state is not None and state.convergence in _NOT_CONVERGING:
-            return SectionSeen(failed=True, reason=state.reason, message=state.message)
+            unsupported = state.convergence == messages.SECTION_CONVERGENCE_UNSUPPORTED  # its reason is only a number
+            return SectionSeen(
+                failed=True, reason="unsupported" if unsupported else state.reason, message=state.message
+            )
     return SectionSeen(
         converged=all(
             state is not None and state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states
@@ -370,6 +380,7 @@ def _seen(rollout: StoredRollout, node: RunningNode) -> Seen:
     if rollout.type == WorkflowType.SPEC:
         report = messages.StatusReport.FromString(node.report or b"")
         section = section_seen(report, rollout.sections, generation=int(node.data.get("generation", 0)))
+        section = replace(section, unchanged=bool(node.data.get("unchanged")))
     return Seen(
         now_ms=rollout.now_ms,
         started_at_ms=node.started_at_ms,

@@ -67,7 +67,7 @@ class Progress:
     ready: int = 0
     """Nodes that wait and can be asked now."""
     waiting: int = 0
-    """All nodes that wait."""
+    """Nodes that wait, ready or not. The store stops counting once it has found some."""
     running: int = 0
     failed: int = 0
     ever_failed: int = 0
@@ -82,10 +82,12 @@ class Progress:
     canaries_declined: int = 0
     """Canaries that were skipped without having the change, such as pinned ones. They prove nothing."""
     canaries_forgiven: int = 0
-    """Canaries that did not succeed, and a person went on."""
+    """Canaries that did not succeed or were lost, and a person went on."""
     canaries_lost: int = 0
     """Good canaries without a session now."""
     last_canary_ended_at_ms: int = 0
+    others_asked: bool = False
+    """The canaries have passed, and other nodes have followed."""
     unapproved: bool = False
 
 
@@ -169,7 +171,7 @@ def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> 
     soaked_ms = progress.last_canary_ended_at_ms + pace.soak_ms
     if now_ms < soaked_ms:
         return Pause(WaitsFor.SOAK, soaked_ms)
-    if not progress.canaries_lost:
+    if not progress.canaries_lost or progress.others_asked:
         return None
     if now_ms < soaked_ms + CANARY_RETURN_MS:
         return Pause(WaitsFor.CANARIES, soaked_ms + CANARY_RETURN_MS)

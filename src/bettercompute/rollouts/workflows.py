@@ -62,6 +62,8 @@ class SectionSeen:
 
     converged: bool = False
     failed: bool = False
+    unchanged: bool = False
+    """The node's spec had the section before."""
     reason: str = ""
     message: str = ""
 
@@ -154,6 +156,8 @@ def _after_upgrade(seen: Seen) -> Step:
 
 def _after_section(seen: Seen) -> Step:
     section = seen.section or SectionSeen()
+    if section.converged and section.unchanged:
+        return End(WorkflowState.SKIPPED, UNCHANGED, "the node's spec was like this already")
     if section.converged:
         return End(WorkflowState.SUCCEEDED)
     if section.failed:

@@ -40,6 +40,7 @@ from bettercompute.text.quoting import shown
 RUNNING_MAX: Final = 100
 SPEC_ROLES: Final = frozenset({"node", "site"})
 
+_NO_CANARY: Final = frozenset({"", "0", "0%"})
 _SHARE = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
 
 
@@ -161,6 +162,8 @@ async def resume(
                 f"approvers have signed the commands of {rollout_id}, and a node runs each once: begin a new run for "
                 "the nodes that failed",
             )
+        if found.state != RolloutState.RUNNING:
+            await _check_room(transaction)
         await _set_limits(transaction, found, max_concurrency=max_concurrency, max_failures=max_failures)
         if retry_failed:
             await rollouts.retry_failed(transaction, found)
@@ -251,14 +254,18 @@ def share_of(text: str, total: int, *, name: str) -> int:
     return int(found[1]) * total // 100 if found[2] else int(found[1])
 
 
-async def _begin(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> str:
+async def _check_room(transaction: Transaction) -> None:
     if await rollouts.count_running(transaction) >= RUNNING_MAX:
         raise refuse(
             Reason.CONFLICT,
             f"{RUNNING_MAX} rollouts are running, which is the most: `better-compute rollouts list` shows them; cancel "
             "one, or pause it",
         )
-    if request.soak_ms and not request.canary.strip():
+
+
+async def _begin(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> str:
+    await _check_room(transaction)
+    if request.soak_ms and request.canary.strip() in _NO_CANARY:
         raise refuse(Reason.BAD_REQUEST, "soak_ms watches the nodes that go first: name them by canary, as 1 or 10%")
     rollout_id = context.world.ids.uuid7()
     plan = await _plan(context, transaction, request)
@@ -468,7 +475,7 @@ def _check_window(request: RolloutRequest, *, timeout_ms: int, now_ms: int) -> N
 async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Plan) -> tuple[int, frozenset[str]]:
     """Return how many nodes go first, and their ids where a selector names them."""
     text = request.canary.strip()
-    if not text:
+    if text in _NO_CANARY:
         return 0, frozenset()
     if _SHARE.fullmatch(text):
         return max(1, share_of(text, len(plan.nodes), name="canary")), frozenset()
@@ -495,7 +502,7 @@ async def _set_limits(
     if max_failures is not None:
         failures_max = share_of(max_failures, total, name="max_failures")
     # Nodes that are away get as long again as they had, unless approvers have signed a deadline.
-    waits_ms = found.not_after_ms - found.created_at_ms
+    waits_ms = min(found.not_after_ms - found.created_at_ms, MAX_NOT_AFTER_MS)
     not_after_ms = found.not_after_ms if found.held else max(found.not_after_ms, found.now_ms + waits_ms)
     await rollouts.set_limits(
         transaction,

@@ -361,6 +361,14 @@ async def end_waiting(
     return [row["command_id"] for row in rows if row["command_id"] is not None]
 
 
+async def forget_node(transaction: Transaction, *, node_id: str) -> None:
+    """Cancel what waits for a node that this transaction has removed. Another machine may join under its name."""
+    for row in await transaction.fetch("rollouts.waiting_for", node_id=node_id):
+        rollout = await lock_waiting(transaction, rollout_id=row["rollout_id"])
+        if rollout is not None and await end_forgotten(transaction, rollout):
+            await touch(transaction, rollout_id=rollout.rollout_id)
+
+
 async def end_forgotten(transaction: Transaction, rollout: StoredRollout) -> int:
     """End the work on nodes that were forgotten, and return how many."""
     rows = await transaction.fetch(

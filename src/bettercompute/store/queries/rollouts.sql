@@ -74,7 +74,15 @@ SELECT count(*) AS nodes FROM workflows w LEFT JOIN nodes n ON n.node_id = w.sub
 SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'halted' ORDER BY rollout_id DESC;
 
 -- name: rollouts.progress
--- other: read under the rollout's lock
+-- other: read under the rollout's lock, at each step; of the thousands that wait or have succeeded it reads one each
+WITH telling AS (
+  SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('running', 'failed', 'cancelled')
+  UNION ALL
+  SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('waiting', 'succeeded', 'skipped') AND canary
+  UNION ALL
+  SELECT one.* FROM unnest(ARRAY['waiting', 'succeeded', 'skipped']) AS many (state) CROSS JOIN LATERAL (
+    SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state = many.state AND NOT canary
+     ORDER BY tries DESC LIMIT 1) one)
 SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.state = 'running') AS running,
        count(*) FILTER (WHERE w.state = 'failed' AND NOT w.forgiven AND w.reason <> 'away') AS failed,
@@ -89,8 +97,9 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.canary AND w.forgiven) AS canaries_forgiven,
        count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
          SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
-       coalesce(to_ms(max(w.ended_at) FILTER (WHERE w.canary)), 0) AS last_canary_ended_at_ms
-  FROM workflows w WHERE w.rollout_id = :rollout_id;
+       coalesce(to_ms(max(w.ended_at) FILTER (WHERE w.canary)), 0) AS last_canary_ended_at_ms,
+       coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS others_asked
+  FROM telling w;
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; nodes that wait and can be asked now, in the order of their turns
@@ -151,9 +160,14 @@ UPDATE workflows w
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
    AND (:away_ms::bigint IS NULL OR NOT EXISTS (
           SELECT FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
-           WHERE n.node_id = w.subject
+           WHERE n.node_id = w.subject AND (NOT s.upgrade_only OR w.type = 'upgrade')
              AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:away_ms::bigint))))
 RETURNING w.command_id;
+
+-- name: rollouts.waiting_for
+-- other: read when a node is forgotten
+SELECT r.rollout_id FROM rollouts r JOIN workflows w ON w.rollout_id = r.rollout_id AND w.subject = :node_id
+ WHERE r.ended_at IS NULL AND w.state = 'waiting' ORDER BY r.rollout_id;
 
 -- name: rollouts.end_forgotten
 -- other: under the rollout's lock; a node that was removed will not come back
@@ -180,10 +194,11 @@ SELECT s.node_id FROM node_sessions s
    AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running');
 
 -- name: rollouts.forgive
--- other: a person resumes the rollout; skipped canaries too, if it has halted because of them
+-- other: a person resumes the rollout
 UPDATE workflows w SET forgiven = true FROM rollouts r
  WHERE r.rollout_id = :rollout_id AND w.rollout_id = r.rollout_id
-   AND (w.state IN ('failed', 'cancelled') OR w.canary AND w.state = 'skipped' AND r.reason = 'no-canary');
+   AND (w.state IN ('failed', 'cancelled')
+        OR r.reason IN ('canary-lost', 'no-canary') AND w.canary AND w.state IN ('succeeded', 'skipped'));
 
 -- name: rollouts.retry_failed
 -- other: a person resumes the rollout; nodes that were away have not failed, and get another turn too
