@@ -24,6 +24,8 @@ SMALL = {
     "approver_sets": "changes of the set",
     "api_sessions": "operators who are signed in",
     "api_tokens": "operators and their programs",
+    "releases": "versions of bcd, up to 100",
+    "release_pieces": "the same",
     "schema_migrations": "releases",
     "schema_migrations_lock": "nothing: no row",
 }

@@ -169,7 +169,7 @@ def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> 
             return ChooseAgain()
         return Halt("no-canary", "no canary has done it")
     soaked_ms = progress.last_canary_ended_at_ms + pace.soak_ms
-    if now_ms < soaked_ms:
+    if pace.soak_ms and now_ms < soaked_ms:  # a canary that ends in this step ends after `now_ms`
         return Pause(WaitsFor.SOAK, soaked_ms)
     if not progress.canaries_lost or progress.others_asked:
         return None
