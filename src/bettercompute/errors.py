@@ -1,4 +1,4 @@
-"""Errors by who must act: the peer (`Refused`), nobody but time (`Unavailable`), or us (`Bug`).
+"""Three kinds of error: the caller must act (`Refused`), a retry may help (`Unavailable`), or we erred (`Bug`).
 
 Each has a gRPC status number (`protocol.statuses.Status`), a short stable reason code (`x-bc-reason`), and a sentence
 with the thing, the value, the limit and the cure. Some say when to retry.
@@ -26,7 +26,7 @@ class Refused(BetterComputeError):
 
 
 class Unavailable(BetterComputeError):
-    """A passing fault: the same request may succeed later without any change."""
+    """A temporary fault: the same request may succeed later without any change."""
 
     def __init__(self, message: str, *, reason: str = "unavailable", pushback_ms: int | None = None) -> None:
         super().__init__(message, status=STATUS_UNAVAILABLE, reason=reason, pushback_ms=pushback_ms)

@@ -1,7 +1,7 @@
 """Former names of modules, classes and functions: programs that import them go on working.
 
-Commit 355928f is the first release. What has another name since then stands in these tables, and nowhere else: an
-import of a former module, or of a former name from a module, finds the object under its present name.
+Commit 355928f is the first release. Only these tables list the names that have changed since. An import of a former
+module or name returns the object under its present name.
 """
 
 from __future__ import annotations
@@ -170,6 +170,7 @@ NAMES = {
     "delivery.spec_generations.Circumstances": "delivery.spec_generations.SpecContext",
     "delivery.waiting.Reason": "delivery.pending_reasons.PendingReason",
     "delivery.waiting.Wait": "delivery.pending_reasons.WaitingFor",
+    "foreign_logs.take_in": "logs.libraries.forward_records",
     "gateway.accept.Acceptor": "gateway.router.CallRouter",
     "gateway.accept.Lives": "gateway.gateway.Gateway",
     "gateway.fence.Fence": "gateway.fence.LeaseFence",
@@ -328,13 +329,13 @@ NAMES = {
 
 
 class _FormerModule:
-    """Loads nothing: the names of a former module are looked up where they are."""
+    """The loader of a module that has moved. The module is empty and forwards each name."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:  # noqa: ARG002 - the import system's signature
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        _answer_for(module)
+        _resolve_former_names(module)
 
 
 class _FormerNames:
@@ -356,14 +357,14 @@ class _FormerNames:
 
         def exec_module(module: ModuleType) -> None:
             execute(module)
-            _answer_for(module)
+            _resolve_former_names(module)
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign] # this loader's only
         return spec
 
 
-def _answer_for(module: ModuleType) -> None:
-    """Have a module find its former names."""
+def _resolve_former_names(module: ModuleType) -> None:
+    """Give a module a `__getattr__` that resolves its former names."""
     short = module.__name__.partition(".")[2]
 
     def find(name: str) -> Any:
@@ -382,6 +383,6 @@ def _answer_for(module: ModuleType) -> None:
 
 
 def install() -> None:
-    """Have imports find former names; asked for by the package itself."""
+    """Register the finder of former names. The package calls this when it is imported."""
     if not any(isinstance(finder, _FormerNames) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _FormerNames())  # type: ignore[arg-type] # it has what is asked for
+        sys.meta_path.insert(0, _FormerNames())  # type: ignore[arg-type] # a finder needs only find_spec

@@ -28,7 +28,7 @@ class SystemClock:
 
 
 class SystemDice:
-    """A generator of its own, seeded from the kernel."""
+    """A private random number generator, seeded from the kernel."""
 
     def __init__(self) -> None:
         self._random = random.Random(os.urandom(32))  # noqa: S311 - jitter, not secrets
@@ -54,7 +54,7 @@ class SystemIds:
         stamp = (time.time_ns() // 1_000_000 << 12) | (drawn >> 64 & 0x7FF)
         self._last = stamp = max(stamp, self._last + 1)
         value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | (drawn & (1 << 62) - 1)
-        # Written out: `uuid.UUID` costs four times as much, and each event and command has an id.
+        # Formatted by hand: `uuid.UUID` costs four times as much, and each event and command has an id.
         digits = f"{value:032x}"
         return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 

@@ -1,4 +1,4 @@
-"""What the API's routes are given."""
+"""The dependencies of the API's routes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from bettercompute.services.workload_tokens import WorkloadTokenIssuer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiContext(ServiceContext):
-    """One per process."""
+    """The services and settings that all routes of a process share."""
 
     finished: FinishedFeed
     registry: CollectorRegistry

@@ -1,6 +1,6 @@
-"""`/v1/gateways`: the gateways by their leases, and the wish that one gives its sessions away.
+"""`/v1/gateways`: list the gateways, and drain one.
 
-Asking twice changes nothing, so no idempotency key is needed; the gateway follows within a renewal of its lease.
+A repeated request changes nothing, so it needs no idempotency key. The gateway sees it at its next lease renewal.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ router = APIRouter(prefix="/v1/gateways", tags=["gateways"])
 
 
 class GatewayShape(BaseModel):
-    """A gateway by its lease."""
+    """A gateway, as of its last lease renewal."""
 
     gateway_id: str
     live: bool
@@ -40,7 +40,7 @@ class GatewayShape(BaseModel):
 
 
 class GatewayDetail(GatewayShape):
-    """A gateway with the nodes whose session is its own by their rows: exact, where `sessions` is a renewal old."""
+    """A gateway and its connected nodes. The nodes are current; `sessions` may lag by one lease renewal."""
 
     nodes: int
     node_ids: list[str]

@@ -131,10 +131,10 @@ def _signature(review: Review, key: Any) -> dict[str, str]:
 
 
 def _print_review(review: Review, offered: dict[str, Any], *, everything: bool) -> None:
-    """Say what is approved. On standard error: it is what the question below it is about."""
+    """Print the batch on standard error, where the confirmation prompt follows."""
     from bettercompute.cli.durations import format_age
 
-    approval, shown = review.approval, partial(output.printable, keep="")  # a line break in a name is no line of ours
+    approval, shown = review.approval, partial(output.printable, keep="")  # a name must not fake a line of output
     nodes_shown = len(review.node_ids) if everything else NODES_SHOWN_MAX
     payloads_shown = len(review.payloads) if everything else PAYLOADS_SHOWN_MAX
     names = shown(", ".join(review.node_ids[:nodes_shown]))

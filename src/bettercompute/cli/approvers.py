@@ -76,7 +76,7 @@ def propose(
     if nobody == bool(approver):
         output.fail("name the approvers: --approver NAME=FILE, all of the new set; or --nobody", code=2)
     body: dict[str, Any] = {
-        "approvers": [_named(text) for text in approver or []],
+        "approvers": [_parse_approver(text) for text in approver or []],
         "threshold": threshold,
         "tiers": [] if nobody else [_tier(name) for name in tier or TIERS],
         "unbatched_per_hour": unbatched_per_hour,
@@ -84,7 +84,7 @@ def propose(
     }
     client = output.run(lambda: ApiClient.from_environment(api))
     shown = output.run(lambda: client.post("/v1/approvers/proposal", body))
-    _tell(shown, json=json)
+    _print_sets(shown, json=json)
 
 
 @app.command()
@@ -111,17 +111,17 @@ def sign(
     approver_keys.confirm("Sign this set?", yes=yes)
     signature = signatures.sign(own, approvers.signing_input(trust_domain=shown["trust_domain"]))
     body = {"epoch": target["epoch"], "signature": base64.b64encode(signature.SerializeToString()).decode()}
-    _tell(output.run(lambda: client.post("/v1/approvers/signatures", body)), json=json)
+    _print_sets(output.run(lambda: client.post("/v1/approvers/signatures", body)), json=json)
 
 
 @app.command()
 def withdraw(api: Api = None, json: Json = False) -> None:
     """Withdraw the proposed set."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    _tell(output.run(lambda: client.delete("/v1/approvers/proposal")), json=json)
+    _print_sets(output.run(lambda: client.delete("/v1/approvers/proposal")), json=json)
 
 
-def _tell(shown: dict[str, Any], *, json: bool) -> None:
+def _print_sets(shown: dict[str, Any], *, json: bool) -> None:
     if json:
         output.print_json(shown)
         return
@@ -151,7 +151,7 @@ def _print_set(one: dict[str, Any]) -> None:
 
 
 def _print_change(before: dict[str, Any] | None, after: dict[str, Any], *, trust_domain: str) -> None:
-    """Say in words what signing the set brings about."""
+    """Print the changes that the proposed set makes."""
     had = {} if before is None else {approver["kid"]: _name(approver) for approver in before["approvers"]}
     has = {approver["kid"]: _name(approver) for approver in after["approvers"]}
     output.note(f"You are asked to sign the approver set of epoch {after['epoch']} of {trust_domain}.")
@@ -166,7 +166,7 @@ def _print_change(before: dict[str, Any] | None, after: dict[str, Any], *, trust
 
 
 def _set_of(shown: dict[str, Any]) -> Any:
-    """Return the set that the words describe: what is signed is made of what is shown, not of what the API computed."""
+    """Build the set from the displayed fields, so that approvers sign what they see, not bytes from the API."""
     from bettercompute.pki import quorum
 
     keys = [base64.b64decode(approver["public_key"]) for approver in shown["approvers"]]
@@ -184,7 +184,7 @@ def _set_of(shown: dict[str, Any]) -> Any:
     )
 
 
-def _named(text: str) -> dict[str, str]:
+def _parse_approver(text: str) -> dict[str, str]:
     name, _, file = text.partition("=")
     if not name or not file:
         output.fail(f"--approver {text!r}: write NAME=FILE, the approver's .pub file", code=2)
@@ -199,7 +199,7 @@ def _tier(name: str) -> int:
 
 def _name(approver: dict[str, Any]) -> str:
     kid = approver["kid"][:KID_CHARACTERS]
-    name = output.printable(approver["name"], keep="")  # a line break in it is no line of ours
+    name = output.printable(approver["name"], keep="")  # a name must not fake a line of output
     return f"{name} ({kid})" if name else kid
 
 

@@ -1,6 +1,6 @@
-"""Where the command line writes to people: plain text, or by rich where it is a terminal.
+"""Output for people: rich formats it on a terminal, elsewhere it is plain text.
 
-rich takes longer to import than most commands work, so that it is loaded for what needs it only.
+Importing rich takes longer than most commands run, so it is imported on first use.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from bettercompute.system import environment
 if TYPE_CHECKING:
     from rich.console import Console
 
-# With each of them rich draws as on a terminal where there is none.
+# Each of these variables makes rich treat a pipe as a terminal.
 _AS_TERMINAL = ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE")
 
 
@@ -39,7 +39,7 @@ class Terminal:
         return self.rich.width
 
     def print(self, *objects: Any, end: str = "\n", **options: Any) -> None:
-        """Print as rich does, texts without control characters."""
+        """Print like rich, but keep control characters in texts from the terminal."""
         shown = [printable(one, keep="\t\n") if isinstance(one, str) else one for one in objects]
         stream = sys.stderr if self._stderr else sys.stdout
         plain = not stream.isatty() and not any(environment().get(name) for name in _AS_TERMINAL)

@@ -77,7 +77,7 @@ class LivenessController:
 
     async def reconcile(self) -> bool:
         """Check all sessions that may be over."""
-        watch = await self._look_at_the_clock()
+        watch = await self._record_run()
         after = ""
         while True:
             overdue = await store.overdue(
@@ -87,7 +87,7 @@ class LivenessController:
                 lost_after_ms=rules.GATEWAY_LOST_AFTER_MS,
                 stale_after_ms=rules.stale_after_ms(rules.HEARTBEAT_INTERVAL_MS),
             )
-            await self._write_lost(decide(overdue, (), watch, monotonic_ms=self._world.clock.monotonic_ms()))
+            await self._mark_disconnected(decide(overdue, (), watch, monotonic_ms=self._world.clock.monotonic_ms()))
             if len(overdue) < PAGE:
                 break
             after = overdue[-1].node_id
@@ -95,10 +95,10 @@ class LivenessController:
             self._database, page_size=PAGE, unreachable_after_ms=rules.UNREACHABLE_AFTER_MS
         )
         decision = decide((), away, watch, monotonic_ms=self._world.clock.monotonic_ms())
-        await self._write_away(decision)
+        await self._mark_unreachable(decision)
         return len(decision.away) == PAGE
 
-    async def _look_at_the_clock(self) -> Watch:
+    async def _record_run(self) -> Watch:
         """Record this run, and start a grace period if the last run was long ago."""
         monotonic_ms = self._world.clock.monotonic_ms()
         last = await controller_runs.get(self._database, name=NAME)
@@ -123,7 +123,7 @@ class LivenessController:
         self._watch = watch
         return watch
 
-    async def _write_lost(self, decision: Decision) -> None:
+    async def _mark_disconnected(self, decision: Decision) -> None:
         if not decision.lost:
             return
         lost = [
@@ -147,7 +147,7 @@ class LivenessController:
             marked = await store.mark_disconnected(transaction, lost, event_type=telemetry.EVENT_NODE_DISCONNECTED)
         log.info("nodes disconnected", nodes=len(marked), gateways=sorted(decision.retired_gateways))
 
-    async def _write_away(self, decision: Decision) -> None:
+    async def _mark_unreachable(self, decision: Decision) -> None:
         if not decision.away:
             return
         away = [

@@ -14,7 +14,7 @@ log = structlog.get_logger("bettercompute.controllers.retention")
 NAME = "retention"
 INTERVAL_MS = 60_000
 BATCH = 1_000
-# Each may have the rows of 20,000 nodes.
+# One rollout may have the rows of 20,000 nodes.
 ROLLOUTS_BATCH = 10
 DAY_MS = 86_400_000
 

@@ -36,7 +36,7 @@ def set_up(settings: LogSettings, *, stream: TextIO | None = None) -> None:
         logger_factory=structlog.WriteLoggerFactory(file=out),
         cache_logger_on_first_use=False,
     )
-    libraries.take_in()
+    libraries.forward_records()
 
 
 def _without_none(_: object, __: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:

@@ -1,7 +1,8 @@
 """Inventory sections are compared by their hashes, and only changed ones are sent.
 
 Hello and some heartbeats carry one hash per section. The gateway requests sections that it does not have with this
-hash. The inventory counts once every stored section has the reported hash. See docs/delivery.md, "Inventory and desired
+hash. The inventory is current once every stored section has the reported hash. See docs/delivery.md, "Inventory and
+desired
 state".
 """
 
@@ -25,5 +26,5 @@ def changed_sections(*, before: Mapping[str, bytes], after: Mapping[str, bytes])
 
 
 def agree(*, stored: Mapping[str, bytes], reported: Mapping[str, bytes]) -> bool:
-    """Say whether the stored sections have the reported hashes: only then the inventory counts."""
+    """Return whether the stored sections have the reported hashes, so that the inventory is current."""
     return all(stored.get(name) == sha256 for name, sha256 in reported.items())

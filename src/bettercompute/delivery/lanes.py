@@ -1,4 +1,4 @@
-"""Lanes bound the commands of a node at one time: each command holds a credit of its lane.
+"""Lanes limit how many commands a node runs at once: each command holds a credit of its lane.
 
 A command holds its credit from its sending until the daemon *sends* the terminal update. Both ends count on their own.
 A heartbeat carries the free credits of each lane and the number of commands received on this stream. Frames are
@@ -16,7 +16,7 @@ from bettercompute.protocol.limits import BULK_CREDITS, CONTROL_CREDITS, SCRIPT_
 
 
 class Lane(IntEnum):
-    """A queue of commands of one node; the numbers of the wire."""
+    """A queue of commands of one node. The values are those of the protocol."""
 
     CONTROL = 1
     BULK = 2

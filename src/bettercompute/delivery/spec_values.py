@@ -33,7 +33,7 @@ TUNNELS_MAX: Final = 16
 ENVIRONMENT_NAMES_MAX: Final = 256
 # Two page sizes on each of 64 NUMA nodes and some to spare.
 HUGE_PAGE_ENTRIES_MAX: Final = 160
-# The smallest (arm64 with 4 KiB pages) and the largest (arm64 with 64 KiB pages) that a Linux kernel has.
+# The smallest and the largest huge page of Linux (arm64 with 4 KiB and with 64 KiB base pages).
 HUGE_PAGE_BYTES_MIN: Final = 64 * KIB
 HUGE_PAGE_BYTES_MAX: Final = 16 * 1024 * MIB
 # 64 TiB of the usual 2 MiB pages.

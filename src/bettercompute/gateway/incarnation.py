@@ -1,8 +1,8 @@
 """One gateway id between its first lease and its retirement: its sessions, and the loops that serve them.
 
-A retired id never serves again: the gateway then drops this incarnation and begins another under a new id. The watch
-ticks for the lease's thread, measures the loop's lag, and drops the sessions of an earlier lease term before the next
-term admits any.
+A retired id never serves again: the gateway then drops this incarnation and begins another under a new id. A watch task
+shows the lease's thread that the event loop is alive, and measures the loop's lag. It also drops the sessions of an
+earlier lease term before the next term admits any.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ class GatewayIncarnation:
     # Start and stop
 
     def start(self) -> None:
-        """Take up the lease and start the loops."""
+        """Acquire the lease and start the loops."""
         self._holder.start()
         for name, work in (
             ("watch", self._watch()),
@@ -178,9 +178,9 @@ class GatewayIncarnation:
             self._tasks.append(task)
 
     def _loop_ended(self, task: asyncio.Task[None]) -> None:
-        """Give the id up when one of its loops has failed: its sessions must go where they are served.
+        """Retire the id if one of its loops has failed, so that its nodes reconnect to a working gateway.
 
-        Only a fault of ours ends a loop. The next incarnation starts from what the database holds.
+        Only a bug ends a loop. The next incarnation starts from what the database holds.
         """
         if not task.cancelled() and (error := task.exception()) is not None:
             log.critical("loop failed: this gateway id is given up", loop=task.get_name(), exc_info=error)
@@ -206,7 +206,7 @@ class GatewayIncarnation:
     def _enforce_fence(self) -> None:
         """Drop the sessions of earlier lease terms, then let the present one admit.
 
-        They are searched for only when the fence has moved: a session that opens later asks the fence itself.
+        This scan runs only when the lease term has changed. A session that opens later checks the fence itself.
         """
         if not self.fence.trusted() or self.fence.lease_term != self._enforced_term:
             self._enforced_term = self.fence.lease_term
@@ -222,7 +222,7 @@ class GatewayIncarnation:
         wanted = self.lease_row.drain_requested_by is not None
         if wanted != self.handover.draining:
             self.handover.drain(wanted)
-            # The row says so at once, so that the others send no session here.
+            # Publish the drain at once, so that other gateways send no session here.
             self._holder.poke()
 
     async def stop(self) -> None:
@@ -232,14 +232,14 @@ class GatewayIncarnation:
             session.handle(GatewayStopping())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_WAIT_S):
-                await self._written()
+                await self._flush_writes()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._holder.stop()
         self.ended.set()
 
-    async def _written(self) -> None:
+    async def _flush_writes(self) -> None:
         await self.hellos.idle()
         while self.fence.trusted() and not self._disconnects.idle:
             await self._disconnects.progress()
@@ -270,7 +270,7 @@ class GatewayIncarnation:
         return GatewayState.FENCED if self.fence.retired else GatewayState.NO_LEASE
 
     def gateway_facts(self, *, peer: Peer, trust_version: int) -> GatewayFacts:
-        """Return the gateway's part of what decides a Hello."""
+        """Return the facts about this gateway that the rules for a Hello need."""
         return GatewayFacts(
             gateway_id=self.lease.gateway_id,
             session_id=self._world.ids.uuid7(),
@@ -289,7 +289,7 @@ class GatewayIncarnation:
         )
 
     def _session_closed(self, session: LiveSession, end: Close) -> None:
-        """Drop a session that has ended; write its end when its row is still its own."""
+        """Drop a session that has ended. Record its disconnect unless a newer session has replaced it."""
         self.registry.remove(session)
         self._metrics.closes.labels(reason=str(end.reason)).inc()
         log.info(

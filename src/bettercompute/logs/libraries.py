@@ -30,7 +30,7 @@ class ForeignLogs(logging.Handler):
         )
 
 
-def take_in() -> None:
+def forward_records() -> None:
     """Forward all records of libraries from level WARNING. Can be called repeatedly."""
     root = logging.getLogger()
     for handler in [handler for handler in root.handlers if isinstance(handler, ForeignLogs)]:

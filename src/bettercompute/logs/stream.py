@@ -62,13 +62,13 @@ class _Dropping(io.RawIOBase):
             report = (
                 b'{"event": "log lines could not be written", "level": "warning", "lost": %d}\n' % self._lost_writes
             )
-        if self._written(report + data):
+        if self._try_write(report + data):
             self._lost_writes = 0
         else:
             self._lost_writes += 1
         return len(data)
 
-    def _written(self, data: bytes) -> bool:
+    def _try_write(self, data: bytes) -> bool:
         left = memoryview(data)
         try:
             while left:

@@ -70,7 +70,7 @@ def check_new_key(
 ) -> None:
     """If a certificate names a TPM's attestation key, check that this key certifies the next node key.
 
-    Otherwise a copy of the disk could replace a key that no copy has. Refuses with ATTESTATION.
+    Otherwise a copy of the disk could replace the TPM's key with a key in a file. Refuses with ATTESTATION.
     """
     expected = certificate.identity.attestation_key_sha256
     if expected is None:

@@ -67,7 +67,7 @@ class HttpServer:
             http=protocol or "auto",
             ws="none" if websocket_bytes_max is None else _websocket_protocol(),
             ws_max_size=websocket_bytes_max or 0,
-            # Tunnels carry what is compressed or encrypted already, or keystrokes.
+            # Compression gains nothing: tunnels carry compressed or encrypted data, or keystrokes.
             ws_per_message_deflate=False,
             # A client that does not read for a while answers no ping. The application decides when it is gone.
             ws_ping_timeout=None,

@@ -39,4 +39,4 @@ def configure(*, level: str = "info") -> None:
     )
     for name in QUIET:
         logging.getLogger(name).setLevel(logging.WARNING)
-    libraries.take_in()
+    libraries.forward_records()

@@ -40,13 +40,13 @@ class Request:
 
     @property
     def sha256(self) -> bytes:
-        """What the request is known by."""
+        """The digest that identifies the request."""
         return sha256(self.csr_der)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IssuedIdentity:
-    """A certificate that is recorded, and of which identity of its node it is."""
+    """A recorded certificate and the identity generation of its node."""
 
     node: NodeIdentity
     serial: str
@@ -55,7 +55,7 @@ class IssuedIdentity:
 
     @classmethod
     def of(cls, stored: StoredCertificate) -> IssuedIdentity:
-        """Return what was issued, byte by byte."""
+        """Return a stored certificate exactly as it was issued."""
         chain_der = certificates.chain_from_pem(stored.chain)
         return cls(
             node=identity_of(certificates.load_certificate(chain_der[0])),
@@ -66,7 +66,7 @@ class IssuedIdentity:
 
 
 def check_request(csr_der: bytes) -> Request:
-    """Check a certificate request; refuse INVALID_ARGUMENT a bad one."""
+    """Check a certificate request. Refuse an invalid one with INVALID_ARGUMENT."""
     return Request(csr_der=csr_der, public_key=certificates.check_csr(csr_der))
 
 
@@ -80,7 +80,7 @@ class Issuer:
 
     @property
     def keys(self) -> ServiceKeys:
-        """The keys in use, as of the last refresh of their source: each transaction begins with one."""
+        """The current keys. They are refreshed at the start of each transaction."""
         return self.source.held()
 
     async def admit(
@@ -175,7 +175,7 @@ class Issuer:
         )
 
     def trust_for(self, signed_trust: bytes, *, sealed_to: ec.EllipticCurvePublicKey | None) -> bytes:
-        """Return the published bundle as a caller can verify it: its bytes, signed by the key that the caller pins.
+        """Return the published trust bundle, signed with the key that the caller pins.
 
         While the join keys are being rotated bundles are signed by the older key, which a new token does not name.
         """
@@ -206,7 +206,7 @@ class Issuer:
         return body.SerializeToString(deterministic=True)
 
     def sign(self, body: bytes, *, sealed_to: ec.EllipticCurvePublicKey | None = None) -> messages.Signature:
-        """Sign a response body, so that the gateway which relays it cannot alter it, by the key that the caller knows.
+        """Sign a response body with the key that the caller knows, so that the relaying gateway cannot alter it.
 
         `sealed_to` is the key to which its join token was sealed; without one the caller holds a trust bundle.
         """
@@ -226,12 +226,12 @@ async def answered_before(
 
 
 async def issued_before(transaction: Transaction, *, node_id: str, request: Request) -> StoredCertificate | None:
-    """Return what this node got for this very request, whatever has become of it."""
+    """Return the certificate that this node got for this request, even if it is no longer valid."""
     return await stored_certificates.find_by_request(transaction, node_id=node_id, csr_sha256=request.sha256)
 
 
 def check_still_good(stored: StoredCertificate, *, identity_generation: int, now_ms: int) -> None:
-    """Refuse UNAUTHENTICATED a certificate that was revoked, replaced or outlived, and say which."""
+    """Refuse a revoked, replaced or expired certificate with UNAUTHENTICATED and the cause."""
     what = f"certificate {stored.serial} of node {stored.node_id}"
     if stored.revoked_at_ms is not None:
         raise refuse(Reason.REVOKED, f"{what} was revoked ({stored.revocation_reason}): join again with a new token")

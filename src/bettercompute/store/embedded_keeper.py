@@ -34,7 +34,7 @@ _log = structlog.get_logger("bettercompute.store.embedded")
 def running(data_dir: Path) -> Iterator[str]:
     """Yield the address of the server that keeps its data in `data_dir`. Start it whenever it does not run.
 
-    Must be called by the main thread. If the server does not stay, this process gets SIGTERM, and the end of the block
+    Must be called by the main thread. If the server keeps failing, this process gets SIGTERM, and the end of the block
     raises Unavailable.
     """
     data_dir = data_dir.absolute()
@@ -57,7 +57,7 @@ def running(data_dir: Path) -> Iterator[str]:
 
 
 class _Keeper(threading.Thread):
-    """Starts the server again. Not in the event loop, which a start would block, and recovery takes a while."""
+    """Restarts the server from a thread, because a start with recovery would block the event loop."""
 
     def __init__(self, server: EmbeddedPostgres, *, dsn: str) -> None:
         super().__init__(name="embedded-postgres", daemon=True)
@@ -67,7 +67,7 @@ class _Keeper(threading.Thread):
         self._dsn = dsn
 
     def run(self) -> None:
-        """Look at the server until the program no longer needs it."""
+        """Watch the server until the program no longer needs it."""
         ends, began = 0, time.monotonic()
         while not self.over.wait(LOOK_S):
             if self._server.running() or embedded.find_running(self._server.data_dir) == self._dsn:

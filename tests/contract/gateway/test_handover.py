@@ -98,7 +98,7 @@ async def test_unknown_and_retired_gateways_are_not_asked(rig):
 async def test_a_gateway_that_stops_while_it_gives_its_id_up_leaves_nothing_behind(rig, monkeypatch):
     other, server = await rig.start_another()
     rig.extra.clear()
-    held, written = asyncio.Event(), GatewayIncarnation._written
+    held, written = asyncio.Event(), GatewayIncarnation._flush_writes
 
     async def interrupted_once(incarnation: GatewayIncarnation) -> None:
         if not held.is_set():
@@ -106,7 +106,7 @@ async def test_a_gateway_that_stops_while_it_gives_its_id_up_leaves_nothing_behi
             await asyncio.Event().wait()
         await written(incarnation)
 
-    monkeypatch.setattr(GatewayIncarnation, "_written", interrupted_once)
+    monkeypatch.setattr(GatewayIncarnation, "_flush_writes", interrupted_once)
     given_up = other.incarnation
     await rig.database.query("UPDATE leases SET retired_at = compute_now() WHERE name = $1", other.gateway_id)
     given_up.renew_now()

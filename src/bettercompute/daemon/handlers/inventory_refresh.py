@@ -42,7 +42,7 @@ from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
-# Where a fact program finds what it runs. Nothing of the daemon's own environment reaches it.
+# The PATH of fact programs. They inherit nothing from the daemon's environment.
 _ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 
 
@@ -56,7 +56,7 @@ class InventoryRefresh:
         self._inventory = inventory
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Collect the payload's sections, all for none; returns the serialized `InventoryRefreshResult`."""
+        """Collect the payload's sections, or all if it names none. Return the serialized `InventoryRefreshResult`."""
         payload = context.payload
         assert isinstance(payload, messages.InventoryRefreshPayload), "the kind table names the payload"
         names = _chosen(payload.sections, has_facts=context.config.facts.facts_dir is not None)
@@ -88,7 +88,7 @@ def create_handler(dependencies: HandlerDependencies) -> Handler:
 
 
 def _chosen(sections: Collection[str], *, has_facts: bool) -> list[str]:
-    """Return the named sections in order, all that this node has for no name."""
+    """Return the named sections in order. Without names, return all sections of this node."""
     unknown = sorted(set(sections) - set(SECTION_NAMES))
     if unknown:
         raise HandlerFailed(
@@ -118,7 +118,7 @@ def _keep(state_dir: Path, section: CanonicalSection) -> None:
     try:
         keep_facts(state_dir, section)
     except OSError:
-        # A full disk: this process holds the section all the same, and the next one collects it at its first refresh.
+        # The disk is full. The section stays in memory, and a restarted daemon collects it again.
         return
 
 

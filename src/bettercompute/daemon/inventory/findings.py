@@ -1,4 +1,4 @@
-"""Reads for one section, and the list of what could not be read: the section's `unreadable` field.
+"""Read the files of one inventory section, and record each failure as a gap in its `unreadable` field.
 
 A missing file is reported if every machine should have it (`expected`). A file that only some machines have
 (`optional`) is reported only if it exists and cannot be read.
@@ -23,18 +23,18 @@ from bettercompute.daemon.inventory.host import (
 )
 from bettercompute.protocol import messages
 
-# A machine where more than this fails has one cause; the first ones by name show it.
+# More gaps than this have a common cause, which the first ones show.
 MAX_STATED_GAPS = 128
 # A server with 2,048 processors and one with 4,096 PCI functions still fit.
 MAX_FOLDER_ENTRIES = 16_384
-# What a uint32 holds, and what a count of sectors may be so that its bytes fit a uint64.
+# The largest uint32, and the largest sector count whose size in bytes fits a uint64.
 MAX_SMALL_NUMBER = 0xFFFF_FFFF
 MAX_COUNT = 1 << 54
 _MAX_DIGITS = 15
 # Processors and nodes in one kernel list: far above any machine, far below what a broken file could ask for.
 MAX_LISTED_NUMBERS = 65_536
 
-# What firmware says when a vendor filled nothing in. Compared in lower case.
+# Placeholders in firmware fields that the vendor left empty. Compared in lower case.
 _PLACEHOLDERS = frozenset(
     {
         "0",
@@ -70,22 +70,22 @@ def is_placeholder(text: str) -> bool:
 
 
 class Findings:
-    """Reads for one section, and keeps the reason of each gap by what is missing: a path or the name of a source."""
+    """Reads the files of one section. Records the reason for each gap under its path or the name of its source."""
 
     def __init__(self, root: HostRoot) -> None:
         self.root = root
         self._gaps: dict[str, str] = {}
 
     def gap(self, what: str, reason: Reason, detail: str = "") -> None:
-        """State that something is absent; the first reason given for it stays."""
+        """Record a gap. Only its first reason is kept."""
         self._gaps.setdefault(what, f"{reason}: {detail}" if detail else reason)
 
     def state(self, error: Unreadable) -> None:
-        """State a failed reading."""
+        """Record a failed read as a gap."""
         self._gaps.setdefault(f"/{error.path}", error.stated)
 
     def unreadable(self) -> list[messages.Unreadable]:
-        """Return the gaps by what is missing, bounded; the last entry tells how many are left out."""
+        """Return the gaps, sorted and limited. The last entry counts the omitted ones."""
         stated = [messages.Unreadable(what=what, reason=reason) for what, reason in sorted(self._gaps.items())]
         left_out = len(stated) - MAX_STATED_GAPS
         if left_out > 0:
@@ -94,7 +94,7 @@ class Findings:
         return stated
 
     def expected(self, path: str) -> str:
-        """Return a file's text, or an empty one with the gap stated."""
+        """Return a file's text. If it cannot be read, record a gap and return an empty text."""
         return self._text(path, state_missing=True)
 
     def optional(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> str:
@@ -102,7 +102,7 @@ class Findings:
         return self._text(path, state_missing=False, limit_bytes=limit_bytes)
 
     def firmware(self, path: str) -> str:
-        """Return text that firmware wrote, or an empty one with the gap stated when the vendor left it unfilled."""
+        """Return a firmware field. For a placeholder, record a gap and return an empty text."""
         text = self.optional(path)
         if is_placeholder(text):
             self.gap(f"/{path}", PLACEHOLDER, f"the vendor left {text!r}")
@@ -125,7 +125,7 @@ class Findings:
         return number if number >= 0 else None
 
     def entries(self, path: str, *, expected: bool = True) -> list[str]:
-        """Return the sorted names in a folder, or none with the gap stated.
+        """Return the sorted names in a folder. If it cannot be read, record a gap and return none.
 
         A name that is not UTF-8 is reported as unreadable, and so are names above the limit.
         """
@@ -141,7 +141,7 @@ class Findings:
         return [name for name in names[:MAX_FOLDER_ENTRIES] if self._is_text(path, name)]
 
     def lines(self, path: str, *, expected: bool = False) -> Iterator[str]:
-        """Yield the lines of a file that may be long; a failure is stated as `expected` and `optional` state it."""
+        """Yield the lines of a file that may be long. Failures are recorded as in `expected` and `optional`."""
         try:
             yield from self.root.lines(path)
         except Unreadable as error:
@@ -184,7 +184,7 @@ def listed_numbers(text: str) -> list[int]:
         first, dash, last = part.partition("-")
         low, high = int(first), int(last if dash else first)
         if high < low or high - low + len(numbers) >= MAX_LISTED_NUMBERS:
-            raise ValueError(f"{part!r} is no range of processors or nodes")
+            raise ValueError(f"{part!r} is not a range of processors or nodes")
         numbers.extend(range(low, high + 1))
     return numbers
 

@@ -1,8 +1,9 @@
 """The journal as the daemon uses it: a thread that commits writes in groups, and the behaviour on a full disk.
 
 All writes that arrive during a commit share the next one (490 entries/s alone, 36,000/s with 64 waiting). On a full
-disk or at the size limit, new commands and events are refused. The ballast is freed for writes that must succeed, and
-the others wait. The journal checks for room every second. The space of the log is allocated in advance, so that cursors
+disk or at the size limit, new commands and events are refused. The ballast, a file that reserves space, is freed for
+writes that must succeed. Other writes wait. The journal checks for room every second. The space of the log is allocated
+in advance, so that cursors
 and results can be written when other programs have filled the disk. See docs/delivery.md, "On the node".
 """
 

@@ -1,8 +1,8 @@
-"""The challenge that `provisioned` and `discovery` give: prove now that you hold the secret, not once in the past.
+"""Challenges of the attestors `provisioned` and `discovery`: a machine proves that it has the secret now.
 
-The first request is answered by a deferral with a challenge, the second brings the secret sealed for that challenge. So
-what was recorded on the way is worth nothing later, and no host needs a clock. Nothing is stored when a challenge is
-given; its use is, in the transaction of the Join, so that it counts once on every instance and over restarts. See
+The first request gets a challenge. The second carries the secret, sealed for that challenge. So a recorded request
+cannot be replayed, and no host needs a clock. Issuing a challenge stores nothing. The Join's transaction records its
+use, so it is accepted only once, across processes and restarts. See
 docs/joining.md, "Other proofs than a token".
 """
 
@@ -42,7 +42,7 @@ class SealedSecret:
 
 @dataclass(frozen=True, slots=True)
 class Challenges:
-    """Gives challenges for one attestor and reads their answers."""
+    """Issues challenges for one attestor and reads their answers."""
 
     attestor: str
     keys: KeySource
@@ -69,7 +69,7 @@ class Challenges:
         )
 
     def make(self, csr: Request, *, sealed_to: ec.EllipticCurvePublicKey, now_ms: int, about: bytes = b"") -> bytes:
-        """Make a challenge for this request, and for what else the caller claims."""
+        """Make a challenge for this request and the caller's claim."""
         [key] = [key for key in self.keys.held().join_encryption_keys if key.public_key() == sealed_to]
         return join_challenge.make_challenge(
             key,
@@ -91,7 +91,7 @@ class Challenges:
         )
 
     async def use(self, transaction: Transaction, answered: JoinChallenge, moment: Moment) -> None:
-        """Use a challenge up; refuse one that has expired or was used."""
+        """Mark a challenge as used. Refuse one that has expired or was used."""
         if answered.expires_at_ms <= moment.now_ms:
             late_ms = moment.now_ms - answered.expires_at_ms
             raise refuse(
@@ -106,7 +106,7 @@ class Challenges:
     def open(
         self, compact: str, csr: Request, *, role: str, challenge: bytes = b""
     ) -> tuple[bytes, ec.EllipticCurvePrivateKey]:
-        """Open what is sealed to one of the join-encryption keys: while they are rotated there are two."""
+        """Decrypt with the matching join-encryption key. During a rotation there are two."""
         why: Refused | None = None
         for key in self.keys.read().join_encryption_keys:
             try:

@@ -1,4 +1,4 @@
-"""The check of the host on which the API runs, and with it the embedded database."""
+"""Check the free disk space on the host of the API and the embedded database."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ WARNS_BYTES, WARNS_SHARE = 10 * GIB, 0.10
 
 
 async def check_disk(around: DoctorContext) -> Finding:
-    """Whether the state folder's file system has room."""
+    """Check that the state folder's file system has room."""
     return judge_disk(around.disk())
 
 
 def judge_disk(disk: DiskSpace) -> Finding:
-    """Judge what is free."""
+    """Return the finding for this much free space."""
     share = disk.free_bytes / max(1, disk.total_bytes)
     sentence = f"{disk.path} has {disk.free_bytes / GIB:.1f} GiB free, {share:.0%}"
     cure = "make room there: logs, backups, or a larger disk; shorter retention helps only after the next vacuum"

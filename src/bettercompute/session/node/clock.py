@@ -2,9 +2,9 @@
 
 `server_time` in Welcome is not signed, so the daemon checks it. It keeps two times. *Session* time is that of the last
 Welcome. *Confirmed* time moves only at Join, by an operator's reset, or when the host's own clock agrees with the
-server within an hour. The stored mark follows session time, at most an hour ahead of confirmed time; a Welcome further
-ahead counts for its session only. So a wrong time in the future locks out no gateway, and one in the past brings no
-expired command back.
+server within an hour. The *mark* is the stored lower bound of server time. It follows session time, at most an hour
+ahead of confirmed time; a Welcome further ahead counts for its session only. So a wrong time in the future locks out no
+gateway, and one in the past revives no expired command.
 
 Time in which this process did not look at its clock does not count. A leap of the clock would move the mark and lock
 out every honest gateway, and the host cannot tell a leap from a suspend. See docs/sessions.md, "Clocks".
@@ -62,11 +62,11 @@ def restored(*, mark_ms: int, confirmed_ms: int | None, now_ms: int) -> NodeCloc
 
 
 def looked(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
-    """Return the clock after a look at it, and the time since the last look if that was too long; otherwise 0.
+    """Record a reading of the clock. Also return the time since the last reading if it was too long, otherwise 0.
 
     Such a time counts as 0, like the time of a restart, and session time is over. A suspend, a SIGSTOP and a leap look
-    alike, also on the wall clock, which the kernel keeps by the same source. Counting too little costs a host without a
-    battery a `ClockUnconfirmed`. Counting too much would cost it every honest gateway.
+    alike, also on the wall clock, which the kernel keeps by the same source. If too little time is counted, a host
+    without a clock battery reports `ClockUnconfirmed`. If too much were counted, it would refuse every honest gateway.
     """
     unseen_ms = 0 if clock.looked_at_ms is None else now_ms - clock.looked_at_ms
     if clock.looked_at_ms is not None and 0 <= unseen_ms < LOOK_EVERY_MS:
@@ -166,7 +166,7 @@ def proof_time(clock: NodeClock, *, refusal_server_time_ms: int | None, now_ms: 
 
 
 def entry_time(clock: NodeClock, *, refusal_server_time_ms: int | None, wall_ms: int, now_ms: int) -> int:
-    """Return the time for a proof without which no session begins.
+    """Return the time for a proof that the node needs before it can open a session.
 
     Before the first session of this process, the host's clock counts if it is ahead of the mark.
     """

@@ -1,4 +1,4 @@
-"""Counts of frames that a daemon refused, by relayed thing and reason.
+"""Counts of frames that a daemon refused, by kind of content and reason.
 
 A gateway that alters, invents or repeats commands gets nowhere, and operators must be able to see that it tries. Status
 reports and `bcd status` show the counts of this process. No rule depends on them. See docs/security.md, "What a
@@ -20,7 +20,7 @@ OTHER = "other"
 
 
 class Relayed(StrEnum):
-    """What a gateway relays or sends."""
+    """The kinds of content that a gateway relays or sends."""
 
     WELCOME = "welcome"
     COMMAND = "command"

@@ -49,7 +49,7 @@ class Outages:
     """When the database's clock was last stepped. A controller that measures by it may end its grace too early."""
 
     def begins(self, now_ms: int) -> None:
-        """Record the begin of an outage."""
+        """Record the start of an outage."""
         self.since_ms = now_ms
 
     def ends(self, now_ms: int) -> None:
@@ -141,8 +141,8 @@ class TransactionRules:
         if taken and new["session_epoch"] <= old["session_epoch"]:
             self._violations.add("one live session a node", f"{node_id}: {old} -> {new} in one epoch, by {client}")
         if taken:
-            self._may_be_here(str(node_id), f"{node_id}: {old} -> {new} by {client}")
-            self._may_be_shown(new["cert_serial"], f"{node_id}: {old} -> {new} by {client}")
+            self._check_node_admitted(str(node_id), f"{node_id}: {old} -> {new} by {client}")
+            self._check_certificate(new["cert_serial"], f"{node_id}: {old} -> {new} by {client}")
         if not any(change.moved(name) for name in ROUTING) or not client.startswith("gw"):
             return
         holder = new["gateway_id"] if new["session_epoch"] > old["session_epoch"] else old["gateway_id"]
@@ -152,7 +152,7 @@ class TransactionRules:
         else:
             self._leased(holder, f"{node_id}: {old} -> {new}")
 
-    def _may_be_here(self, node_id: str, wrote: str) -> None:
+    def _check_node_admitted(self, node_id: str, wrote: str) -> None:
         """Check that the node of a new session is not locked, revoked or forgotten."""
         node = self._ledger.row("nodes", node_id)
         if node is None:
@@ -164,7 +164,7 @@ class TransactionRules:
         ):
             self._violations.add("a locked node gets no session", wrote)
 
-    def _may_be_shown(self, serial: str | None, wrote: str) -> None:
+    def _check_certificate(self, serial: str | None, wrote: str) -> None:
         """Check the certificate of a new session. It has no row if a restore has lost it."""
         row = None if serial is None else self._ledger.row("node_certs", serial)
         for fault in ("revoked", "superseded"):

@@ -8,7 +8,7 @@ import uuid
 
 from bettercompute.world import MonotonicClock, World
 
-# In 2030: a real clock that is read by mistake shows.
+# In 2030, so that a test notices code that reads the real clock.
 EPOCH_MS = 1_893_456_000_000
 
 

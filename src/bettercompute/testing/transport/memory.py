@@ -1,8 +1,8 @@
 """Calls without sockets: the contract of `calls` over two lines in memory, for tests and the simulator.
 
-Same bounds, same order, same endings as over TLS; what a network does to it is set on the connection: latency, a line
-that holds everything back (a partition: nothing is lost, as with TCP, until the PINGs would have given up), a cut.
-Nothing here reads a clock but the world's, or waits but on the loop's.
+Limits, ordering and errors are the same as over TLS. Tests set network faults on the connection: latency, a cut, or a
+partition. As with TCP, a partition loses nothing until the PINGs would time out. This module reads only the world's
+clock and waits only on the event loop.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from bettercompute.world import Clock, World
 
 
 class MemoryServer:
-    """What `Server` is to sockets: `connect` takes the place of listening and dialing."""
+    """The in-memory counterpart of `Server`: `connect` takes the place of listening and dialing."""
 
     def __init__(self, handler: Handler, *, world: World, limits: TransportLimits = DEFAULT_LIMITS) -> None:
         self.accepting = True
         self._handler = handler
         self._world = world
         self._limits = limits
-        # Kept in the order of their making: who is told first must not depend on where things lie in memory.
+        # In creation order: the order of notifications must not depend on memory addresses.
         self._connections: dict[MemoryConnection, None] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
-        # A handler runs as what the server belongs to, not as whoever dials.
+        # Handlers run in the server's context, not in the client's.
         self._context = contextvars.copy_context()
 
     @property
@@ -62,7 +62,7 @@ class MemoryServer:
     ) -> MemoryConnection:
         """Return a new connection to this server; raises `CallEnded` when it takes none.
 
-        `clock` is what the client's end stamps what it hears with, where its host is another than the server's.
+        `clock` is the client's clock, if it runs on another simulated host than the server.
         """
         if not self.accepting:
             raise CallEnded(EndKind.GOING_AWAY, "the server takes no connections")
@@ -210,7 +210,7 @@ class MemoryConnection:
         self.closed.set()
 
     def going_away(self) -> None:
-        """Say GOAWAY: no new calls, and the end when there is none."""
+        """Send GOAWAY: refuse new calls, and close after the last one."""
         self._going_away = True
         self._close_when_unused()
 
