@@ -38,6 +38,7 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     from bettercompute.server.app import ALL_ROLES, needs_service_keys
     from bettercompute.server.app import ServerRole as Role
     from bettercompute.server.config import load
+    from bettercompute.server.gateway_port import with_gateway_port
     from bettercompute.server.keys import check_installation
     from bettercompute.server.logs import configure
     from bettercompute.server.postgres import database
@@ -59,6 +60,8 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     )
     interrupt_by_signals()
     with database(config) as dsn:
+        if Role.GATEWAY in roles:
+            config = with_gateway_port(config)
         uvloop.run(_run(config, dsn=dsn, roles=roles))
 
 
