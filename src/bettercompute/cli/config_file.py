@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from bettercompute.system import environment
+
 # Where `install-units` puts it, and the service reads it.
 INSTALLED = Path("/etc/better-compute/config.toml")
 
@@ -14,9 +16,20 @@ INSTALLED = Path("/etc/better-compute/config.toml")
 def _named_or_installed(named: Path | None) -> Path | None:
     """Return the file of the service if none is named, so that a command works on what the service works on."""
     try:
-        return named or (INSTALLED if INSTALLED.exists() else None)
+        return named or (INSTALLED if INSTALLED.exists() else _installed_by_user())
     except PermissionError:  # it is there, and the command must not go on without it
         return INSTALLED
+
+
+def _installed_by_user() -> Path | None:
+    """Return the file of `install-units --user`, if there is one."""
+    variables = environment()
+    folder = variables.get("XDG_CONFIG_HOME") or Path(variables.get("HOME", "/"), ".config")
+    path = Path(folder, "better-compute", "config.toml")
+    try:
+        return path if path.exists() else None
+    except PermissionError:  # HOME is another user's, as after `su`
+        return None
 
 
 ConfigFile = Annotated[
@@ -24,6 +37,7 @@ ConfigFile = Annotated[
     typer.Option(
         "--config",
         callback=_named_or_installed,
-        help=f"The control plane's configuration file. Default: {INSTALLED} if it exists, else the built-in defaults.",
+        help=f"The control plane's configuration file. Default: {INSTALLED}, "
+        "else ~/.config/better-compute/config.toml, else the built-in defaults.",
     ),
 ]

@@ -21,6 +21,7 @@ def installed(tmp_path, monkeypatch, dsn):
     path = tmp_path / "config.toml"
     path.write_text(f'state_dir = "{tmp_path}"\n[database]\ndsn = "{dsn}"\n')
     monkeypatch.setattr(config_file, "INSTALLED", path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     pki_setup.initialise(KeyFolder(tmp_path / "pki"), world=system_world())
     return path
 
@@ -50,3 +51,13 @@ def test_a_named_file_comes_first_and_without_any_the_defaults_hold(installed, t
     installed.unlink()
     RUNNER.invoke(app, issue)
     assert read == [other, None]
+
+
+def test_the_file_of_a_user_service_is_read_if_the_machine_has_none(installed, tmp_path):
+    expected = printed("db", "migrate")
+    own = tmp_path / "better-compute" / "config.toml"
+    own.parent.mkdir()
+    own.write_text("not = [toml")
+    assert printed("db", "migrate") == expected
+    installed.replace(own)
+    assert printed("db", "migrate") == expected
