@@ -47,17 +47,27 @@ class _LateCommands(Mapping[str, Any]):
         return len(self._table)
 
 
-class _Group(TyperGroup):
+class CommandGroup(TyperGroup):
     """Lists its commands with whole sentences, where typer would cut them to one line."""
 
     def summaries(self) -> list[tuple[str, str]]:
+        """Return the name and the first sentence of each command."""
         return [(name, one.get_short_help_str(WHOLE)) for name, one in self.commands.items() if not one.hidden]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer calls it so
+        """Write the list of commands into the help."""
         with formatter.section("Commands"):
             formatter.write_dl(self.summaries())
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find the command that `args` name. `help COMMAND` means `COMMAND --help`."""
+        if args == ["help"]:
+            typer.echo(ctx.get_help())
+            ctx.exit()
+        if args[:1] == ["help"]:
+            # Only the names of commands are kept: as an argument of `exec` or `script`, `--help` would be run.
+            is_group = isinstance(self.commands.get(args[1]), TyperGroup)
+            args = [args[1], "help", *args[2:]] if is_group else [args[1], "--help"]
         if args and args[0] not in self.commands:
             ctx.fail(usage_errors.unknown_command(args[0], self))
         return super().resolve_command(ctx, args)
@@ -66,7 +76,7 @@ class _Group(TyperGroup):
 def late_group(table: Mapping[str, Late]) -> type[TyperGroup]:
     """Return the `cls` of a `typer.Typer` whose commands are those of `table`."""
 
-    class LateGroup(_Group):
+    class LateGroup(CommandGroup):
         def __init__(self, **options: Any) -> None:
             super().__init__(**{**options, "commands": _LateCommands(table)})
 
@@ -131,7 +141,7 @@ def _command(name: str, found: Any, *, takes_program: bool) -> Any:
         return _ListedCommand(found)
     holder = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(found, typer.Typer):
-        holder.add_typer(found, name=name, cls=_Group)
+        holder.add_typer(found, name=name, cls=CommandGroup)
     else:
         holder.command(name, cls=ProgramCommand if takes_program else None)(found)
     command = get_group(holder).commands[name]

@@ -11,6 +11,7 @@ import typer
 from bettercompute.cli import approvers, output, rotation
 from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.key_folder import KeyDir, key_folder, same_options
+from bettercompute.cli.lazy_group import CommandGroup
 from bettercompute.cli.options import Json
 
 app = typer.Typer(no_args_is_help=True, help="The control plane's keys and the gateways' certificates.")
@@ -20,7 +21,7 @@ app.command("rotate-join-keys")(rotation.rotate_join_keys)
 app.command("rotate-serving-ca")(rotation.rotate_serving_ca)
 app.command("rotate-node-ca")(rotation.rotate_node_ca)
 app.command("trust-version")(rotation.trust_version)
-app.add_typer(approvers.app, name="approvers")
+app.add_typer(approvers.app, name="approvers", cls=CommandGroup)
 
 
 @app.command()

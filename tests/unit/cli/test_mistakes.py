@@ -157,3 +157,18 @@ def test_bcd_answers_a_mistyped_command_line_likewise(
     told = capsys.readouterr().err
     assert told.startswith(says)
     assert told.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("help", ""),
+        ("help nodes", "nodes"),
+        ("nodes help", "nodes"),
+        ("help pki approvers sign", "pki approvers sign"),
+        ("help exec n1 -- true", "exec"),
+    ],
+)
+def test_help_is_also_a_command_and_runs_nothing(typed, meant):
+    done = RUNNER.invoke(app, typed.split())
+    assert (done.exit_code, done.stdout) == (0, RUNNER.invoke(app, [*meant.split(), "--help"]).stdout)
