@@ -146,7 +146,7 @@ def restore(
     if kept is not None:
         output.note(f"the keys that were here are in {kept}")
     output.note(
-        "locks, revocations, labels and tokens since then are gone: say them again. "
+        "locks, revocations, labels and tokens since then are gone: set them again. "
         f"Next: better-compute serve{same_options(config)}"
     )
 

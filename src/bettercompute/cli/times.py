@@ -14,6 +14,7 @@ from bettercompute.cli.durations import format_age, parse_duration_ms
 
 # Each means the beginning of that day, as journalctl reads it.
 _DAYS_AGO: Final = {"today": 0, "yesterday": 1}
+_SLACK_MS_MAX: Final = 60_000
 
 
 def parse_past(text: str, *, now: datetime) -> datetime:
@@ -49,7 +50,10 @@ def relative(moment: str | None) -> str:
     if not moment or moment == "-":
         return "-"
     distance_ms = int((datetime.fromisoformat(moment) - datetime.now(UTC)).total_seconds() * 1000)
-    return f"in {format_age(distance_ms)}" if distance_ms > 0 else f"{format_age(-distance_ms)} ago"
+    if distance_ms <= 0:
+        return f"{format_age(-distance_ms)} ago"
+    # Ages are rounded down. Without some slack, a lock that was just set for 4h would end "in 3h".
+    return f"in {format_age(distance_ms + min(distance_ms // 50, _SLACK_MS_MAX))}"
 
 
 def dated(moment: str | None) -> str | None:
