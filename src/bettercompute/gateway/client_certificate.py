@@ -11,7 +11,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.gateway.hello_records import CertificateFacts
 
-# Reading one costs as much as refusing its stream, and a herd comes back with the same ones.
+# Cached: parsing a certificate costs as much as refusing its stream, and refused nodes retry with the same one.
 CERTIFICATES_KEPT = 8_192
 ROLE_NUMBERS = {
     identity.ROLE_NODE: messages.AGENT_ROLE_NODE,
@@ -22,7 +22,7 @@ ROLE_NUMBERS = {
 
 @functools.lru_cache(maxsize=CERTIFICATES_KEPT)
 def read_certificate(chain: tuple[bytes, ...], trust_domain: str) -> CertificateFacts:
-    """Return what the leaf of a chain says. Raises `Refused` unless it is a node's of this trust domain."""
+    """Parse the leaf of a chain. Raises `Refused` unless it is a node certificate of this trust domain."""
     if not chain:
         raise refuse(Reason.NO_CERTIFICATE, "no client certificate was shown: join the machine first (`bcd join`)")
     try:

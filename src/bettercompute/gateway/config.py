@@ -1,4 +1,4 @@
-"""The configuration of one gateway. The default of each bound is the rule's own."""
+"""The configuration of one gateway. Each limit defaults to the constant of its rule."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Epoch-fenced disconnect writes, in batches: a gateway that stops closes thousands of sessions at once.
 
-A write that the database does not take now is tried again while the lease lasts, then given up: the row still names a
+A failed write is retried while the lease lasts, and then dropped: the row still names a
 gateway, and the Liveness controller finds it stale. See docs/sessions.md, "The end".
 """
 
@@ -24,7 +24,7 @@ log = structlog.get_logger("bettercompute.gateway.disconnects")
 
 BATCH_MAX = 500
 RETRY_S = 0.5
-# Facts of the session come first, but a database that is away must not hold the end back for ever.
+# A session's facts are written first, but a database outage must not delay its disconnect forever.
 FACTS_WAIT_S = 12.0
 
 

@@ -49,7 +49,7 @@ log = structlog.get_logger("bettercompute.gateway.dispatch")
 # Sessions of one transaction: at 10 credits each, at most 5,000 rows.
 NODES_MAX = 500
 POLL_S = 5.0
-# What falls due within two polls is waited for by its own timer, so that the first of them may fail.
+# A command that is due within two polls gets its own timer, so that one failed poll does not delay it.
 AHEAD_MS = 10_000
 # Cancels and specs are not urgent by the millisecond; together they are one statement for many nodes.
 CHECK_DELAY_S = 0.05
@@ -96,7 +96,7 @@ class Dispatcher:
             self._woken.set()
 
     def credits_freed(self, session: LiveSession) -> None:
-        """Ask a session whose credits or held commands changed, when there was more than it could take."""
+        """Dispatch again to a session that has commands waiting, after its credits or held commands changed."""
         if session.state.held or not session.nothing_pending:
             self.poke(session.node_id)
 
@@ -151,7 +151,7 @@ class Dispatcher:
             self._woken.clear()
             while self._busy or self._named:
                 if not self._fence.admitting():
-                    # The watch of the fence drops the sessions, and what was named belongs to them.
+                    # The watch task drops these sessions, so their pending work can go too.
                     self._busy.clear()
                     self._named.clear()
                     break
@@ -200,7 +200,7 @@ class Dispatcher:
                 loop.call_later(command.back_off_ms / 1000, session.handle, BackOffOver(back.command))
 
     async def _dispatch(self) -> None:
-        """Ask the sessions of the named nodes. Of a row that the store cannot mark only the node gets nothing."""
+        """Dispatch to the sessions of the named nodes. A row that cannot be marked affects only its own node."""
         names = list(self._named)[:NODES_MAX]
         for name in names:
             del self._named[name]
@@ -262,7 +262,7 @@ class Dispatcher:
         asyncio.get_running_loop().call_later(RETRY_S, self._poll_now.set)
 
     async def _find_marks(self) -> None:
-        """Hand the sessions the marks whose commit was not heard, until the server can have none under way."""
+        """Send commands whose commit was not confirmed. Repeat until no such transaction can still be running."""
         unsure = {session: until for session, until in self._unsure_until_ms.items() if session.ending is None}
         found = await delivery.marked(self._database, [session.key for session in unsure])
         now_ms = self._world.clock.monotonic_ms()
@@ -356,7 +356,7 @@ class Dispatcher:
         self.notified(names)
 
     async def _survive(self, work: Coroutine[Any, Any, None]) -> bool:
-        """Await one turn and return whether it succeeded. The loop goes on after any fault, ours as well."""
+        """Await one turn and return whether it succeeded. The loop goes on after any error, even a bug."""
         try:
             await work
         except Conflict:

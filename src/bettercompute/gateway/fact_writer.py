@@ -1,8 +1,8 @@
 """Group commit of the facts of all sessions: collected while the last batch is written, acked after its commit.
 
-One batch is written at a time, and a second beside it while that would be a full one. The second holds only nodes of
-which the first has nothing, so that the facts of a node are written in their order. Each table has one statement, which
-is its own transaction: facts are true one by one, and writing one twice changes nothing. Locks are taken in one order.
+One batch is written at a time. If a full batch waits, it is written in parallel. The two share no node, so the facts of
+a node are written in order. Each table has one statement, which is its own transaction: facts are true one by one, and
+writing one twice changes nothing. Locks are taken in one order.
 
 While the database is away a batch is kept and tried again for a bounded time, and a session with much in the queue is
 not read. Then the sessions close UNAVAILABLE, and the daemons send everything again. A batch that PostgreSQL refuses
@@ -157,7 +157,7 @@ class FactWriter:
             await self._settle(self._take())
 
     def _take(self) -> list[Offering]:
-        """Return the next batch, which may be empty: of nodes of which nothing is being written."""
+        """Return the next batch, possibly empty. It omits nodes that have facts in a running write."""
         batch: list[Offering] = []
         rows = size = 0
         while self._queue and rows < BATCH_ROWS_MAX and size < BATCH_BYTES_MAX:
@@ -175,13 +175,13 @@ class FactWriter:
         return batch
 
     async def _settle(self, batch: list[Offering]) -> None:
-        """Bring a batch to its end, whatever that is, and hand every session the outcome."""
+        """Write a batch, and report success or failure to each of its sessions."""
         try:
             await self._commit_or_bisect(batch)
         except Unavailable as error:
             self._fail(batch, error.message)
         except Exception as error:
-            # Ours. The sessions end, and the daemons send everything again; the writer goes on.
+            # A bug. The sessions end, and the daemons send everything again; the writer goes on.
             log.exception("facts lost to a bug", facts=len(batch))
             self._fail(batch, f"the gateway could not write this: {type(error).__name__}")
         finally:
@@ -190,7 +190,7 @@ class FactWriter:
             self._progress.set()
 
     def _release(self, batch: Sequence[Offering]) -> None:
-        """Forget a settled batch. The offerings that were held for it were the queue's front, and are again."""
+        """Forget a settled batch. Facts that had to wait for it return to the front of the queue."""
         for offering in batch:
             session, node_id = offering.session, offering.session.node_id
             self._total_bytes -= offering.bytes
@@ -237,7 +237,7 @@ class FactWriter:
             ended += committed.command_ids
             offering.session.handle(committed)
             if acks and _gapped(offering, acks):
-                # The database is an earlier one than this session began with: the next Hello shows what is missing.
+                # The database has lost writes since this session began: the next Hello shows what is missing.
                 self._failed.add(offering.session)
                 offering.session.handle(FactsFailed("the events before these are missing in the database"))
         if ended:
@@ -295,7 +295,7 @@ class FactWriter:
 
 
 def _gapped(offering: Offering, acks: dict[tuple[str, str], int]) -> bool:
-    """Return whether events of an offering were left out, for there is a gap before them."""
+    """Return whether events of an offering were left out because of a gap before them."""
     return any(
         fact.last_seq > acks.get((offering.session.node_id, fact.journal_id), fact.last_seq)
         for fact in offering.facts

@@ -25,7 +25,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.handover")
 
-# Frames of one turn of the loop: a timer for each would be the larger cost.
+# Frames are sent in groups, because a timer for each would cost more than the frame.
 TURN_S = 0.05
 IDLE_S = 0.5
 DRAINING = "draining"

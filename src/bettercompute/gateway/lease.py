@@ -62,12 +62,12 @@ class LeaseKeeper:
         self._poked.set()
 
     def stop(self) -> None:
-        """Let the row go and end: on the keeper's own loop only."""
+        """Release the lease and end: on the keeper's own loop only."""
         self._stopping = True
         self._poked.set()
 
     async def run(self) -> None:
-        """Renew every 5 s (sooner after a failure, or when poked) until stopped, then let the row go."""
+        """Renew every 5 s (sooner after a failure, or when poked) until stopped, then release the lease."""
         retry_s = FIRST_RETRY_S
         try:
             while not self._stopping and not self._fence.retired:
@@ -82,7 +82,7 @@ class LeaseKeeper:
             await self._end()
 
     async def attempt(self) -> bool:
-        """Claim or renew once; return whether the lease was extended. A silent main loop is not renewed for."""
+        """Claim or renew once; return whether the lease was extended. Skip it if the main loop hangs."""
         if self._row.claimed and self._fence.loop_silent_ms() > LOOP_SILENCE_MS:
             log.error("lease not renewed: the main loop is silent", silent_ms=self._fence.loop_silent_ms())
             return False
@@ -109,7 +109,7 @@ class LeaseKeeper:
 
 
 async def _quietly(closing: Coroutine[Any, Any, None]) -> None:
-    """Await an ending that may fail: the row expires by itself, and the connection ends with the process."""
+    """Await a cleanup that may fail: the row expires by itself, and the connection ends with the process."""
     try:
         async with asyncio.timeout(1):
             await closing

@@ -70,7 +70,7 @@ class LivenessLoop:
             await self.flush()
 
     async def flush(self) -> None:
-        """Write ages in sorted chunks, each a transaction of its own; end the zombies of those that committed."""
+        """Write ages in sorted chunks, one transaction each. End sessions that another gateway has replaced."""
         now_ms = self._world.clock.monotonic_ms()
         live = {session.state.session_id: session for session in self._registry}
         rows = [

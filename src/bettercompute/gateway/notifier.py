@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from bettercompute.store import channels, notifications
 from bettercompute.store.database import Database
 
-# A client that waits for a command's end does not notice; without a window each end would cost a statement.
+# Too short for a waiting client to notice. Without this window each finished command would cost a statement.
 WINDOW_S = 0.05
 
 

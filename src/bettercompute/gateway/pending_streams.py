@@ -26,7 +26,7 @@ class _NodeStreams:
 
 
 class PendingStreams:
-    """Keeps nothing of a node without any, but the time of its last Hello."""
+    """The pending streams by node. For a node without any, only the time of its last Hello is kept."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -2,7 +2,7 @@
 
 It decides nothing. Inputs are taken one at a time, in the order in which they came, and their effects are carried out
 in order; an input that comes meanwhile waits its turn. Nothing is awaited between an input and its effects, so no other
-session can come between them. A fault of ours in one session ends that session: the caller serves all others too.
+session can come between them. A bug in one session ends only that session, because the caller serves all others too.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class LiveSession:
         try:
             self._call.send(encode_message(frame))
         except ProtocolError:
-            # A stored body that no longer fits a frame: ours, and it must not end the session.
+            # A stored body that no longer fits a frame is our bug, and it must not end the session.
             log.exception("frame not sent", node_id=self.node_id, frame=frame.WhichOneof("frame"))
         except CallEnded as ended:
             self.handle(StreamEndedByNode(ended.message))

@@ -25,7 +25,7 @@ async def no_node(queries: Queries, node_ids: Sequence[str]) -> Refused:
     more = f" and {len(node_ids) - NAMED_MAX} more" if len(node_ids) > NAMED_MAX else ""
     cure = "`nodes list` shows the ones there are"
     if len(node_ids) == 1:
-        # A number that is not there is no slip of the pen: gpu-8 does not mean gpu-7.
+        # Another number is not a typing mistake: gpu-8 does not mean gpu-7.
         digits = re.sub("[^0-9]", "", node_ids[0])
         near = nearest(node_ids[0], await nodes.with_digits(queries, digits), near=NEAR)
         cure = f"did you mean {near}? {cure}" if near else cure

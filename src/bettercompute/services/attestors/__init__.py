@@ -1,1 +1,1 @@
-"""How a node that asks to join is believed: one file per attestor, all behind `port.Attestor`."""
+"""Attestors verify a node that asks to join: one file per attestor, all behind `port.Attestor`."""

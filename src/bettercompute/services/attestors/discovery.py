@@ -149,6 +149,6 @@ async def _check_agent(transaction: Transaction, found: Discovered, *, now_ms: i
 
 
 def discovered_node_id(*, site: str, mac_address: str) -> str:
-    """Return the id of a discovered machine: the same at each boot, and of one site's agents no other's."""
+    """Return the id of a discovered machine: the same at each boot, and different at each site."""
     digest = hashlib.sha256(part(site.encode()) + part(mac_address.encode())).digest()
     return f"m-{base64.b32encode(digest[:_ID_BYTES]).decode().lower()}"

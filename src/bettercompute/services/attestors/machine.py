@@ -23,7 +23,7 @@ FIELDS = (*_NAMES, _ADDRESSES)
 
 
 def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
-    """Return the claims that were made; refuse INVALID_ARGUMENT what no column should take."""
+    """Return the claims of a request. Refuse values that cannot be stored with INVALID_ARGUMENT."""
     claims: dict[str, Any] = {"daemon_version": _bounded("daemon_version", request.daemon_version)}
     for field in request.hardware.DESCRIPTOR.fields:
         if field.name != "mac_addresses":

@@ -1,8 +1,7 @@
-"""The port that every attestor keeps: first the evidence is examined without any effect, then it is used up in a
-transaction.
+"""The interface of attestors: `examine` checks evidence without any effect, `redeem` uses it in a transaction.
 
-Using it up ends in a `Grant`, in a refusal, or in a `Deferral`: come again with the same certificate request, after a
-while or with the answer to a challenge. A deferral has no effect, so that it costs a stranger's caller no row. See
+Redeeming ends in a `Grant`, a refusal or a `Deferral`. After a deferral the caller repeats the same certificate
+request, later or with the answer to a challenge. A deferral writes nothing, so unknown callers cannot create rows. See
 docs/joining.md, "Other proofs than a token".
 """
 
@@ -63,7 +62,7 @@ class VerifiedEvidence(Protocol):
 
     @property
     def sealed_to(self) -> ec.EllipticCurvePublicKey | None:
-        """The key to which a secret came sealed, which says by which key the answer is signed; None: nothing was."""
+        """The key to which the secret was sealed. It selects the key that signs the answer. None: no secret."""
         ...
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:

@@ -1,9 +1,8 @@
 """Attestor `provisioned`: a machine that was prepared for one node, by a credential that was put on its disk.
 
-The credential is a token that fixes the node and says of which machine it may be used: of the one that an operator
-named, else of the one that the node has joined on before. A challenge is answered first. While the node still has a
-live session, of the system that installed this one, or of a machine that this one must not replace, the join is
-deferred. See docs/joining.md, "Other proofs than a token".
+The credential is a token for one node and one machine: the machine that an operator named, or else the one on which the
+node joined before. The machine first answers a challenge. The join is deferred while the node has a live session, which
+may belong to the installer or to a machine that must not be replaced. See docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

@@ -2,10 +2,10 @@
 
 The proof covers the new certificate request, the node id and the time, within 60 s of the database's and once. The
 certificate must be of the node's present identity, not revoked and not replaced by one that was used, and at most 72 h
-past its expiry: a key that lay about for longer is no evidence of who has it. One that is still good is
-refused: it is renewed instead, and nobody can talk a node into one generation after the other. The same request gets
-the same certificate, and a new one for the same key if that has expired before anybody used it, so that a node which
-was cut off between the answer and its disk is not locked out. See docs/joining.md, "Renewal and return".
+past its expiry: an older key may have changed hands. A valid certificate is refused and must be renewed instead, so
+that a gateway cannot force one re-join after another. A repeated request gets the same certificate, or a new one for
+the same key if the first expired unused. So a node that crashed before it stored the answer is not locked out. See
+docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from bettercompute.store.database import Transaction
 
 NAME = "x509pop"
 EXPIRED_MAX_MS = 72 * 3_600_000
-# Two hosts of ours may differ by so much about when it expires; asking for longer would let a gateway cause re-joins.
+# The clock skew allowed around the expiry. A larger one would let a gateway cause re-joins.
 EARLY_MS = 60_000
 _NEW_TOKEN = "join again with a new token"  # noqa: S105 - a cure, no secret
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class X509PopClaim:
-    """A proof that verifies under a certificate of ours; whether that is still good for it, the database says."""
+    """A verified proof. The database decides whether its certificate still allows a re-join."""
 
     shown: PossessionProof
     request: Request
@@ -157,7 +157,7 @@ class X509PopAttestor:
 
 
 def _is_waiting(answered: StoredCertificate, *, identity_generation: int) -> bool:
-    """Say whether what this request got before is still its node's, and nobody has used it."""
+    """Return whether the certificate that this request got before is still current and unused."""
     return (
         answered.identity_generation == identity_generation
         and answered.revoked_at_ms is None

@@ -23,7 +23,7 @@ async def check_migrations(around: DoctorContext) -> Finding:
 
 
 def judge_migrations(status: migrations.SchemaStatus) -> Finding:
-    """A changed file or a missing expansion has failed; what waits for its time, or a newer release did, warns."""
+    """Fail for a changed or missing migration. Warn of a pending contract step, or one from a newer release."""
     missing = [one for one in status.pending if one.phase is MigrationPhase.EXPAND]
     if status.changed:
         return failed(
@@ -49,7 +49,7 @@ async def check_clock(around: DoctorContext) -> Finding:
     """Whether the database's clock and this process's agree."""
     before_ms = around.world.clock.now_ms()
     server = await doctor.server(around.database)
-    # Halfway through the question; its way there and back is no difference of clocks.
+    # Take the middle of the round trip, so that latency does not count as clock skew.
     middle_ms = (before_ms + around.world.clock.now_ms()) // 2
     return judge_clock(server.now_ms - middle_ms, ahead_ms=server.clock_ahead_ms)
 

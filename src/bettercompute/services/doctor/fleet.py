@@ -1,4 +1,4 @@
-"""Checks of nodes: those that cannot come back, will soon not be able to, or do not come to rest."""
+"""Checks of nodes: expiring certificates, failed re-joins, wrong clocks and unstable sessions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bettercompute.store import doctor, rollouts
 from bettercompute.store.doctor import NamedCount
 from bettercompute.store.rollouts import HaltedRollout
 
-# A node renews at two thirds of 24 h; who has less than a sixth left has tried for four hours.
+# A node renews at two thirds of 24 h. One with less than a sixth left has tried for four hours.
 EXPIRING_WITHIN_MS = 4 * 3_600_000
 UNSETTLED_WITHIN_MS = 600_000
 UNSETTLED_ENDS_MIN = 5
@@ -27,7 +27,7 @@ async def check_certificates(around: DoctorContext) -> Finding:
 
 
 def judge_certificates(expiring: Sequence[NamedCount]) -> Finding:
-    """Judge those in the last sixth of their certificate's life."""
+    """Judge the nodes in the last sixth of their certificate's life."""
     if not expiring:
         return ok("every connected node has renewed in time")
     return failed(
@@ -44,7 +44,7 @@ async def check_rejoin(around: DoctorContext) -> Finding:
 
 
 def judge_rejoin(locked_out: Sequence[NamedCount]) -> Finding:
-    """Judge those whose `bcd status` says NeedsRejoin, as far as it is known here."""
+    """Judge the nodes whose `bcd status` says NeedsRejoin, as far as it is known here."""
     if not locked_out:
         return ok("every node that is away can come back by itself")
     return warning(
@@ -76,7 +76,7 @@ async def check_clocks(around: DoctorContext) -> Finding:
 
 
 def judge_clocks(unconfirmed: Sequence[NamedCount]) -> Finding:
-    """Judge those whose own clock is far from the control plane's, whether they believe that or not."""
+    """Judge the nodes whose clock is far from the control plane's."""
     if not unconfirmed:
         return ok("every node's clock agrees with the control plane's")
     return warning(

@@ -1,6 +1,7 @@
 """`doctor`: every check in its order, one after another, each within a bound of its own.
 
-A check that cannot be made is itself a finding: what is asked of is away. See docs/operations.md, "Is everything
+A check that cannot be made is itself a finding: the part that it queries is down. See docs/operations.md, "Is
+everything
 well?".
 """
 
@@ -56,7 +57,7 @@ class Examined:
 
 
 class DoctorService:
-    """Makes the checks, for one caller at a time: they must not be what loads the database."""
+    """Runs the checks for one caller at a time, so that they cannot overload the database."""
 
     def __init__(self, around: DoctorContext, *, checks: Sequence[Check] = CHECKS) -> None:
         self._around = around
@@ -64,7 +65,7 @@ class DoctorService:
         self._turn = asyncio.Lock()
 
     async def examine(self, names: Sequence[str] = ()) -> list[Examined]:
-        """Make all checks, or those that are named; refuse BAD_REQUEST a name that none has."""
+        """Run all checks, or the named ones. Refuse an unknown name with BAD_REQUEST."""
         unknown = sorted(set(names) - {check.name for check in self._checks})
         if unknown:
             known = ", ".join(check.name for check in self._checks)

@@ -1,4 +1,4 @@
-"""Checks of the certificates that others stand on, and of what connected nodes hold of the trust bundle."""
+"""Checks of the CA certificates, and of the trust bundle that connected nodes hold."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def check_authorities(around: DoctorContext) -> Finding:
 
 
 def judge_authorities(lives: Mapping[str, tuple[int, int]]) -> Finding:
-    """Judge each by what is left and its whole life, in ms; the worst is told."""
+    """Judge each certificate by its remaining and its total lifetime, in ms. Report the worst."""
     findings = [
         judge_life(f"{name}", left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
         for name, (left_ms, life_ms) in lives.items()
