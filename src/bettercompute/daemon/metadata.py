@@ -10,17 +10,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs
 
 import h11
 import structlog
 
 from bettercompute.daemon.session.workload_tokens import WorkloadToken
+from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 
 log = structlog.get_logger("bcd.metadata")
@@ -28,15 +31,19 @@ log = structlog.get_logger("bcd.metadata")
 PATH: Final = "/v1/identity/token"
 REQUEST_S: Final = 10.0
 REQUEST_BYTES_MAX: Final = 16 << 10
+# Instances are not trusted: they must not use up bcd's file descriptors, nor one of them the room of all.
 CONNECTIONS_MAX: Final = 256
+CONNECTIONS_PER_ADDRESS_MAX: Final = 32
+# From <linux/in.h>; Python 3.11 has no name for it.
+IP_FREEBIND: Final = 15
 
-_STATUS: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
+_REFUSALS: Final[Mapping[str, tuple[HTTPStatus, str]]] = MappingProxyType(
     {
-        "audience": HTTPStatus.BAD_REQUEST,
-        "not-bound": HTTPStatus.FORBIDDEN,
-        "access-denied": HTTPStatus.FORBIDDEN,
-        "disabled": HTTPStatus.FORBIDDEN,
-        "rate-limited": HTTPStatus.TOO_MANY_REQUESTS,
+        "audience": (HTTPStatus.BAD_REQUEST, "ask for one of the audiences under [identity] of the control plane"),
+        "not-bound": (HTTPStatus.FORBIDDEN, "the newest spec of this host does not have this instance running"),
+        "access-denied": (HTTPStatus.FORBIDDEN, "a host that a tenant controls gets no tokens"),
+        "disabled": (HTTPStatus.FORBIDDEN, "the control plane needs an issuer under [identity]"),
+        "rate-limited": (HTTPStatus.TOO_MANY_REQUESTS, "keep a token until it expires"),
     }
 )
 
@@ -60,13 +67,14 @@ class MetadataService:
         self._instance_at = instance_at
         self._token = token
         self._server: asyncio.Server | None = None
-        self._open = 0
+        self._open = Counter[str]()
 
     async def start(self, address: str) -> None:
         """Listen on ADDRESS:PORT. Refuses one that cannot be had, with INVALID_CONFIG."""
         host, _, port = address.rpartition(":")
         try:
-            self._server = await asyncio.start_server(self._serve, host.strip("[]"), int(port), limit=REQUEST_BYTES_MAX)
+            listener = _bind(host.strip("[]"), int(port))
+            self._server = await asyncio.start_server(self._serve, sock=listener, limit=REQUEST_BYTES_MAX)
         except OSError as error:
             raise refuse(
                 Reason.INVALID_CONFIG, f"imds.listen: cannot listen on {address}: {error.strerror or error}"
@@ -87,29 +95,31 @@ class MetadataService:
                     await self._server.wait_closed()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        address = (writer.get_extra_info("peername") or ("",))[0]
+        if self._open.total() >= CONNECTIONS_MAX or self._open[address] >= CONNECTIONS_PER_ADDRESS_MAX:
+            writer.close()
+            return
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
-        self._open += 1
+        self._open[address] += 1
         try:
             async with asyncio.timeout(2 * REQUEST_S):
                 request = await _read(connection, reader)
                 if request is not None:
-                    answer = await self._answer(request, address=writer.get_extra_info("peername")[0])
-                    await _write(connection, writer, answer)
+                    answer = await self._answer(request, address=address)
+                    await _write(connection, writer, answer, head_only=request.method == b"HEAD")
         except h11.RemoteProtocolError as error:
             with contextlib.suppress(h11.LocalProtocolError, ConnectionError):
                 await _write(connection, writer, _refused(HTTPStatus.BAD_REQUEST, str(error)))
         except (TimeoutError, ConnectionError):
             log.debug("a request was not finished")
         finally:
-            self._open -= 1
+            self._open -= Counter([address])  # drops an address at 0
             writer.close()
 
     async def _answer(self, request: h11.Request, *, address: str) -> _Answer:
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
-        target = urlsplit(request.target.decode("latin-1"))
-        if self._open > CONNECTIONS_MAX:
-            return _refused(HTTPStatus.SERVICE_UNAVAILABLE, "too many requests at once: try again")
-        if target.path != PATH:
+        path, _, query = request.target.decode("latin-1").partition("?")
+        if path != PATH:
             return _refused(HTTPStatus.NOT_FOUND, f"there is only {PATH}")
         if request.method != b"GET":
             return _refused(HTTPStatus.METHOD_NOT_ALLOWED, "ask by GET")
@@ -118,12 +128,27 @@ class MetadataService:
         instance_id = self._instance_at(address)
         if instance_id is None:
             return _refused(HTTPStatus.FORBIDDEN, f"no instance of this host has the address {address}")
-        audience = parse_qs(target.query).get("audience", [""])[0]
+        audience = parse_qs(query).get("audience", [""])[0]
+        # The gateway ends the whole session for a frame with a NUL or an overlong text.
+        if len(audience) > MAX_NAME_CHARS or not audience.isprintable():
+            return _no_token("audience")
         found = await self._token(instance_id, audience)
         if found.error:
-            status = _STATUS.get(found.error, HTTPStatus.SERVICE_UNAVAILABLE)
-            return _refused(status, f"the control plane gives no token: {found.error}")
+            return _no_token(found.error)
         return _Answer(HTTPStatus.OK, {"token": found.token, "expires_at": found.expires_at_ms // 1000})
+
+
+def _bind(host: str, port: int) -> socket.socket:
+    """Bind also an address that the host lacks so far: the instances' bridge may come up after bcd."""
+    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        listener.bind((host, port))
+    except OSError:
+        listener.close()
+        raise
+    return listener
 
 
 async def _read(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
@@ -138,7 +163,9 @@ async def _read(connection: h11.Connection, reader: asyncio.StreamReader) -> h11
             connection.receive_data(await reader.read(REQUEST_BYTES_MAX))
 
 
-async def _write(connection: h11.Connection, writer: asyncio.StreamWriter, answer: _Answer) -> None:
+async def _write(
+    connection: h11.Connection, writer: asyncio.StreamWriter, answer: _Answer, *, head_only: bool = False
+) -> None:
     body = json.dumps(answer.body).encode() + b"\n"
     headers = [
         ("content-type", "application/json"),
@@ -149,12 +176,17 @@ async def _write(connection: h11.Connection, writer: asyncio.StreamWriter, answe
     if answer.status == HTTPStatus.TOO_MANY_REQUESTS:
         headers.append(("retry-after", "10"))
     for event in (
-        h11.Response(status_code=answer.status, headers=headers),
-        h11.Data(data=body),
+        h11.Response(status_code=answer.status, reason=answer.status.phrase, headers=headers),
+        h11.Data(data=b"" if head_only else body),
         h11.EndOfMessage(),
     ):
         writer.write(connection.send(event) or b"")
     await writer.drain()
+
+
+def _no_token(error: str) -> _Answer:
+    status, cure = _REFUSALS.get(error, (HTTPStatus.SERVICE_UNAVAILABLE, "try again"))
+    return _refused(status, f"no token ({error}): {cure}")
 
 
 def _refused(status: HTTPStatus, message: str) -> _Answer:

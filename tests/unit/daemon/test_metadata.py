@@ -1,9 +1,11 @@
 """The metadata service: each instance gets its own token, and nobody gets another's."""
 
+import asyncio
+
 import httpx
 import pytest
 
-from bettercompute.daemon.metadata import MetadataService
+from bettercompute.daemon.metadata import CONNECTIONS_PER_ADDRESS_MAX, MetadataService
 from bettercompute.daemon.session.workload_tokens import WorkloadToken
 from bettercompute.daemon.spec.instances import instance_at
 from bettercompute.protocol import messages
@@ -61,6 +63,8 @@ async def test_no_other_address_gets_one(service, address):
         ({"headers": {}}, 400),
         ({"headers": {**HEADERS, "X-Forwarded-For": "127.0.0.3"}}, 400),
         ({"path": "/v1/identity/token?audience=other"}, 400),
+        ({"path": "/v1/identity/token?audience=%00"}, 400),
+        ({"path": "/v1/identity/token?audience=" + "a" * 9_000}, 400),
         ({"path": "/latest/meta-data"}, 404),
         ({"method": "POST"}, 405),
     ],
@@ -69,3 +73,29 @@ async def test_wrong_requests(service, changes, status):
     answer = await ask(service, "127.0.0.2", **changes)
     assert answer.status_code == status
     assert answer.json()["error"]
+
+
+@pytest.mark.parametrize(
+    ("line", "status"), [(b"HEAD /v1/identity/token", b"405"), (b"GET //[", b"404"), (b"?", b"400")]
+)
+async def test_odd_requests_are_answered_and_not_logged(service, caplog, line, status):
+    reader, writer = await asyncio.open_connection("127.0.0.1", service.port)
+    writer.write(line + b" HTTP/1.1\r\nhost: x\r\n\r\n")
+    assert (await reader.read()).startswith(b"HTTP/1.1 " + status)
+    writer.close()
+    assert "ERROR" not in caplog.text
+
+
+async def test_an_instance_that_holds_connections_keeps_out_only_itself(service):
+    held = [
+        await asyncio.open_connection("127.0.0.1", service.port, local_addr=("127.0.0.2", 0))
+        for _ in range(CONNECTIONS_PER_ADDRESS_MAX)
+    ]
+    with pytest.raises(httpx.TransportError):
+        await ask(service, "127.0.0.2")
+    assert (await ask(service, "127.0.0.3")).status_code == 200
+    for reader, writer in held:
+        writer.write_eof()
+        await reader.read()
+        writer.close()
+    assert (await ask(service, "127.0.0.2")).status_code == 200

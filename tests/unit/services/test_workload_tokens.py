@@ -6,7 +6,7 @@ import pytest
 from joserfc import jwt
 from joserfc.jwk import KeySet
 
-from bettercompute.pki import certificates, jwe, signatures
+from bettercompute.pki import certificates, jwe, signatures, token_keys
 from bettercompute.pki.tickets import write_point
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import workload_token_input
@@ -56,6 +56,32 @@ async def test_another_library_verifies_it_by_discovery(issuer, database):
     assert claims["sub"].endswith("/instance/i-1")
     assert (claims["node"], claims["exp"] - claims["iat"]) == ("n1", 3600)
     assert await secrets.list_page(database, after="", page_size=10) == []
+
+
+async def test_tokens_verify_while_the_key_changes(issuer, database, monkeypatch):
+    key, one_use = await certified(database, "n1"), certificates.generate_key()
+    await database.query("UPDATE node_certs SET not_after = not_after + interval '100 days'")
+    began_ms = at_ms = WORLD.clock.now_ms()
+
+    async def now_ms(_):
+        return at_ms
+
+    monkeypatch.setattr("bettercompute.services.workload_tokens.controller_runs.now_ms", now_ms)
+    await issuer.key_set()
+    tokens, key_sets = [], []
+    for half_hours in range(-2, 9):
+        at_ms = began_ms + (token_keys.SIGNS_S + half_hours * 1_800) * 1000
+        key_sets.append(KeySet.import_key_set(await issuer.key_set()))
+        response = await issuer.answer(asked(key, one_use=one_use), "n1")
+        tokens.append(jwe.unseal(one_use, jwe.WORKLOAD_TOKEN, response.jwe, now_ms=at_ms)["token"])
+    # From the keys that a verifier has cached for half an hour, to those at the token's end.
+    signers = [
+        jwt.decode(token, keys, algorithms=["ES256"]).header["kid"]
+        for number, token in enumerate(tokens)
+        for keys in key_sets[max(0, number - 1) : number + 3]
+    ]
+    assert signers[0] != signers[-1]
+    assert [one.kid for one in key_sets[-1].keys] == signers[-1:]
 
 
 async def test_what_is_refused(issuer, database):
