@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from bettercompute.gateway.gateway import Gateway
@@ -22,22 +23,28 @@ from bettercompute.transport.calls import TlsIdentity
 from bettercompute.transport.tls import ServerSecrets, load_identity
 
 # Anybody may connect here. A node asks at once.
-FIRST_REQUEST_S: Final = 10.0
+REQUEST_S: Final = 10.0
 
 
 class NodeProtocol(H11Protocol):
-    """uvicorn's HTTP/1.1, which lets go of a client that asks for nothing."""
+    """uvicorn's HTTP/1.1, which lets go of a client that does not finish its request."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in its superclass
         """Start to wait for the request."""
         super().connection_made(transport)
-        self._waiting = self.loop.call_later(FIRST_REQUEST_S, transport.abort)
+        self._waiting = self.loop.call_later(REQUEST_S, transport.abort)
 
     def handle_events(self) -> None:
-        """Take what has come, and stop waiting after a whole head."""
+        """Take what has come, and stop waiting after an upgrade or a whole body."""
         super().handle_events()
-        if self.scope is not None:
+        if self.transport.get_protocol() is not self or self.conn.their_state in (h11.DONE, h11.MUST_CLOSE):
             self._waiting.cancel()
+
+    def on_response_complete(self) -> None:
+        """Start to wait for the next request."""
+        self._waiting.cancel()
+        self._waiting = self.loop.call_later(REQUEST_S, self.transport.abort)
+        super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop waiting."""

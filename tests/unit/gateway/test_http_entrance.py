@@ -242,6 +242,43 @@ async def test_a_refusal_before_the_upgrade_is_an_http_answer(site):
     assert client.trailers["retry-after"] == "2"
 
 
+@pytest.mark.parametrize(
+    ("status", "http_status"),
+    [(Status.PERMISSION_DENIED, 403), (Status.ABORTED, 409), (Status.RESOURCE_EXHAUSTED, 429), (Status.INTERNAL, 500)],
+)
+async def test_a_proxy_sees_the_http_status_of_a_refusal(site, status, http_status):
+    site.accepting = False
+    dialing = asyncio.ensure_future(site.dial(site.headers()))
+    (await site.calls.get()).finish(status, "a sentence")
+    with pytest.raises(InvalidStatus) as refused:
+        await dialing
+    answer = refused.value.response
+    assert (answer.status_code, int(answer.headers["grpc-status"])) == (http_status, status)
+
+
+UNFINISHED = b"POST /v1/renew HTTP/1.1\r\nhost: x\r\ncontent-type: application/x-protobuf\r\ncontent-length: 9\r\n\r\n"
+
+
+@pytest.mark.parametrize("sent", [b"GET /", UNFINISHED, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n" + UNFINISHED])
+async def test_a_request_that_is_never_finished_is_cut(site, monkeypatch, sent):
+    monkeypatch.setattr("bettercompute.server.node_listener.REQUEST_S", 0.2)
+    reader, writer = await asyncio.open_connection(HOST, int(site.url.rpartition(":")[2]), ssl=site.tls)
+    writer.write(sent)
+    async with asyncio.timeout(WAIT_S):
+        with contextlib.suppress(ConnectionError):
+            await reader.read()
+    assert reader.at_eof() or reader.exception()
+    writer.close()
+
+
+async def test_a_frame_without_a_mask_breaks_the_protocol(site):
+    async with site.dialed() as (client, _):
+        client.transport.write(b"\x82\x00")
+        with pytest.raises(ConnectionClosed) as closed:
+            await client.recv()
+    assert closed.value.rcvd.code == 1002
+
+
 STRANGER = certificates.generate_key()
 
 
