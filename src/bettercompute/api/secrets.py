@@ -31,8 +31,8 @@ class SecretRequest(Body):
 
     value: Annotated[str, Field(max_length=VALUE_CHARACTERS_MAX)]
     """In base64."""
-    labels: Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)] = Field(default_factory=dict)
-    """Only nodes that carry all of these may use it. Empty: every node."""
+    labels: Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)] | None = None
+    """Only nodes that carry all of these may use it. Empty: every node. Left out: the same nodes as before."""
 
 
 class SecretShape(BaseModel):

@@ -21,26 +21,38 @@ VALUE_BYTES_MAX = 64 * 1024
 app = typer.Typer(no_args_is_help=True, help="Secrets that commands refer to, as secret://NAME.")
 
 
-@app.command("set")
+# Further arguments are taken, because the usual error would print them, and they are probably the value.
+@app.command("set", context_settings={"allow_extra_args": True})
 def set_secret(
+    context: typer.Context,
     name: Annotated[str, typer.Argument(help="Letters, digits, dots, dashes and underscores.")],
     label: Annotated[
         list[str] | None,
-        typer.Option(metavar="KEY=VALUE", help="Only for nodes with this label; may be repeated. Default: every node."),
+        typer.Option(
+            metavar="KEY=VALUE", help="Only for nodes with this label; may be repeated. Default: as before, or all."
+        ),
     ] = None,
+    every_node: Annotated[bool, typer.Option("--all", help="For every node, also if it had labels.")] = False,
     file: Annotated[Path | None, typer.Option(help="Read the value from this file, unchanged.")] = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
     """Set a secret. The value comes from standard input, or is asked for; it is never an argument."""
+    if context.args or "=" in name:
+        output.fail(
+            "a value is no argument, because others can see those: pipe it in, or name a --file", code=output.EXIT_USAGE
+        )
+    if label and every_node:
+        output.fail("--all and --label exclude each other: give one of them", code=output.EXIT_USAGE)
+    path = _path(name)
     labels = {}
     for text in label or ():
         key, equals, value = text.partition("=")
         if not equals:
             output.fail(f"--label {text}: write KEY=VALUE", code=output.EXIT_USAGE)
         labels[key.strip()] = value.strip()
-    body = {"value": base64.b64encode(_value(name, file)).decode(), "labels": labels}
-    stored = output.run(lambda: ApiClient.from_environment(api).put(path_of("secrets", name), body))
+    body = {"value": base64.b64encode(_value(name, file)).decode(), "labels": labels if labels or every_node else None}
+    stored = output.run(lambda: ApiClient.from_environment(api).put(path, body))
     if json:
         output.print_json(stored)
     else:
@@ -67,7 +79,7 @@ def list_secrets(api: Api = None, json: Json = False, wide: Wide = False) -> Non
 @app.command()
 def delete(name: str, api: Api = None) -> None:
     """Delete a secret. Commands that refer to it fail from now on."""
-    output.run(lambda: ApiClient.from_environment(api).delete(path_of("secrets", name)))
+    output.run(lambda: ApiClient.from_environment(api).delete(_path(name)))
     output.console.print(f"{name}: deleted", markup=False)
 
 
@@ -76,6 +88,16 @@ def reseal(api: Api = None) -> None:
     """Encrypt all secrets under the first key of secrets.key. It may be repeated after an interruption."""
     done = output.run(lambda: ApiClient.from_environment(api).post("/v1/secrets/reseal", {}))
     output.console.print(f"{output.counted(done['resealed'], 'secret')} encrypted under the new key", markup=False)
+
+
+def _path(name: str) -> str:
+    """Return the route of a secret, by its name or its reference. The API judges all names that a route can carry."""
+    name = name.strip().removeprefix("secret://")
+    if "/" in name or not name.strip("."):
+        output.fail(
+            f"{name!r} cannot name a secret: use letters, digits, dots, dashes and underscores", code=output.EXIT_USAGE
+        )
+    return path_of("secrets", name)
 
 
 def _value(name: str, file: Path | None) -> bytes:
@@ -88,7 +110,7 @@ def _value(name: str, file: Path | None) -> bytes:
     elif sys.stdin.isatty():
         value = getpass.getpass(f"value of {name}: ").encode()
     else:
-        value = sys.stdin.buffer.read(VALUE_BYTES_MAX + 2)
+        value = sys.stdin.buffer.read(VALUE_BYTES_MAX + 3)
         # `echo` and editors end a line that is no part of a password.
         value = value.removesuffix(b"\n").removesuffix(b"\r")
     if not value:

@@ -35,3 +35,9 @@ async def test_bad_secrets_are_refused_with_the_limit(clients):
     assert (await clients["admin"].put("/v1/secrets/a", json=fits)).status_code == 200
     assert "no base64" in (await clients["admin"].put("/v1/secrets/a", json={"value": "%"})).text
     assert "cannot name a secret" in (await clients["admin"].put("/v1/secrets/a b", json=BODY)).text
+
+
+async def test_a_new_value_keeps_the_labels(clients):
+    await clients["admin"].put("/v1/secrets/a", json=BODY)
+    assert (await clients["admin"].put("/v1/secrets/a", json={"value": "YQ=="})).json()["labels"] == {"team": "a"}
+    assert (await clients["admin"].put("/v1/secrets/a", json={"value": "YQ==", "labels": {}})).json()["labels"] == {}

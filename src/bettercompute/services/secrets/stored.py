@@ -30,17 +30,23 @@ class SecretStore:
     keys: SecretKeyFile
 
     async def put(
-        self, context: ServiceContext, *, name: str, value: bytes, labels: Mapping[str, str], set_by: str
+        self, context: ServiceContext, *, name: str, value: bytes, labels: Mapping[str, str] | None, set_by: str
     ) -> bool:
-        """Store a secret for nodes that carry these labels. Return whether it is new."""
+        """Store a secret for nodes that carry these labels. Return whether it is new.
+
+        With `labels` None it keeps those that it has, so that a new value does not open it to every node.
+        """
         _check(name, value)
-        for key, label in labels.items():
+        for key, label in (labels or {}).items():
             check_label(key, label)
         async with context.database.transaction() as transaction:
             # Two processes must not each make a key file for the first secret.
             await secrets.lock(transaction)
             await self._ensure_key(transaction)
             sealed = self.keys.seal(name, value)
+            if labels is None:
+                before = await secrets.get(transaction, name=name)
+                labels = {} if before is None else before.labels
             new = await secrets.put(
                 transaction, name=name, sealed=sealed.sealed, key_id=sealed.key_id, labels=labels, updated_by=set_by
             )
