@@ -38,3 +38,10 @@ def test_a_prompt_is_not_held_back():
     assert mask.feed(b"Continue? [y/N] ") == b"Continue? [y/N] "
     assert mask.feed(b"it is correct ") == b"it is "
     assert mask.feed(b"so far\n") == b"correct so far\n"
+
+
+def test_a_secret_that_overlaps_itself_does_not_hold_the_output_back():
+    mask = SecretMask([b"00000000"])
+    shown = mask.feed(b"0" * 8_000)
+    assert shown.count(b"***") > 990
+    assert b"00000000" not in shown + mask.finish()

@@ -28,8 +28,9 @@ class SecretMask:
             return piece
         text = self._held + piece
         certain = min(_begins(line, text) for line in self._lines)
-        # A whole secret must not be cut in two.
-        while (cut := self._cut_secret(text, certain)) is not None:
+        # A whole secret must not be cut in two. But one like 00000000 overlaps itself without end in a run of zeros.
+        earliest = certain - sum(map(len, self._lines))
+        while certain > earliest and (cut := self._cut_secret(text, certain)) is not None:
             certain = cut
         self._held = text[certain:]
         return self._masked(text[:certain])
