@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -16,6 +16,9 @@ from bettercompute.cli.options import Json
 from bettercompute.cli.run import wait_for_batch
 from bettercompute.cli.signals import interrupt_by_signals, stop_event
 from bettercompute.errors import Unavailable
+
+if TYPE_CHECKING:
+    from bettercompute.server.config import ServerConfig
 
 CONNECT_S = 60.0
 POLL_S = 0.2
@@ -28,17 +31,22 @@ def dev(
     nodes: Annotated[int, typer.Option(help="Real nodes to run on this host.", min=0, max=50)] = 0,
     once: Annotated[bool, typer.Option(help="End after the first full round.")] = False,
     json: Json = False,
+    config: Annotated[
+        Path | None, typer.Option(help="Take the sections secrets, identity, tpm, tunnels and worker from this file.")
+    ] = None,
 ) -> None:
     """Run database, control plane and nodes on this machine until Ctrl-C."""
-    output.run(lambda: _dev(folder, nodes=nodes, once=once, json=json))
+    output.run(lambda: _dev(folder, config=config, nodes=nodes, once=once, json=json))
 
 
-def _dev(folder: Path | None, *, nodes: int, once: bool, json: bool) -> None:
+def _dev(folder: Path | None, *, config: Path | None, nodes: int, once: bool, json: bool) -> None:
     import uvloop
 
+    from bettercompute.server.config import load
     from bettercompute.server.dev import dev_database, dev_folder
     from bettercompute.server.logs import configure
 
+    given = load(config)
     configure(level="warning")
     # Until the event loop listens, an end by signal must still remove what was begun.
     interrupt_by_signals()
@@ -46,16 +54,16 @@ def _dev(folder: Path | None, *, nodes: int, once: bool, json: bool) -> None:
     with dev_folder(folder) as home:
         _say("starting PostgreSQL", quiet=json)
         with dev_database(home) as dsn:
-            uvloop.run(_run(home, dsn, nodes=nodes, once=once, json=json, began=began))
+            uvloop.run(_run(home, dsn, given=given, nodes=nodes, once=once, json=json, began=began))
 
 
-async def _run(home: Path, dsn: str, *, nodes: int, once: bool, json: bool, began: float) -> None:
+async def _run(home: Path, dsn: str, *, given: ServerConfig, nodes: int, once: bool, json: bool, began: float) -> None:
     from bettercompute.server.dev import dev_stack
     from bettercompute.system import system_world
 
     stop = stop_event()
     _say(f"starting the control plane and joining {nodes} nodes" if nodes else "starting the control plane", quiet=json)
-    async with dev_stack(home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note) as stack:
+    async with dev_stack(home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=given) as stack:
         running = stack.running
         client = ApiClient(address=running.api_url or "", token=running.operator_token or "")
         failure = None

@@ -21,6 +21,7 @@ from pydantic import (
 )
 
 from bettercompute.errors import Refused
+from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.store import dsn as address
 from bettercompute.text import files, quantities, spelling
@@ -57,6 +58,18 @@ def _services_url(url: str) -> str:
     if url and not _ORIGIN.fullmatch(url):
         raise ValueError("write https://HOST:PORT, nothing after it")
     return url
+
+
+def _web_address(url: str) -> str:
+    if url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", url):
+        raise ValueError("write an address that begins with https:// or http://")
+    return url
+
+
+def _reference_pattern(pattern: str) -> str:
+    if not re.fullmatch(r"\*.*|env://.+|vault://.*[*#].*", pattern.strip()):
+        raise ValueError("it matches no reference: write env://NAME or vault://MOUNT/PATH#FIELD, with * for any text")
+    return pattern
 
 
 def _auto_or_bool(value: object) -> object:
@@ -154,25 +167,37 @@ class TpmSection(_Section):
 class IdentitySection(_Section):
     """Tokens of instances. `issuer` is this API's address, as verifiers reach it. Empty: none are issued."""
 
-    issuer: str = ""
-    audiences: Annotated[list[str], Field(max_length=100)] = []
+    issuer: Annotated[str, AfterValidator(_web_address)] = ""
+    audiences: Annotated[list[Annotated[str, Field(max_length=MAX_NAME_CHARS)]], Field(max_length=100)] = []
+
+    @model_validator(mode="after")
+    def _has_audience(self) -> IdentitySection:
+        if self.issuer and not self.audiences:
+            raise ValueError('an issuer needs audiences, as in audiences = ["vault"]')
+        return self
 
 
 class VaultSection(_Section):
     """HashiCorp Vault, for references as `vault://MOUNT/PATH#FIELD`. Empty `address`: none."""
 
-    address: str = ""
+    address: Annotated[str, AfterValidator(_web_address)] = ""
     namespace: str = ""
     ca_file: str = ""
     token_file: str = ""
     role_id_file: str = ""
     secret_id_file: str = ""
 
+    @model_validator(mode="after")
+    def _has_login(self) -> VaultSection:
+        if self.address and not (self.token_file or (self.role_id_file and self.secret_id_file)):
+            raise ValueError("name token_file, or both role_id_file and secret_id_file")
+        return self
+
 
 class SecretsSection(_Section):
     """Which secrets outside the control plane's own store commands may use."""
 
-    allow: Annotated[list[str], Field(max_length=1_000)] = []
+    allow: Annotated[list[Annotated[str, AfterValidator(_reference_pattern)]], Field(max_length=1_000)] = []
     vault: VaultSection = VaultSection()
 
 

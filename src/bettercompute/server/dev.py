@@ -52,6 +52,8 @@ NODES_MAX = 50
 STOP_S = 10.0
 JOIN_S = 60.0
 TOKEN_TTL_MS = 600_000
+# The sections of a configuration that name neither listeners, keys nor the database.
+CONFIGURABLE = frozenset({"secrets", "identity", "tpm", "tunnels", "worker"})
 # The ports of the folder's stack: {"api": 40001, "gateway": 40002, "websocket": 40003}.
 PORTS_FILE = "ports.json"
 # A node that ran for at least this long is restarted at once. Otherwise the delay grows with each restart.
@@ -148,10 +150,12 @@ def dev_database(folder: Path) -> Iterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def dev_stack(folder: Path, *, dsn: str, nodes: int, world: World, say: Say) -> AsyncIterator[DevStack]:
+async def dev_stack(
+    folder: Path, *, dsn: str, nodes: int, world: World, say: Say, given: ServerConfig | None = None
+) -> AsyncIterator[DevStack]:
     """Migrate the database, create missing keys, run all roles and join `nodes` nodes, until the block ends.
 
-    `say` is called with messages for the user.
+    `say` is called with messages for the user. Of `given`, the stack takes the CONFIGURABLE sections.
     """
     await migrations.migrate(dsn)
     keys = KeyFolder(folder / "pki")
@@ -175,6 +179,11 @@ async def dev_stack(folder: Path, *, dsn: str, nodes: int, world: World, say: Sa
         identity=IdentitySection(issuer=f"http://127.0.0.1:{api_port}", audiences=["dev"]),
         websocket=WebSocketSection(host="127.0.0.1", port=websocket_port),
     )
+    if given is not None:
+        named = given.model_fields_set
+        config = config.model_copy(update={name: getattr(given, name) for name in named & CONFIGURABLE})
+        if ignored := sorted(named - CONFIGURABLE):
+            say(f"dev sets these itself, and ignores them in the configuration: {', '.join(ignored)}")
     serving_ca = keys.certificate(keyfiles.SERVING_CA)
     async with (
         control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world) as running,

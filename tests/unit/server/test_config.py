@@ -20,6 +20,10 @@ def test_the_example_is_complete_and_equals_the_defaults() -> None:
     ("values", "says"),
     [
         ({"gateway": {"prot": 1}}, "gateway.prot is not a known key; did you mean port?"),
+        ({"secrets": {"allow": ["vault://kv/fleet"]}}, "it matches no reference"),
+        ({"secrets": {"vault": {"address": "vault.test:8200"}}}, "begins with https://"),
+        ({"secrets": {"vault": {"address": "https://vault.test", "role_id_file": "a"}}}, "name token_file, or both"),
+        ({"identity": {"issuer": "https://api.test"}}, "an issuer needs audiences"),
         ({"databse": {}}, "databse is not a known key; did you mean database?"),
         ({"gateway": {"port": 70_000}}, "gateway.port = 70000: input should be less than or equal to 65535"),
         ({"gateway": {"name": "Not Good"}}, "gateway.name = 'Not Good': it must be of small letters"),

@@ -53,7 +53,7 @@ Reference: TypeAlias = StoredReference | VaultReference | EnvironmentReference
 
 def parse_reference(text: str) -> Reference:
     """Return what a reference names. Refuses with BAD_REQUEST what is none."""
-    if len(text) <= MAX_REFERENCE_CHARS:
+    if text.isprintable() and len(text) <= MAX_REFERENCE_CHARS:
         stored = _STORED.fullmatch(text)
         if stored is not None and not stored[1].startswith(OWN_PREFIX):
             return StoredReference(stored[1])
@@ -61,7 +61,7 @@ def parse_reference(text: str) -> Reference:
             return EnvironmentReference(variable[1])
         vault = _VAULT.fullmatch(text)
         # A path with empty parts or dots would leave the mount.
-        if vault is not None and not {"", ".", ".."} & set(vault[2].split("/")):
+        if vault is not None and not {"", ".", ".."} & {vault[1], *vault[2].split("/")}:
             return VaultReference(mount=vault[1], path=vault[2], field=vault[3])
     raise refuse(
         Reason.BAD_REQUEST,
@@ -86,5 +86,5 @@ def _not_allowed(text: str) -> Refused:
     return refuse(
         Reason.ACCESS_DENIED,
         f"{shown(text)} may not be used: an administrator of the control plane can allow it under [secrets], as in "
-        f'allow = ["{text.partition("#")[0]}*"]',
+        f'allow = ["{text}"]',
     )

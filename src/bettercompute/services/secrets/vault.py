@@ -19,6 +19,7 @@ import httpx
 
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import VaultReference
+from bettercompute.transport.proxy import is_this_machine
 
 # The node waits for 10 s, and a login may come first.
 REQUEST_S: Final = 3.0
@@ -52,11 +53,15 @@ class Vault:
         """Return a field of a secret. A field that is no text is returned as JSON. Raises `NoSecret`."""
         where = f"vault://{reference.mount}/{reference.path}"
         path = f"/v1/{quote(reference.mount)}/data/{quote(reference.path)}"
-        answer = await self._get(path, token=self._token or await self._log_in(refused=""))
+        token = self._token or await self._log_in(refused="")
+        answer = await self._get(path, token=token)
         if answer.status_code == HTTPStatus.FORBIDDEN:
-            answer = await self._get(path, token=await self._log_in(refused=self._token))
+            answer = await self._get(path, token=await self._log_in(refused=token))
         if answer.status_code == HTTPStatus.FORBIDDEN:
-            raise NoSecret(SecretError.ACCESS_DENIED, f"Vault's policy does not let this control plane read {where}")
+            raise NoSecret(
+                SecretError.ACCESS_DENIED,
+                f"Vault refuses to read {where}: its policy forbids it, or the token has expired",
+            )
         if answer.status_code == HTTPStatus.NOT_FOUND:
             raise NoSecret(SecretError.NOT_FOUND, f"{where} does not exist, was deleted, or is no version 2 store")
         if answer.status_code != HTTPStatus.OK:
@@ -127,6 +132,7 @@ class Vault:
                 base_url=settings.address.rstrip("/"),
                 verify=context,
                 timeout=REQUEST_S,
+                trust_env=not is_this_machine(httpx.URL(settings.address).host),
                 headers={"X-Vault-Request": "true"}
                 | ({"X-Vault-Namespace": settings.namespace} if settings.namespace else {}),
             )
@@ -135,9 +141,13 @@ class Vault:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(encoding="utf-8-sig").strip()
+        text = path.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise NoSecret(SecretError.UNAVAILABLE, f"{path} cannot be read: {error}") from error
+    # httpx would quote a header that it cannot send, and so put the token into the log.
+    if not (text and text.isascii() and text.isprintable()):
+        raise NoSecret(SecretError.UNAVAILABLE, f"{path} is not one line of ASCII: write only the token or id into it")
+    return text
 
 
 def _body(answer: httpx.Response) -> Any:
@@ -154,8 +164,7 @@ def _part(value: Any, name: str) -> dict[str, Any]:
 
 
 def _unavailable(answer: httpx.Response) -> NoSecret:
-    errors = (
-        _body(answer).get("errors") if answer.headers.get("content-type", "").startswith("application/json") else []
-    )
-    said = "; ".join(map(str, errors)) if isinstance(errors, list) else ""
+    body = _body(answer) if answer.headers.get("content-type", "").startswith("application/json") else None
+    errors = body.get("errors") if isinstance(body, dict) else None
+    said = "; ".join(map(str, errors)) if isinstance(errors, list) else "is this the address of the active server?"
     return NoSecret(SecretError.UNAVAILABLE, f"Vault answers {answer.status_code}: {said[:200]}")
