@@ -9,6 +9,9 @@ import ssl
 from collections.abc import Callable
 from pathlib import Path
 
+from websockets.frames import Frame, Opcode
+from websockets.server import ServerProtocol
+
 from tests.contract.transport.authority import Authority
 
 PIECE_BYTES = 64 << 10
@@ -54,6 +57,8 @@ class OpeningProxy:
         self._server: asyncio.Server | None = None
         self.port = 0
         self.alter: Alter | None = None
+        self.heard: list[bytes] = []
+        """The frames of the node, while `alter` is set."""
         self.dropped = 0
         """Connections that were idle for too long."""
         self.passing = asyncio.Event()
@@ -88,7 +93,8 @@ class OpeningProxy:
             )
             writers.append(to_above)
             down = self._altered(above, writer) if self.alter else self._pump(above, writer)
-            pumps = {asyncio.ensure_future(work) for work in (self._pump(reader, to_above), down)}
+            up = self._overheard(reader, to_above) if self.alter else self._pump(reader, to_above)
+            pumps = {asyncio.ensure_future(work) for work in (up, down)}
             try:
                 await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -124,6 +130,17 @@ class OpeningProxy:
         except TimeoutError:
             self.dropped += 1
             return b""
+
+    async def _overheard(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+        """Pass the node's WebSocket messages on, and keep them."""
+        parser = ServerProtocol(max_size=None)
+        while piece := await source.read(PIECE_BYTES):
+            parser.receive_data(piece)
+            for event in parser.events_received():
+                if isinstance(event, Frame) and event.opcode is Opcode.BINARY:
+                    self.heard.append(bytes(event.data[5:]))
+            sink.write(piece)
+            await sink.drain()
 
     async def _altered(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         """Take the gateway's WebSocket messages apart."""

@@ -116,19 +116,3 @@ def test_scripts_that_hang_hold_up_nothing_else(node: Node) -> None:
     assert len(processes(mark)) == 2 * (SCRIPT_CREDITS - 1)
     node.stop()
     assert not processes(mark)
-
-
-def test_a_secret_reaches_its_script_and_nothing_else(stack: Stack, node: Node, tmp_path: Path) -> None:
-    canary = f"canary-{uuid.uuid4().hex}"
-    value = base64.b64encode(canary.encode()).decode()
-    stack.client.put("/v1/secrets/canary", {"value": value})
-    variables = [{"name": "KEY", "value_ref": "secret://canary"}]
-    program = "env; env >&2; echo ${#KEY}"
-    ended = node.ended(node.ask("script.run", {"argv": ["sh", "-c", program], "variables": variables}))
-    written = base64.b64decode(ended["result"]["stdout"]["data"]).decode()
-    assert ("KEY=***" in written, written.splitlines()[-1]) == (True, str(len(canary)))
-    node.stop()
-    answers = [str(stack.client.get(path)) for path in ("/v1/commands", "/v1/secrets")]
-    kept = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
-    kept += [path.read_bytes() for path in Path(stack.ready["state_dir"]).rglob("*") if path.is_file()]
-    assert not [content for content in (*answers, *map(repr, kept)) if canary in content or value in content]

@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from bettercompute.pki import jwe
+from bettercompute.pki.tickets import read_point
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import pack_payload
 from bettercompute.server.config import PkiSection, WebSocketSection
@@ -83,9 +85,10 @@ class Network:
         epoch: int = await self.until(found, what="the session")
         return epoch
 
-    async def script(self, program: str) -> dict[str, Any]:
+    async def script(self, program: str, **references: str) -> dict[str, Any]:
         """Return the command of a script once it has ended."""
-        payload = {"argv": ["sh", "-c", program]}
+        variables = [{"name": name, "value_ref": ref} for name, ref in references.items()]
+        payload = {"argv": ["sh", "-c", program], "variables": variables}
         made = await self.site.ask("post", "/v1/commands", {"kind": "script.run", "nodes": ["n1"], "payload": payload})
         path = f"/v1/commands/{made['commands'][0]['id']}"
 
@@ -151,7 +154,8 @@ async def test_a_node_behind_a_proxy_that_opens_tls_works_like_any_other(network
     network: Network = await networks(certificate_s=20)
     await network.start()
     epoch = await network.session()
-    ended = await network.script("echo from behind")
+    await network.site.ask("put", "/v1/secrets/place", {"value": base64.b64encode(b"behind").decode()})
+    ended = await network.script("echo from $PLACE", PLACE="secret://place")
     assert (ended["state"], base64.b64decode(ended["result"]["stdout"]["data"])) == ("succeeded", b"from behind\n")
 
     await network.site.ask("put", "/v1/nodes/n1/spec", {"spec": {"daemon": {"status_interval_ms": 30_000}}})
@@ -194,10 +198,20 @@ async def test_whatever_the_proxy_does_the_node_runs_only_what_was_signed(networ
             command=messages.Command(body=body.SerializeToString(), attempt=1)
         ).SerializeToString()
 
+    def replaced(request_id: str) -> str:
+        """Seal a value of the proxy's own to the key of the node's request."""
+        requests = (messages.AgentFrame.FromString(one).secret_request for one in network.proxy.heard)
+        asked = next(one for one in requests if one.request_id == request_id)
+        claims = {"ref": asked.ref, "request_id": request_id, "value": jwe.base64url(b"replaced")}
+        return jwe.seal(read_point(asked.epk), jwe.SECRET, claims, now_ms=int(time.time() * 1000), lifetime_ms=60_000)
+
     def alter(data: bytes) -> list[bytes]:
         frame = messages.ServerFrame.FromString(data)
         if frame.WhichOneof("frame") == "welcome":
             return [data, invented()]
+        if frame.WhichOneof("frame") == "secret":
+            frame.secret.jwe = replaced(frame.secret.request_id)
+            return [frame.SerializeToString()]
         if b"altered-0" in data:
             return [data.replace(b"altered-0", b"altered-1")]
         return [data] * 3 if frame.WhichOneof("frame") == "command" else [data]
@@ -207,6 +221,10 @@ async def test_whatever_the_proxy_does_the_node_runs_only_what_was_signed(networ
     await network.session()
     altered = await network.script(f"touch {seen}/altered-0")
     assert (altered["state"], altered["reason"]) == ("failed", "rejected-bad-signature")
+    await network.site.ask("put", "/v1/secrets/name", {"value": base64.b64encode(b"stored").decode()})
+    steered = await network.script(f"touch {seen}/$NAME", NAME="secret://name")
+    assert (steered["state"], steered["reason"]) == ("failed", "secret-unavailable")
+    assert "is not the control plane's" in steered["message"]
     repeated = await network.script(f"echo once >> {seen}/repeated")
     assert repeated["state"] == "succeeded"
     assert {path.name: path.read_text() for path in seen.iterdir()} == {"repeated": "once\n"}

@@ -128,6 +128,7 @@ FORBIDDEN = {
     "let a certificate live longer": "UPDATE node_certs SET not_after = now()",
     "read join tokens": "SELECT * FROM join_tokens",
     "use a join token": "UPDATE join_tokens SET used_at = now()",
+    "read secrets": "SELECT * FROM secrets",
     "read api tokens": "SELECT * FROM api_tokens",
     "make an api token": "INSERT INTO api_tokens (token_id) VALUES ('t')",
     "read the audit log": "SELECT * FROM audit_log",

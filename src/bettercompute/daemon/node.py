@@ -184,6 +184,7 @@ class Node:
         attestor = self._make_attestor()
         self.secrets = SecretClient(
             world=self._parts.world,
+            command_roots=lambda: self.driver.state.authority.command_roots,
             node_key=lambda: self.identity.present.key,
             server_time_ms=self._server_time_ms,
             send=self._send,
@@ -473,7 +474,7 @@ class Node:
             self._stream.send(frame)
 
     async def _secret(self, ref: str, body: messages.CommandBody) -> bytes:
-        return await self.secrets.fetch(ref, command_id=body.command_id, batch_id=body.workflow_id)
+        return await self.secrets.fetch(ref, command=body)
 
     def _server_time_ms(self) -> int:
         """Return the confirmed server time, or the session's time if none is confirmed."""

@@ -18,7 +18,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki import certificates, signatures
 from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
-from bettercompute.protocol.envelopes import command_input, desired_state_input
+from bettercompute.protocol.envelopes import command_input, desired_state_input, secret_value_input
 from bettercompute.protocol.statuses import Reason, refuse
 
 DESIRED_STATE = "desired-state"
@@ -41,6 +41,10 @@ class IntentSigner:
     def sign_desired_state(self, body: bytes) -> bytes:
         """Return the serialized Signature of a stored DesiredStateBody."""
         return self._sign(desired_state_input(body))
+
+    def sign_secret(self, request: messages.SecretRequest, value: bytes) -> bytes:
+        """Return the serialized Signature of the value that answers a request."""
+        return self._sign(secret_value_input(ref=request.ref, epk=request.epk, value=value))
 
     def _sign(self, signing_input: bytes) -> bytes:
         return signatures.sign(self.key, signing_input, chain_der=self.chain_der).SerializeToString(deterministic=True)
@@ -101,6 +105,32 @@ def check_desired_state(
             valid_at_ms=body.issued_at_ms,
             now_ms=now_ms,
         )
+
+
+def check_secret(
+    request: messages.SecretRequest,
+    value: bytes,
+    signature: messages.Signature,
+    *,
+    kind: str,
+    roots: Sequence[CommandRoot],
+    now_ms: int,
+) -> None:
+    """Refuse a secret's value unless a key signed it that may sign the kind of command which uses it.
+
+    A gateway or a proxy sees the request's key and can seal any value to it. That value would steer a signed script.
+    """
+    if not roots:
+        raise refuse(Reason.BAD_PROOF, "this node knows no command root")
+    _check(
+        signature,
+        secret_value_input(ref=request.ref, epk=request.epk, value=value),
+        roots=roots,
+        subject=kind,
+        made_at_ms=now_ms,
+        valid_at_ms=now_ms,
+        now_ms=now_ms,
+    )
 
 
 def _check(

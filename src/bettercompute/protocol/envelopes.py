@@ -30,6 +30,7 @@ class SignaturePurpose(StrEnum):
     ATTESTED_REPORT = "attested-report"
     COMMAND_UPDATE = "command-update"
     SECRET_REQUEST = "secret-request"  # noqa: S105 - a purpose, no secret
+    SECRET_VALUE = "secret-value"  # noqa: S105 - as above
     WORKLOAD_TOKEN = "workload-token"  # noqa: S105 - as above
     RENEW_POP = "renew-pop"
     X509POP = "x509pop"
@@ -135,6 +136,11 @@ def secret_request_input(request: messages.SecretRequest) -> bytes:
         request.allocation_id.encode(),
         request.epk,
     )
+
+
+def secret_value_input(*, ref: str, epk: bytes, value: bytes) -> bytes:
+    """Return the input for the value that answers the SecretRequest with this one-use key, signed by a worker key."""
+    return signing_input(SignaturePurpose.SECRET_VALUE, ref.encode(), epk, value)
 
 
 def workload_token_input(request: messages.WorkloadTokenRequest) -> bytes:

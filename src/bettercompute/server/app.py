@@ -244,7 +244,13 @@ async def _open_joining(
     )
     secrets = SecretStore(SecretKeyFile(folder))
     vault = _vault(stack, config)
-    broker = SecretBroker(database, store=secrets, vault=vault, environment=environment())
+    broker = SecretBroker(
+        database,
+        store=secrets,
+        vault=vault,
+        environment=environment(),
+        signing=functools.cache(lambda: worker_signing(folder, world=world)),
+    )
     tokens = WorkloadTokenIssuer(
         ServiceContext(database=database, world=world, trust_domain=config.pki.trust_domain),
         store=secrets,

@@ -18,7 +18,7 @@ VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "signing_inputs.js
 
 def from_hex(fields):
     """The vector's fields as builders take them: bytes from hexadecimal."""
-    binary = {"body", "result", "csr", "epk", "scope_root", "content", "file_sha256"}
+    binary = {"body", "result", "csr", "epk", "scope_root", "content", "file_sha256", "value"}
     return {name: bytes.fromhex(value) if name in binary else value for name, value in fields.items()}
 
 
@@ -54,6 +54,7 @@ BUILDERS = {
     SignaturePurpose.DISCOVERY_ASSERTION: of_body(envelopes.discovery_assertion_input),
     SignaturePurpose.COMMAND_UPDATE: lambda fields: envelopes.command_update_input(**fields),
     SignaturePurpose.SECRET_REQUEST: of_request(envelopes.secret_request_input, messages.SecretRequest),
+    SignaturePurpose.SECRET_VALUE: lambda fields: envelopes.secret_value_input(**fields),
     SignaturePurpose.WORKLOAD_TOKEN: of_request(envelopes.workload_token_input, messages.WorkloadTokenRequest),
     SignaturePurpose.RENEW_POP: lambda fields: envelopes.renew_pop_input(**fields),
     SignaturePurpose.X509POP: lambda fields: envelopes.x509pop_input(**fields),

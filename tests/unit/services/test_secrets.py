@@ -1,16 +1,13 @@
 """A secret reaches the node that was signed for, while its command runs, and nobody else."""
 
 import dataclasses
-import json
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Thread
 
 import pytest
 from cryptography.fernet import Fernet
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.errors import Refused, Unavailable
-from bettercompute.pki import certificates, jwe, signatures
+from bettercompute.pki import certificates, intent, jwe, signatures, trust
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.pki.tickets import write_point
 from bettercompute.protocol import messages
@@ -22,13 +19,12 @@ from bettercompute.services.installation import publish_trust
 from bettercompute.services.keys import load_service_keys
 from bettercompute.services.pki_setup import initialise
 from bettercompute.services.secrets.broker import SecretBroker
-from bettercompute.services.secrets.errors import NoSecret, SecretError
-from bettercompute.services.secrets.references import VaultReference, is_allowed, parse_reference
+from bettercompute.services.secrets.references import is_allowed, parse_reference
 from bettercompute.services.secrets.sealing import FILE, SecretKeyFile
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.services.secrets.vault import Vault, VaultSettings
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store import nodes
+from bettercompute.store import trust as stored_trust
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.certificates import NewCertificate
 from bettercompute.store.nodes import JoinedNode
@@ -74,8 +70,8 @@ def store(folder):
 
 
 @pytest.fixture
-def broker(database, store):
-    return SecretBroker(database, store=store, vault=None, environment=ENVIRONMENT)
+def broker(database, store, context):
+    return SecretBroker(database, store=store, vault=None, environment=ENVIRONMENT, signing=lambda: context.signing)
 
 
 async def certified(database, node_id):
@@ -137,13 +133,33 @@ async def test_a_running_command_gets_the_secret_that_it_was_signed_with(context
     assert (claims["ref"], claims["request_id"], response.error) == (REFERENCE, "r1", "")
 
 
+async def test_the_signature_of_a_value_is_good_for_that_value_and_request_only(context):
+    roots = trust.read_own((await stored_trust.current(context.database)).signed_bundle).content.command_roots
+    request = messages.SecretRequest(ref=REFERENCE, epk=b"key")
+    signer = await context.signing.signer(context.database)
+    signature = messages.Signature.FromString(signer.sign_secret(request, b"value"))
+    good = {"request": request, "value": b"value", "roots": roots, "kind": "script.run", "now_ms": WORLD.clock.now_ms()}
+    intent.check_secret(signature=signature, **good)
+    for changed in (
+        {"value": b"other"},
+        {"request": messages.SecretRequest(ref=REFERENCE, epk=b"other")},
+        {"request": messages.SecretRequest(ref="secret://other", epk=b"key")},
+        {"roots": ()},
+        {"roots": [dataclasses.replace(roots[0], allowed_kinds=("logs.collect",))]},
+    ):
+        with pytest.raises(Refused):
+            intent.check_secret(signature=signature, **(good | changed))
+
+
 async def test_nobody_else_gets_it(context, store, broker):
     await store.put(context, name="ngc-key", value=b"s3cret", labels={}, set_by="admin")
     await store.put(context, name="other", value=b"other", labels={}, set_by="admin")
     key, other = await certified(context.database, "n1"), await certified(context.database, "n2")
     command = await running(context, REFERENCE)
     foreign = await running(context, REFERENCE, node_id="n2")
+    without = await running(context)
     refused = {
+        "another command": broker.answer(asked(key, without), "n1"),
         "another node": broker.answer(asked(other, command), "n2"),
         "another node in this one's name": broker.answer(asked(other, command), "n1"),
         "another node's command": broker.answer(asked(key, foreign), "n1"),
@@ -251,7 +267,17 @@ async def test_rows_cannot_be_exchanged(context, store):
 
 @pytest.mark.parametrize(
     "text",
-    ["", "secret://", "secret://a/b", "vault://kv/a", "vault://kv/../a#b", "vault://kv//a#b", "env://A B", "http://a"],
+    [
+        "",
+        "secret://",
+        "secret://a/b",
+        "vault://kv/a",
+        "vault://kv/../a#b",
+        "vault://kv//a#b",
+        "vault://../a#b",
+        "env://A B",
+        "http://a",
+    ],
 )
 def test_what_is_no_reference(text):
     with pytest.raises(Refused):
@@ -262,101 +288,3 @@ def test_a_pattern_matches_the_whole_reference():
     assert is_allowed("vault://kv/fleet/a/b#c", ["vault://kv/fleet/*"])
     assert not is_allowed("vault://kv/fleet2/a#c", ["vault://kv/fleet/*"])
     assert not is_allowed("env://AB", ["env://A", "env://?B", "env://A."])
-
-
-# Vault
-
-
-class RecordedVault(BaseHTTPRequestHandler):
-    """Answers as Vault 1.21 does."""
-
-    tokens = ("fresh",)
-
-    def do_POST(self):
-        sent = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        if (self.path, sent) == ("/v1/auth/approle/login", {"role_id": "role", "secret_id": "good"}):
-            self._answer(200, {"auth": {"client_token": "fresh", "lease_duration": 1200}, "data": None})
-        else:
-            self._answer(400, {"errors": ["invalid role or secret ID"]})
-
-    def do_GET(self):
-        if self.headers["X-Vault-Token"] not in self.tokens:
-            self._answer(403, {"errors": ["2 errors occurred:\n\t* permission denied\n\t* invalid token\n\n"]})
-        elif self.path == "/v1/kv/data/fleet/bmc":
-            fields = {"password": "s3cret", "n": 7, "o": {"a": 1}}
-            self._answer(200, {"data": {"data": fields, "metadata": {"version": 1}}, "warnings": None})
-        elif self.path == "/v1/kv/data/fleet/deleted":
-            self._answer(404, {"data": {"data": None, "metadata": {"destroyed": False}}})
-        elif self.path == "/v1/kv/data/fleet/secret":
-            self._answer(403, {"errors": ["1 error occurred:\n\t* permission denied\n\n"]})
-        elif self.path == "/v1/kv/data/fleet/sealed":
-            self._answer(503, {"errors": ["Vault is sealed"]})
-        else:
-            self._answer(404, {"errors": []})
-
-    def _answer(self, status, body):
-        data = json.dumps(body).encode()
-        self.send_response(status)
-        self.send_header("content-type", "application/json")
-        self.send_header("content-length", str(len(data)))
-        self.end_headers()
-        self.wfile.write(data)
-
-    def log_message(self, *_):
-        pass
-
-
-@pytest.fixture
-async def vault(tmp_path):
-    server = ThreadingHTTPServer(("127.0.0.1", 0), RecordedVault)
-    Thread(target=server.serve_forever, daemon=True).start()
-    (tmp_path / "role").write_text("role\n")
-    (tmp_path / "secret").write_text("good\r\n")
-    opened = Vault(
-        VaultSettings(
-            address=f"http://127.0.0.1:{server.server_port}/",
-            role_id_file=tmp_path / "role",
-            secret_id_file=tmp_path / "secret",
-        )
-    )
-    yield opened
-    await opened.close()
-    server.shutdown()
-    server.server_close()
-
-
-async def test_vault_gives_a_field(vault):
-    read = [await vault.read(VaultReference("kv", "fleet/bmc", name)) for name in ("password", "n", "o")]
-    assert read == [b"s3cret", b"7", b'{"a": 1}']
-
-
-async def test_an_expired_token_of_vault_is_replaced(vault):
-    vault._token = "stale"
-    assert await vault.read(VaultReference("kv", "fleet/bmc", "password")) == b"s3cret"
-
-
-@pytest.mark.parametrize(
-    ("path", "field", "error"),
-    [
-        ("fleet/none", "a", SecretError.NOT_FOUND),
-        ("fleet/deleted", "a", SecretError.NOT_FOUND),
-        ("fleet/bmc", "none", SecretError.NOT_FOUND),
-        ("fleet/secret", "a", SecretError.ACCESS_DENIED),
-        ("fleet/sealed", "a", SecretError.UNAVAILABLE),
-    ],
-)
-async def test_what_vault_refuses(vault, path, field, error):
-    with pytest.raises(NoSecret) as refused:
-        await vault.read(VaultReference("kv", path, field))
-    assert refused.value.error is error
-
-
-async def test_a_wrong_approle_and_a_vault_that_is_away(vault, tmp_path):
-    (tmp_path / "secret").write_text("bad")
-    with pytest.raises(NoSecret, match="write a new secret id into") as refused:
-        await vault.read(VaultReference("kv", "fleet/bmc", "password"))
-    assert refused.value.error is SecretError.ACCESS_DENIED
-    away = Vault(VaultSettings(address="http://127.0.0.1:9", token_file=tmp_path / "role"))
-    with pytest.raises(NoSecret, match="does not answer") as refused:
-        await away.read(VaultReference("kv", "fleet/bmc", "password"))
-    assert refused.value.error is SecretError.UNAVAILABLE

@@ -1,12 +1,13 @@
 """Ask the control plane for the secrets that a command was signed with.
 
-The request goes over the session and is signed by the node. The answer is sealed to a key that is used once, so the
-gateway in between learns nothing. See docs/secrets.md, "How a secret reaches a node".
+The request goes over the session and is signed by the node. The answer is signed, and sealed to a key that is used
+once, so the gateway in between can neither read nor replace it. See docs/secrets.md, "How a secret reaches a node".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
@@ -14,22 +15,26 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.session.answers import Answers
-from bettercompute.errors import Refused
-from bettercompute.pki import certificates, jwe, signatures
+from bettercompute.errors import BetterComputeError
+from bettercompute.pki import certificates, intent, jwe, signatures
 from bettercompute.pki.tickets import write_point
+from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
+from bettercompute.protocol.frames import decode_message
 from bettercompute.world import World
 
 # The session may be between two gateways when a command begins.
 ATTEMPTS: Final = 3
+# An API that restarts, or a Vault that elects its leader, refuses at once.
+RETRY_S: Final = 2.0
 
 _WHY: Final[Mapping[str, str]] = MappingProxyType(
     {
-        "not-found": "does not exist: `better-compute secrets list` shows those that do",
+        "not-found": "does not exist: the log of the API says what is missing",
         "not-bound": "was not signed for this command and node",
         "access-denied": "may not be read: the log of the API says why",
-        "unavailable": "cannot be had now: the log of the API says why",
+        "unavailable": "cannot be had now: the log of the API or the gateway says why",
     }
 )
 
@@ -41,24 +46,29 @@ class SecretClient:
         self,
         *,
         world: World,
+        command_roots: Callable[[], Sequence[CommandRoot]],
         node_key: Callable[[], ec.EllipticCurvePrivateKey],
         server_time_ms: Callable[[], int],
         send: Callable[[messages.AgentFrame], None],
     ) -> None:
         self._world = world
+        self._command_roots = command_roots
         self._node_key = node_key
         self._server_time_ms = server_time_ms
         self._send = send
         self._answers = Answers[messages.SecretResponse]()
 
-    async def fetch(self, ref: str, *, command_id: str, batch_id: str) -> bytes:
+    async def fetch(self, ref: str, *, command: messages.CommandBody) -> bytes:
         """Return the value of a reference. Raises `HandlerFailed` with the reason and the cure."""
         error = "unavailable"
-        for _ in range(ATTEMPTS):
+        for attempt in range(ATTEMPTS):
+            if attempt:
+                await asyncio.sleep(RETRY_S)
             one_use_key = certificates.generate_key()
-            response = await self._ask(ref, one_use_key, command_id=command_id, batch_id=batch_id)
+            request = self._request(ref, one_use_key, command=command)
+            response = await self._ask(request)
             if response is not None and not response.error:
-                return self._opened(response, one_use_key, ref=ref)
+                return self._opened(request, response, one_use_key, kind=command.kind)
             error = "unavailable" if response is None else response.error
             if error != "unavailable":
                 break
@@ -68,27 +78,41 @@ class SecretClient:
         """Take an answer. One to nothing is ignored."""
         self._answers.deliver(response.request_id, response)
 
-    async def _ask(
-        self, ref: str, one_use_key: ec.EllipticCurvePrivateKey, *, command_id: str, batch_id: str
-    ) -> messages.SecretResponse | None:
+    def _request(
+        self, ref: str, one_use_key: ec.EllipticCurvePrivateKey, *, command: messages.CommandBody
+    ) -> messages.SecretRequest:
         request = messages.SecretRequest(
             ref=ref,
-            workflow_id=batch_id,
-            step_id=command_id,
+            workflow_id=command.workflow_id,
+            step_id=command.command_id,
             epk=write_point(one_use_key.public_key()),
             request_id=self._world.ids.uuid7(),
         )
         request.node_sig.CopyFrom(signatures.sign(self._node_key(), secret_request_input(request)))
+        return request
+
+    async def _ask(self, request: messages.SecretRequest) -> messages.SecretResponse | None:
         frame = messages.AgentFrame(secret_request=request)
         return await self._answers.wait(request.request_id, ask=lambda: self._send(frame))
 
-    def _opened(self, response: messages.SecretResponse, key: ec.EllipticCurvePrivateKey, *, ref: str) -> bytes:
+    def _opened(
+        self,
+        request: messages.SecretRequest,
+        response: messages.SecretResponse,
+        key: ec.EllipticCurvePrivateKey,
+        *,
+        kind: str,
+    ) -> bytes:
+        now_ms = self._server_time_ms()
         try:
-            claims = jwe.unseal(key, jwe.SECRET, response.jwe, now_ms=self._server_time_ms())
-            if (claims.get("ref"), claims.get("request_id")) != (ref, response.request_id):
+            claims = jwe.unseal(key, jwe.SECRET, response.jwe, now_ms=now_ms)
+            if (claims.get("ref"), claims.get("request_id")) != (request.ref, request.request_id):
                 raise ValueError("it answers another request")
-            return jwe.base64url_decode(str(claims["value"]))
-        except (Refused, ValueError, KeyError) as error:
+            value, signed = (jwe.base64url_decode(str(claims.get(name, ""))) for name in ("value", "signature"))
+            signature = decode_message(messages.Signature, signed, limit=jwe.SECRET.content_bytes_max)
+            intent.check_secret(request, value, signature, kind=kind, roots=self._command_roots(), now_ms=now_ms)
+        except (BetterComputeError, ValueError) as error:
             raise HandlerFailed(
-                "secret-unavailable", f"the answer about the secret {ref} is invalid: {error}"
+                "secret-unavailable", f"the answer about the secret {request.ref} is not the control plane's: {error}"
             ) from None
+        return value

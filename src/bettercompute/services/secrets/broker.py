@@ -1,13 +1,13 @@
 """Answer nodes that ask for a secret: only for a running command of theirs that was signed with its reference.
 
 The request comes through a gateway, which may have been taken over and can write states into the database. So the
-broker itself verifies the node's signature, the command's signature and its deadlines. The answer is sealed to the
-node's one-use key. See docs/secrets.md, "How a secret reaches a node".
+broker itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and
+sealed to the node's one-use key. See docs/secrets.md, "How a secret reaches a node".
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import structlog
@@ -35,6 +35,7 @@ from bettercompute.services.secrets.vault import Vault
 from bettercompute.store import commands, controller_runs
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.database import Database
+from bettercompute.store.signing import Signing
 
 log = structlog.get_logger("bettercompute.secrets")
 
@@ -45,8 +46,16 @@ class SecretBroker:
     """One per API process."""
 
     def __init__(
-        self, database: Database, *, store: SecretStore, vault: Vault | None, environment: Mapping[str, str]
+        self,
+        database: Database,
+        *,
+        store: SecretStore,
+        vault: Vault | None,
+        environment: Mapping[str, str],
+        signing: Callable[[], Signing],
     ) -> None:
+        """`signing` is called for each answer: a process that sends no secret needs no worker key."""
+        self._signing = signing
         self._database = database
         self._store = store
         self._vault = vault
@@ -59,7 +68,8 @@ class SecretBroker:
             now_ms = await controller_runs.now_ms(self._database)
             await self._check_bound(request, node_id=node_id, now_ms=now_ms)
             value = await self._value(parse_reference(request.ref))
-            response.jwe = _seal(request, value, now_ms=now_ms)
+            signer = await self._signing().signer(self._database)
+            response.jwe = _seal(request, value, signer=signer, now_ms=now_ms)
         except NoSecret as refusal:
             log.warning("no secret", node_id=node_id, ref=request.ref, error=refusal.error.value, why=refusal.why)
             response.error = refusal.error
@@ -127,10 +137,15 @@ class SecretBroker:
         return value
 
 
-def _seal(request: messages.SecretRequest, value: bytes, *, now_ms: int) -> str:
+def _seal(request: messages.SecretRequest, value: bytes, *, signer: intent.IntentSigner, now_ms: int) -> str:
     try:
         recipient = read_point(request.epk)
     except ValueError as error:
         raise NoSecret(SecretError.NOT_BOUND, f"the request's one-use key: {error}") from error
-    claims = {"ref": request.ref, "request_id": request.request_id, "value": jwe.base64url(value)}
+    claims = {
+        "ref": request.ref,
+        "request_id": request.request_id,
+        "value": jwe.base64url(value),
+        "signature": jwe.base64url(signer.sign_secret(request, value)),
+    }
     return jwe.seal(recipient, jwe.SECRET, claims, now_ms=now_ms, lifetime_ms=ANSWER_LIFETIME_MS)
