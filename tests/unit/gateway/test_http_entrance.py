@@ -97,6 +97,7 @@ class Site:
                 sessions=self,  # type: ignore[arg-type]
                 joins=Joins(),  # type: ignore[arg-type]
                 tunnels=None,  # type: ignore[arg-type]
+                releases=None,  # type: ignore[arg-type]
                 server_time=ServerTime(WORLD.clock),
                 metrics=GatewayMetrics(),
             ),
