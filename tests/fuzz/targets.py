@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import functools
+import gzip
 import json
 import tempfile
 from collections.abc import Callable, Sequence
@@ -58,6 +59,7 @@ from bettercompute.protocol.statuses import (
 )
 from bettercompute.protocol.tunnel_requests import ExecRequest
 from bettercompute.protocol.validation import validate_for_store
+from bettercompute.rollouts.release_file import read_release
 from bettercompute.server import config as server_config
 from bettercompute.services.attestors.challenges import Challenges
 from bettercompute.services.attestors.x509pop import X509PopAttestor
@@ -74,6 +76,7 @@ from bettercompute.transport.grpc_call import MessageReader
 from bettercompute.transport.h2_client import H2Client
 from bettercompute.transport.h2_server import H2Server
 from bettercompute.transport.limits import DEFAULT_LIMITS
+from tests.e2e.releases import make_release
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -592,6 +595,10 @@ TARGETS = {
     "payload_file": Target(
         payload_file,
         lambda: [b'{"upload_url": "https://a/b", "size_max_bytes": "10MiB", "upload_headers": [{"name": "a"}]}'],
+    ),
+    "release_file": Target(
+        lambda tar: read_release(gzip.compress(tar), name="the file"),
+        lambda: [gzip.decompress(make_release("9.0.0", KEY).data)],
     ),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(

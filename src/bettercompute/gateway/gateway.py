@@ -53,7 +53,7 @@ STOP_DRAIN_MS = 2_000
 
 
 class Gateway:
-    """One gateway process's gateway."""
+    """The gateway of one process."""
 
     def __init__(
         self,
@@ -176,7 +176,7 @@ class Gateway:
     async def start(self) -> None:
         """Listen, take up a lease, and serve. Returns once the listener is open; `until_ready` waits for the lease.
 
-        Raises `Refused` when the address cannot be had.
+        Raises `Refused` if it cannot listen.
         """
         if self._tls is not None:
             self._server = await self._listen(self.handler, self.config.port, tls=self._tls, keys="host and port")
@@ -211,7 +211,7 @@ class Gateway:
             ("peers", self.peers.run),
             ("time", self._watch_time),
         ):
-            self._tasks.append(asyncio.create_task(self._keep_up(name, work), name=f"gateway-{name}"))
+            self._tasks.append(asyncio.create_task(self._supervise(name, work), name=f"gateway-{name}"))
 
     async def _listen(self, handler: Handler, port: int, *, tls: Callable[[], ssl.SSLContext], keys: str) -> Server:
         host = self.config.host
@@ -224,8 +224,8 @@ class Gateway:
                 f"with {keys} under [gateway]",
             ) from None
 
-    async def _keep_up(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run a loop that has no end, and start it again after a fault of ours: it reads its state from the database.
+    async def _supervise(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run a loop that has no end, and start it again after a bug: it reads its state from the database.
 
         Without its feed of revocations the gateway would let revoked nodes in.
         """
