@@ -45,7 +45,7 @@ class NodeField:
     """Returns the value as nodes have it. Raises `Refused` for what no node can have."""
 
 
-# docs/extending.md, "A filter or a heartbeat field" says what one more row brings.
+# docs/extending.md, "A filter" says what one more row brings.
 NODE_FIELDS: Final[Mapping[str, NodeField]] = {
     "site": NodeField(sql="n.site", check=lambda text: check_site(text.lower())),
     "role": NodeField(sql="n.role", check=lambda text: check_role(text.lower())),
