@@ -39,5 +39,6 @@ def arm(folder: Path) -> None:
 
     if sys.argv[1] == "check":
         step("check")
+        return
     sys.addaudithook(audited)
     os.fsync, signal.setitimer = counted_fsync, counted_setitimer
