@@ -90,6 +90,8 @@ ALSO_ALLOWED = frozenset(
         ),
         *("leases.retire", "liveness.mark_disconnected", "liveness.mark_unreachable", "node_locks.end_commands"),
         "pending_reasons.abandon",
+        "inventory.remove_labels",  # it replaces a node's labels at each Hello
+        "rollouts.hold_again",  # it postpones commands that a node is too busy for
     }
 )
 

@@ -80,7 +80,7 @@ async def test_a_lock_that_the_gateway_has_not_heard_of_is_found_by_the_hello(ri
     node = await rig.add_node("node-a")
     await rig.database.query(
         "UPDATE nodes SET locked_at = compute_now(), locked_by = 'ops', lock_reason = '',"
-        " locked_until = compute_now() + interval '1 hour'"
+        " locked_until = compute_now() + interval '65 minutes'"
     )
     daemon = await rig.dial(node)
     daemon.say_hello()
