@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import shlex
+from collections import Counter
+from collections.abc import Sequence
 from typing import NamedTuple
 
+from bettercompute.cli import copy_download, copy_upload
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_download import download
-from bettercompute.cli.copy_exchange import CopyFailed
-from bettercompute.cli.copy_upload import upload
+from bettercompute.cli.copy_exchange import CopyFailed, copied_name
 from bettercompute.cli.exit_codes import EXIT_FAILED
 from bettercompute.cli.light_command import Argument, LightCommand, say_error
 from bettercompute.protocol.statuses import Reason, refuse
@@ -25,7 +27,21 @@ class Place(NamedTuple):
 def parse_place(text: str) -> Place:
     """Return what an argument names: `NODE:PATH`, or a path here. `./a:b` is one, as for scp."""
     node, colon, path = text.partition(":")
-    return Place(node, path) if colon and node and "/" not in node else Place("", text)
+    if not colon or not node or "/" in node:
+        return Place("", text)
+    # Programs begin in their user's home.
+    return Place(node, f".{path[1:]}" if path.partition("/")[0] == "~" else path)
+
+
+def describe_copy(argv: Sequence[str]) -> str | None:
+    """Return what a program of `cp` copies. Only its exact scripts count, so no other program passes for a copy."""
+    match argv:
+        case ["sh", "-c", copy_upload.SCRIPT, _, path, _]:
+            return f"cp to {shlex.quote(path or '.')}"
+        case ["sh", "-c", copy_download.SCRIPT, _, path, _]:
+            return f"cp from {shlex.quote(path or '.')}"
+        case _:
+            return None
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -40,14 +56,21 @@ def run(options: argparse.Namespace) -> int:
     *sources, target = map(parse_place, options.words)
     if len({bool(source.node) for source in sources} | {not target.node}) != 1:
         raise refuse(Reason.BAD_REQUEST, "cp copies between this machine and nodes: write NODE:PATH on one side only")
+    if Place("", "-") in (*sources, target):
+        raise refuse(
+            Reason.BAD_REQUEST, "cp copies no streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
+        )
+    names = [copied_name(source.path) for source in sources]
+    if twice := [name for name, count in Counter(names).items() if name and count > 1]:
+        raise refuse(Reason.BAD_REQUEST, f"several sources are named {twice[0]}: copy each to a name of its own")
     api = ApiClient.from_environment(options.api)
     how = {"recursive": options.recursive, "root": options.root, "why": options.why}
     try:
         if target.node:
-            upload(api, target.node, [source.path for source in sources], target.path, **how)
+            copy_upload.upload(api, target.node, [source.path for source in sources], target.path, **how)
         for source in sources if not target.node else ():
             several = "/" if len(sources) > 1 and not target.path.endswith("/") else ""
-            download(api, source.node, source.path, target.path + several, **how)
+            copy_download.download(api, source.node, source.path, target.path + several, **how)
     except CopyFailed as error:
         say_error(error.message)
         return EXIT_FAILED

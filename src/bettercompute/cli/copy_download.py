@@ -23,7 +23,7 @@ from types import FrameType
 from typing import IO, Final, TypeVar
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import SCRATCH_PREFIX, CopyFailed, Progress, exchange, script_request
+from bettercompute.cli.copy_exchange import SCRATCH_PREFIX, CopyFailed, Progress, copied_name, exchange, script_request
 from bettercompute.cli.light_command import end_by_signal, say
 from bettercompute.cli.tunnel_streams import LocalStreams
 from bettercompute.errors import Refused
@@ -34,13 +34,15 @@ from bettercompute.protocol.statuses import Reason, refuse
 SCRIPT: Final = r"""
 path=$1 recursive=$2
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
+[ "$(id -u)" = 0 ] && cure= || cure=': try --root'
 case $path in '') path=. ;; -*) path=./$path ;; esac
 if [ -d "$path" ]; then
   [ -n "$recursive" ] || fail "$path is a directory: copy it with -r"
 elif [ ! -e "$path" ]; then
-  fail "there is no $path that $(id -un) can see: --root may"
+  case $path in *[*?]*) cure=': patterns are not expanded; copy their directory with -r' ;; esac
+  fail "there is no $path that $(id -un) can see$cure"
 fi
-[ -r "$path" ] || fail "$(id -un) may not read $path: use --root"
+[ -r "$path" ] || fail "$(id -un) may not read $path$cure"
 exec 3>&1
 {
   {
@@ -64,14 +66,16 @@ Buffer = TypeVar("Buffer", bytearray, memoryview)
 
 def download(api: ApiClient, node: str, source: str, target: str, *, recursive: bool, root: bool, why: str) -> None:
     """Copy a file, or a directory if `recursive`. Raises as `exchange` does, and what is wrong with `target`."""
-    place = Path(target)
-    final = place / PurePosixPath(source).name if place.is_dir() else place
+    place = Path(os.path.realpath(target))
     if target.endswith("/") and not place.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {target} here")
+    folder, name = (place, copied_name(source)) if place.is_dir() else (place.parent, place.name)
+    if not folder.is_dir():
+        raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
     request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why)
     progress = Progress(source)
     reading, writing = os.pipe()
-    with scratch_folder(final.parent) as scratch, tempfile.TemporaryFile() as messages:
+    with scratch_folder(folder) as scratch, tempfile.TemporaryFile() as messages:
         stream = _HashedStream(reading, progress)
         streams = LocalStreams(input=None, output=writing, errors=messages.fileno())
         try:
@@ -91,9 +95,9 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
         failed = int(ended[1]) != 0
         if failed and not (scratch / "data").is_dir():
             raise CopyFailed(f"{source} could not be read to its end: nothing was copied")
-        _place(scratch / "data", final)
-        for name in skipped:
-            say(f"{name} is neither a file, a directory nor a link: it was left out")
+        _place(scratch / "data", folder / name)
+        for special in skipped:
+            say(f"{special} is neither a file, a directory nor a link: it was left out")
         if failed:
             raise CopyFailed(f"some files of {source} could not be read: all others were copied")
 
@@ -107,13 +111,15 @@ def scratch_folder(parent: Path) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
         end_by_signal(signal.Signals(number))
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, end)
+    fatal = [one for one in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, end)
     try:
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def _tail(messages: IO[bytes]) -> bytes:
@@ -175,7 +181,6 @@ def _create(path: Path, mode: int) -> IO[bytes]:
 
 def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
     """Unpack an archive without following any link of it: a node must not write outside of the folder."""
-    folder.mkdir()
     links: list[tuple[Path, str]] = []
     skipped: list[str] = []
     with tarfile.open(fileobj=stream, mode="r|", bufsize=MIB, encoding="utf-8", errors="surrogateescape") as archive:
@@ -183,7 +188,7 @@ def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
             path = _inside(folder, member.name)
             path.parent.mkdir(parents=True, exist_ok=True)
             if member.isdir():
-                path.mkdir(exist_ok=True)
+                path.mkdir(member.mode & 0o777 | 0o700, exist_ok=True)
             elif member.issym():
                 links.append((path, member.linkname))
             elif member.islnk():
@@ -193,6 +198,7 @@ def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
                     shutil.copyfileobj(content, file, MIB)
             else:
                 skipped.append(member.name)
+    folder.mkdir(exist_ok=True)
     for path, destination in links:
         path.symlink_to(destination)
     return skipped
@@ -210,7 +216,12 @@ def _outside(name: str) -> Refused:
 
 
 def _place(source: Path, final: Path) -> None:
-    """Move a copy to its name. Directories are merged. A file that is replaced leaves its mode to the new one."""
+    """Move a copy to its name. Directories are merged. A file that is replaced leaves its mode to the new one.
+
+    A link is replaced, never followed: an earlier copy may have brought it, and then the node chose where it leads.
+    """
+    if final.is_symlink():
+        final.unlink()
     is_directory = source.is_dir() and not source.is_symlink()
     if is_directory and final.is_dir():
         for child in source.iterdir():
@@ -219,7 +230,6 @@ def _place(source: Path, final: Path) -> None:
     if final.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"{final} is a directory here")
     if not source.is_symlink():
-        final = final.resolve()
         if final.is_file() and not is_directory:
             source.chmod(final.stat().st_mode & 0o777)
         elif final.exists():

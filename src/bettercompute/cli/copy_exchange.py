@@ -19,6 +19,7 @@ from bettercompute.protocol.limits import MIB
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import ExecRequest, parse_request, request_fields
+from bettercompute.session.tunnels import TunnelReason
 
 T = TypeVar("T")
 
@@ -60,6 +61,12 @@ class Progress:
         sys.stderr.flush()
 
 
+def copied_name(source: str) -> str:
+    """Return the name of a source in its target directory. Empty for `folder/.`, `..` and `/`: their content goes."""
+    name = source.rstrip("/").rpartition("/")[2]
+    return "" if name in {".", ".."} else name
+
+
 def script_request(script: str, *arguments: str, root: bool, why: str) -> ExecRequest:
     """Return the request for a shell script. Refuses arguments that no request can carry."""
     request = ExecRequest(argv=("sh", "-c", script, "better-compute-cp", *arguments), root=root, why=why)
@@ -98,6 +105,8 @@ async def exchange(
         os.close(end)
         thread.close()
         await asyncio.gather(working, return_exceptions=True)
+    if closed.reason in {TunnelReason.LOST, TunnelReason.STOPPING}:
+        raise Unavailable(sentence_of(closed, node=node))
     if closed.reason:
         raise refuse(Reason.BAD_REQUEST, sentence_of(closed, node=node))
     if closed.exit_code:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import Progress, exchange, script_request
+from bettercompute.cli.copy_exchange import Progress, copied_name, exchange, script_request
 from bettercompute.cli.light_command import say
 from bettercompute.cli.tunnel_streams import LocalStreams
 from bettercompute.errors import Refused
@@ -29,9 +29,10 @@ from bettercompute.session.tunnels import DATA_BYTES_MAX
 SCRIPT: Final = r"""
 target=$1 several=$2
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
+[ "$(id -u)" = 0 ] && cure= || cure=': try --root'
 case $target in '') target=. ;; -*) target=./$target ;; esac
 if [ -d "$target" ]; then
-  folder=$target/ name=
+  folder=${target%/}/ name=
 else
   [ -z "$several" ] || fail "$target is no directory on the node"
   case $target in
@@ -41,7 +42,7 @@ else
   esac
   [ -d "$folder" ] || fail "there is no directory $folder on the node"
 fi
-scratch=$(mktemp -d "${folder}.better-compute.XXXXXX") || fail "$(id -un) may not write into $folder: use --root"
+scratch=$(mktemp -d "${folder}.better-compute.XXXXXX") || fail "$(id -un) cannot write into $folder$cure"
 trap 'rm -rf -- "$scratch"' EXIT
 trap 'exit 1' HUP INT TERM
 
@@ -87,7 +88,8 @@ def upload(
     entries = [entry for source in sources for entry in _entries(source, recursive=recursive)]
     total = sum(_size(path) for path, _ in entries)
     progress = Progress(sources[0] if len(sources) == 1 else f"{len(sources)} files", total)
-    request = script_request(SCRIPT, target, "several" if len(entries) != 1 else "", root=root, why=why)
+    several = len(sources) > 1 or not copied_name(sources[0])
+    request = script_request(SCRIPT, target, "several" if several else "", root=root, why=why)
     reading, writing = os.pipe()
     sink = os.fdopen(writing, "wb")
     try:
@@ -106,7 +108,7 @@ def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
     if path.is_dir():
         if not recursive:
             raise refuse(Reason.BAD_REQUEST, f"{source} is a directory: copy it with -r")
-        if path.name in {"", ".."}:  # of `.`, `..` and `/`, what is in them
+        if not copied_name(source):
             return [(child, child.name) for child in sorted(path.iterdir())]
     elif not path.exists():
         raise refuse(Reason.BAD_REQUEST, f"there is no {source} here")

@@ -11,6 +11,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.copy import describe_copy
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
@@ -115,7 +116,8 @@ def _what(tunnel: Mapping[str, Any]) -> str:
     """Return what runs in a tunnel, as a command line has it."""
     request = tunnel["request"]
     if tunnel["op"] == "exec":
-        return shlex.join(request.get("argv", ())) or "shell"
+        argv = request.get("argv", ())
+        return describe_copy(argv) or shlex.join(argv) or "shell"
     if tunnel["op"] == "tcp":
         return f"{request.get('host')}:{request.get('port')}"
     return f"ssh {request.get('instance', '')}".strip()

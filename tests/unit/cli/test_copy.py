@@ -23,6 +23,8 @@ ODD_NAMES = ["with space", "-n", "two\nlines\n", "ünï", "$(touch x)", "a:b", "
     [
         ("web-7:/srv/", Place("web-7", "/srv/")),
         ("web-7:", Place("web-7", "")),
+        ("web-7:~/a", Place("web-7", "./a")),
+        ("web-7:~a", Place("web-7", "~a")),
         ("./a:b", Place("", "./a:b")),
         (":a", Place("", ":a")),
         ("a", Place("", "a")),
@@ -130,6 +132,28 @@ def test_a_replaced_file_keeps_its_mode_and_its_links(api: TunnelApi, here: Path
     assert tree(there) == {"secret": (0o600, b"new"), "link": Path("secret")}
 
 
+def test_a_link_of_an_earlier_copy_leads_no_later_one_outside(api: TunnelApi, here: Path, there: Path) -> None:
+    (here / "mine").write_text("mine")
+    (there / "file").symlink_to(here / "mine")
+    (there / "folder").symlink_to(here)
+    assert copy(api, here, "-r", f"web-7:{there}", ".").stderr == ""
+    for link in there.iterdir():
+        link.unlink()
+    (there / "folder").mkdir()
+    for name in ("file", "folder/mine"):
+        (there / name).write_text("the node's")
+    assert copy(api, here, "-r", f"web-7:{there}", ".").stderr == ""
+    assert (here / "mine").read_text() == "mine"
+    assert tree(here / "there") == tree(there)
+
+
+def test_a_dot_means_the_content_and_private_folders_stay_so(api: TunnelApi, here: Path, there: Path) -> None:
+    (here / "d" / "private").mkdir(0o700, parents=True)
+    assert copy(api, here, "-r", "d/.", f"web-7:{there}").stderr == ""
+    assert copy(api, here, "-r", f"web-7:{there}/private/..", ".").stderr == ""
+    assert (here / "private").stat().st_mode & 0o777 == 0o700
+
+
 def test_a_file_without_a_size(api: TunnelApi, here: Path) -> None:
     assert copy(api, here, "web-7:/proc/version", "version").stderr == ""
     assert (here / "version").read_bytes() == Path("/proc/version").read_bytes()
@@ -169,8 +193,12 @@ def until(found) -> None:
         (("a", "b"), 2, "error: cp copies between this machine and nodes: write NODE:PATH on one side only\n"),
         (("none", "web-7:/tmp/"), 2, "error: there is no none here\n"),
         (("a", "web-7:/none/"), 1, "error: there is no directory /none/ on the node\n"),
-        (("a", "web-7:/proc/"), 1, "may not write into /proc//: use --root\n"),
-        (("web-7:/none", "."), 1, "can see: --root may\n"),
+        (("a", "web-7:/proc/"), 1, "cannot write into /proc/"),
+        (("web-7:/none", "."), 1, "there is no /none that"),
+        (("web-7:/none/*", "."), 1, "patterns are not expanded"),
+        (("web-7:/etc/hostname", "-"), 2, "cp copies no streams"),
+        (("web-7:/etc/hosts", "web-8:/etc/hosts", "."), 2, "several sources are named hosts"),
+        (("web-7:/etc/hostname", "/none/a"), 2, "error: there is no directory /none here\n"),
         (("web-7:/etc/hostname", "none/"), 2, "error: there is no directory none/ here\n"),
         (("a", "web-8:"), 2, "error: there is no node web-8\n"),
     ],
