@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from bettercompute.session.tunnels import TunnelReason
 
 
@@ -21,6 +23,9 @@ def not_started(error: OSError) -> tuple[TunnelReason, str]:
             return TunnelReason.NO_DIRECTORY, f"the directory cannot be entered: {sentence}"
         case UserFailed():
             return TunnelReason.NOT_ALLOWED, f"bcd cannot become the user: {sentence}"
+        case FileNotFoundError(filename=str(name)) if " " in name:
+            cure = f"no shell reads it: write its words one by one, or sh -c {shlex.quote(name)}"
+            return TunnelReason.NO_PROGRAM, f"there is no such program: {shlex.quote(name)} is one word, and {cure}"
         case FileNotFoundError():
             return TunnelReason.NO_PROGRAM, f"there is no such program: {sentence}"
         case _:

@@ -168,7 +168,7 @@ class _Reader:
         return text
 
     def argv(self, name: str) -> tuple[str, ...]:
-        limit = "must be a list of texts without NUL, the program first"
+        limit = "must be a list of texts without NUL, in UTF-8, the program first"
         empty: list[str] = []
         words = self.take(name, empty, limit, lambda found: all(map(_is_text, found)) and "" not in found[:1])
         return tuple(words)

@@ -76,6 +76,22 @@ async def test_the_input_ends_and_the_program_reads_all_of_it(bench):
     assert (await tunnel.rest())[0].split() == [b"5000000"]
 
 
+async def test_a_filter_may_write_after_its_program_has_ended(bench):
+    out, _, closed = await run(bench, "bash", "-c", "exec > >(sleep 0.1; cat); echo last")
+    assert (out, closed.exit_code) == (b"last\n", 0)
+
+
+async def test_a_command_line_in_one_word_is_told_of_the_shell(bench):
+    assert (await run(bench, "df -h | sort"))[2].message.endswith("sh -c 'df -h | sort'")
+
+
+async def test_the_input_of_a_terminal_may_end_within_a_line(bench):
+    tunnel = await bench.open(ExecRequest(argv=("wc", "-c"), terminal=SIZE))
+    await tunnel.send(b"abc")
+    await tunnel.end_input()
+    assert (await tunnel.rest())[0] == b"abc3\r\n"
+
+
 async def test_a_program_that_reads_nothing_ends_by_itself(bench):
     tunnel = await bench.open(ExecRequest(argv=("sh", "-c", "exec <&-; sleep 0.2; echo done")))
     await tunnel.send(bytes(100_000))

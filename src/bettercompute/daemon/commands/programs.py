@@ -33,6 +33,7 @@ import contextlib
 import errno
 import marshal
 import os
+import select
 import shutil
 import signal
 import socket
@@ -65,6 +66,10 @@ _READ_BYTES: Final = 64 * 1024
 
 # What Linux reads of a script's first line.
 _FIRST_LINE_BYTES: Final = 256
+
+# How long the children of an ended program may still write its output, as the filter of `exec > >(tee log)` does.
+LINGER_S: Final = 2.0
+_LINGER_POLL_S: Final = 0.05
 
 _END_OF_TERMINAL_INPUT: Final = b"\x04"  # what Ctrl-D types
 
@@ -191,15 +196,32 @@ class _Stream:
 class ProgramOutput(_Stream):
     """What a program writes."""
 
+    def __init__(self, descriptor: int) -> None:
+        super().__init__(descriptor)
+        self._reader_ready = asyncio.Event()
+        self._reader_ready.set()
+
+    async def linger(self) -> None:
+        """Wait up to `LINGER_S` until nothing has the pipe open for writing. Pauses of the reader do not count."""
+        hang_up = select.poll()
+        hang_up.register(self._descriptor, select.POLLHUP)
+        for _ in range(round(LINGER_S / _LINGER_POLL_S)):
+            if hang_up.poll(0):
+                return
+            await self._reader_ready.wait()
+            await asyncio.sleep(_LINGER_POLL_S)
+
     async def read(self) -> bytes:
         """Return what is there, at most 64 KiB; wait if it is nothing. Empty: the program has ended, and this is all.
 
         Something that has left the program's session may hold the stream open. It is not waited for.
         """
         loop = asyncio.get_running_loop()
+        self._reader_ready.set()
         while True:
             at_end, data = self._take()
             if data:
+                self._reader_ready.clear()
                 await asyncio.sleep(0)  # a program that writes all the time must leave the loop to others
                 return data
             if at_end or self._program_ended:
@@ -230,6 +252,7 @@ class ProgramInput(_Stream):
     def __init__(self, descriptor: int, *, terminal: bool) -> None:
         super().__init__(descriptor)
         self._terminal = terminal
+        self._in_line = False
 
     async def write(self, data: bytes) -> None:
         """Return when the kernel has taken all of the data.
@@ -239,6 +262,8 @@ class ProgramInput(_Stream):
         """
         loop = asyncio.get_running_loop()
         left = memoryview(data)
+        if data:
+            self._in_line = not data.endswith((b"\n", b"\r", _END_OF_TERMINAL_INPUT))
         while left:
             if self._program_ended:
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
@@ -253,7 +278,8 @@ class ProgramInput(_Stream):
         """Let the program read the end of its input. On a terminal that is Ctrl-D, and the terminal stays open."""
         if self._terminal:
             with contextlib.suppress(BrokenPipeError):
-                await self.write(_END_OF_TERMINAL_INPUT)
+                # Within a line, the first Ctrl-D only hands that line over.
+                await self.write(_END_OF_TERMINAL_INPUT * (2 if self._in_line else 1))
         else:
             self.close()
 
@@ -292,8 +318,10 @@ class RunningProgram:
         return code
 
     async def wait(self) -> None:
-        """Return when the program has ended by itself."""
+        """Return when the program has ended by itself, and its children have had time to write its last output."""
         await self._child.exited.wait()
+        if self.errors is not None:
+            await asyncio.gather(self.output.linger(), self.errors.linger())
 
     async def finish(self) -> int:
         """Wait for the program, end what it left behind, and return its `returncode`."""
