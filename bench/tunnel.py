@@ -1,15 +1,15 @@
 """A tunnel: what each process spends on a MB of it, and how fast it is over a network with a round trip of 50 ms.
 
 The node's `bcd` connects to a port of this process, which sends zeros as fast as it can. Gateway and API are one
-process. The client is the command line's own end of a tunnel in a process of its own, which drops what it reads. For
-the second row `bcd` dials through a relay here that delays everything by 25 ms each way.
+process. The client is `better-compute forward`, from which this process reads the zeros again. For the
+second row `bcd` dials through a relay here that delays everything by 25 ms each way.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
+import os
 import subprocess
 import sys
 import time
@@ -24,10 +24,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the file also ru
 from bench.bcd_idle import NODE_ID, connected, start_bcd
 from bench.measure import Figures, Meter, options, report
 from bench.stack import BenchStack, stack
-from bettercompute.cli.client import ApiClient
-from bettercompute.cli.tunnel_client import open_tunnel
-from bettercompute.protocol.tunnel_frames import Closed, Data
-from bettercompute.protocol.tunnel_requests import TcpRequest
 from bettercompute.server.keys import OPERATOR_TOKEN_FILE
 
 MB = 1_000_000
@@ -77,18 +73,28 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
 
 
 async def _carry(running: BenchStack, port: int, *, megabytes: int) -> Figures:
-    """Run a client that reads so much, and return its processor time and how long the reading took."""
-    token = str(running.folder / OPERATOR_TOKEN_FILE)
+    """Read so much through `forward`, and return its processor time and how long the reading took."""
+    token = (running.folder / OPERATOR_TOKEN_FILE).read_text(encoding="utf-8").strip()
     client = await asyncio.create_subprocess_exec(
-        *(sys.executable, __file__, "--client", running.api_url, token, str(port), str(megabytes * MB)),
+        *(sys.executable, "-m", "bettercompute.cli.better_compute", "forward", NODE_ID, f"0:{port}"),
+        env={**os.environ, "BETTER_COMPUTE_API": running.api_url, "BETTER_COMPUTE_TOKEN": token},
         stdout=subprocess.PIPE,
     )
-    async with asyncio.timeout(RUN_S):
-        printed, _ = await client.communicate()
-    if client.returncode:
-        raise SystemExit("the client failed")
-    figures: Figures = json.loads(printed)
-    return figures
+    assert client.stdout is not None
+    try:
+        async with asyncio.timeout(RUN_S):
+            host, _, forwarded = (await client.stdout.readline()).decode().split()[0].partition(":")
+            reader, writer = await asyncio.open_connection(host, int(forwarded))
+            with contextlib.closing(writer):
+                await reader.readexactly(1)
+                meter = Meter(client.pid)
+                began_s, cpu_began_s = time.monotonic(), meter.read().cpu_s
+                for _ in range(megabytes):
+                    await reader.readexactly(MB)
+                return {"wall_s": time.monotonic() - began_s, "cpu_s": meter.read().cpu_s - cpu_began_s}
+    finally:
+        client.terminate()
+        await client.wait()
 
 
 @contextlib.asynccontextmanager
@@ -139,33 +145,8 @@ async def _delayed(port: int) -> AsyncIterator[int]:
         yield int(server.sockets[0].getsockname()[1])
 
 
-async def _read(api: ApiClient, port: int, size: int) -> Figures:
-    """Open a tunnel to a port of the node, and return what it took to read so much."""
-    tunnel = await open_tunnel(api, NODE_ID, TcpRequest(host="127.0.0.1", port=port, why="bench"))
-    if isinstance(tunnel, Closed):
-        raise SystemExit(f"no tunnel: {tunnel}")
-    began_s, cpu_began_s = time.monotonic(), time.process_time()
-    while size > 0:
-        frame = await tunnel.receive()
-        if isinstance(frame, Closed):
-            raise SystemExit(f"the tunnel ended early: {frame}")
-        if isinstance(frame, Data):
-            size -= len(frame.data)
-    figures = {"wall_s": time.monotonic() - began_s, "cpu_s": time.process_time() - cpu_began_s}
-    tunnel.close()
-    return figures
-
-
-def _client(address: str, token_file: str, port: str, size: str) -> None:
-    api = ApiClient(address=address, token=Path(token_file).read_text(encoding="utf-8").strip())
-    print(json.dumps(asyncio.run(_read(api, int(port), int(size)))))
-
-
 def main() -> None:
     """Print the rows."""
-    if sys.argv[1:2] == ["--client"]:
-        _client(*sys.argv[2:])
-        return
     wanted = options(__doc__).parse_args()
     sizes = QUICK if wanted.quick else FULL
     sizes = replace(sizes, repeats=wanted.repeats or sizes.repeats)
