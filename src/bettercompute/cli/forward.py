@@ -23,7 +23,7 @@ from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed, Data, InputEnd
 from bettercompute.protocol.tunnel_requests import PORT_MAX, TcpRequest
-from bettercompute.session.tunnels import DATA_BYTES_MAX
+from bettercompute.session.tunnels import DATA_BYTES_MAX, TUNNELS_PER_NODE_MAX
 
 LOOPBACK: Final = "127.0.0.1"
 
@@ -76,13 +76,18 @@ def run(options: argparse.Namespace) -> int:
 
 async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, address: str, why: str) -> None:
     servers = []
+    # Further connections wait here, and begin as soon as one ends.
+    places = asyncio.Semaphore(TUNNELS_PER_NODE_MAX)
     for one in forwardings:
         request = TcpRequest(host=one.host, port=one.host_port, why=why)
 
         async def serve(
             reader: asyncio.StreamReader, writer: asyncio.StreamWriter, request: TcpRequest = request
         ) -> None:
-            await _carry(api, node, request, reader, writer)
+            if places.locked():
+                say(f"a node takes {TUNNELS_PER_NODE_MAX} connections at once: a further one waits until one ends")
+            async with places:
+                await _carry(api, node, request, reader, writer)
 
         try:
             server = await asyncio.start_server(serve, address, one.port, limit=DATA_BYTES_MAX)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.light_command import Argument, LightCommand, Rest
+from bettercompute.cli.light_command import Argument, LightCommand, Rest, say
 from bettercompute.cli.tunnel_client import open_tunnel
 from bettercompute.cli.tunnel_ends import finish
 from bettercompute.cli.tunnel_streams import LocalStreams, attach
@@ -22,7 +22,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import SshRequest
-from bettercompute.session.tunnels import FAILED_EXIT_CODE
+from bettercompute.session.tunnels import FAILED_EXIT_CODE, TunnelReason
 
 SUFFIX: Final = ".bc"
 """Behind a node's id, it makes the name by which ssh, scp and others know that they go through a tunnel."""
@@ -101,9 +101,13 @@ async def _connect(api: ApiClient, node: str, request: SshRequest) -> int:
     if isinstance(tunnel, Closed):
         return finish(tunnel, node=node)
     try:
-        return finish(await attach(tunnel, LocalStreams()), node=node)
+        closed = await attach(tunnel, LocalStreams())
     finally:
         tunnel.close()
+    exit_code = finish(closed, node=node)
+    if closed.reason == TunnelReason.CONNECT_REFUSED:
+        say(f"`better-compute exec {node}` opens a shell without it")
+    return exit_code
 
 
 COMMAND = LightCommand(

@@ -259,7 +259,8 @@ async def _join(call: ServerCall, tunnel: NodeTunnel) -> None:
         await _copy(call, tunnel)
         await call.wait_closed()  # the API sends nothing more, and may still read
 
-    ways = {asyncio.create_task(to_node()), asyncio.create_task(_copy(tunnel, call))}
+    # While a silent program leaves its input unread, both copies wait for the node, and neither sees the API leave.
+    ways = {asyncio.create_task(way) for way in (to_node(), _copy(tunnel, call), call.wait_closed())}
     try:
         ended, _ = await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
         for way in ended:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from typing import Any, Final, NoReturn, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 import structlog
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -34,6 +35,7 @@ from bettercompute.session.tunnels import (
     CLIENT_SILENCE_S,
     DATA_BYTES_MAX,
     FAILED_EXIT_CODE,
+    TUNNELS_PER_NODE_MAX,
     TunnelReason,
     TunnelState,
     after_client,
@@ -51,6 +53,10 @@ KEEP_S: Final = 4.0
 """How often tunnels are marked as alive, and those that must end are ended: so within 5 s."""
 STOP_S: Final = 2.0
 """How long the clients may take to read why their tunnels end when this process stops."""
+PLACE_S: Final = 30.0
+"""How long a tunnel waits at a node whose tunnels are all in use."""
+PROBE_S: Final = 1.0
+"""How often a client whose input is held up gets an empty frame."""
 
 _log = structlog.get_logger(__name__)
 
@@ -82,6 +88,7 @@ class TunnelService:
         self._relay = relay
         self._recordings = recordings
         self._open: dict[str, _Tunnel] = {}
+        self._places: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._keeper: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -134,10 +141,35 @@ class TunnelService:
         check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
         node = await self._enterable(tunnel.node_id)
         _check_session(node, tunnel.request)
+        await self._record(tunnel)  # before the wait, so that an order to end finds it there
+        async with self._place(tunnel):
+            return await self._enter(tunnel, node)
+
+    @contextlib.asynccontextmanager
+    async def _place(self, tunnel: _Tunnel) -> AsyncIterator[None]:
+        """Hold one of a node's places. Wait for it: browsers, pools and ansible open many short tunnels at once.
+
+        This counts the tunnels of this process. The node enforces the limit for all of them.
+        """
+        places = self._places.setdefault(tunnel.node_id, asyncio.Semaphore(TUNNELS_PER_NODE_MAX))
+        try:
+            async with asyncio.timeout(PLACE_S):
+                await places.acquire()
+        except TimeoutError:
+            raise refuse_tunnel(
+                TunnelReason.TOO_MANY,
+                f"node {tunnel.node_id} takes {TUNNELS_PER_NODE_MAX} tunnels, and none came free in {PLACE_S:g} s: "
+                "`better-compute tunnels list --open` shows them, and an operator ends one by `tunnels end`",
+            ) from None
+        try:
+            yield
+        finally:
+            places.release()
+
+    async def _enter(self, tunnel: _Tunnel, node: Node) -> messages.TunnelClosed:
         signer = await ensure_ticket_keys(self._context, node_id=tunnel.node_id)
         one_use_key = certificates.generate_key()
         ticket = sign_ticket(_ticket(tunnel, signer, one_use_key), signer.key)
-        await self._record(tunnel)
         opening = messages.OpenTunnel(tunnel_id=tunnel.tunnel_id, ticket=ticket)
         call = await self._relay.open(tunnel.node_id, opening)
         try:
@@ -307,6 +339,7 @@ class _Tunnel:
         return await _first(
             self._from_node(call, FrameOpener(key, Direction.FROM_NODE)),
             self._from_client(call, FrameSealer(key, Direction.TO_NODE)),
+            self._probe_client(call),
         )
 
     async def say_closed(self, closed: messages.TunnelClosed) -> None:
@@ -339,6 +372,13 @@ class _Tunnel:
             with contextlib.suppress(CallEnded):  # what comes from the node says why
                 call.send(sealer.seal(frame))
                 await call.drained()
+
+    async def _probe_client(self, call: ClientCall) -> NoReturn:
+        """Write to a client whose input is held up: the end of its connection waits behind it, but a write fails."""
+        while True:
+            await asyncio.sleep(PROBE_S)
+            if call.queued_bytes:
+                await self._client.send(messages.TunnelFrame().SerializeToString())
 
     async def _from_living_client(self) -> bytes:
         """Return the next message. Only the wait here counts as silence: a slow program holds up living clients."""
@@ -475,5 +515,5 @@ def _refuse_lost(node_id: str, why: str) -> Refused:
     return refuse_tunnel(
         TunnelReason.LOST,
         f"the connection to node {node_id} was lost ({why}): `better-compute nodes show {node_id}` shows whether it is "
-        "back; what ran in the tunnel has been ended",
+        "back; bcd ends what ran in the tunnel",
     )

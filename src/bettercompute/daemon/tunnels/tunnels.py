@@ -201,6 +201,7 @@ class _Tunnel:
             if not work.done():
                 work.cancel()
                 await asyncio.wait({work})
+            self.granted = False  # the API gives its place away as soon as it has the last frame
             closed = self._last_frame(work)
             self._log.info("a tunnel ended", exit_code=closed.exit_code, reason=closed.reason or None)
             if not lost.done():
