@@ -211,6 +211,22 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
         ("get", "/v1/commands/{command_id}/why"),
         ("post", "/v1/commands/{command_id}/cancel"),
         ("get", "/v1/events"),
+        ("get", "/v1/fleet"),
+        ("get", "/v1/releases"),
+        ("get", "/v1/rollouts"),
+        ("get", "/v1/rollouts/{rollout_id}"),
+        ("get", "/v1/rollouts/{rollout_id}/nodes"),
+        ("post", "/v1/rollouts/{rollout_id}/pause"),
+        ("post", "/v1/rollouts/{rollout_id}/cancel"),
+        ("get", "/v1/kinds"),
+        ("get", "/v1/me"),
+        ("get", "/v1/sessions"),
+        ("post", "/v1/sessions"),
+        ("delete", "/v1/sessions/{session_id}"),
+        ("get", "/v1/nodes/{node_id}/tunnel"),
+        ("get", "/v1/tunnels"),
+        ("get", "/v1/tunnels/{tunnel_id}"),
+        ("delete", "/v1/tunnels/{tunnel_id}"),
     }
     schema = create_app(context).openapi()
     for path, operations in schema["paths"].items():
