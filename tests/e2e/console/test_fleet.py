@@ -3,51 +3,20 @@
 from __future__ import annotations
 
 import os
-import shutil
-from collections.abc import Iterator
 from itertools import count
 from typing import Any
 
 import pytest
+from playwright.sync_api import expect
 
 from tests.e2e.conftest import Stack
+from tests.e2e.console.conftest import assert_accessible
 
 pytestmark = pytest.mark.foreign
 
-WAIT_MS = 60_000
-# Without these, Chromium looks for its maker's hosts.
-QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run")
 MARKUP = '<img src="x" onerror="document.title=1">'
 SELECTORS = ("rack=7", "rack!=7", "rack in (7,8)", "rack notin (7, 9)", "!rack", "site==default,rack=8", "state=joined")
 _names = count(1)
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Any]:
-    chromium = shutil.which("chromium")
-    if chromium is None:
-        pytest.skip("needs chromium on the PATH")
-    from playwright.sync_api import expect, sync_playwright
-
-    expect.set_options(timeout=WAIT_MS)
-    with sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=chromium, args=[*QUIET, "--disable-gpu"])
-        yield launched
-        launched.close()
-
-
-@pytest.fixture
-def page(browser: Any) -> Iterator[Any]:
-    """A page of a fresh profile, in which no script fails and nothing breaks the page's own policy."""
-    context = browser.new_context()
-    opened = context.new_page()
-    opened.set_default_timeout(WAIT_MS)
-    faults: list[str] = []
-    opened.on("pageerror", lambda error: faults.append(str(error)))
-    opened.on("console", lambda said: "Content Security" in said.text and faults.append(said.text))
-    yield opened
-    context.close()
-    assert faults == []
 
 
 @pytest.fixture
@@ -60,12 +29,6 @@ def nodes(stack: Stack, tmp_path: Any) -> tuple[str, str]:
     return made
 
 
-def expect(locator: Any) -> Any:
-    from playwright.sync_api import expect as expected
-
-    return expected(locator)
-
-
 def test_the_link_of_dev_opens_the_fleet_and_leaves_no_token(stack: Stack, nodes: Any, page: Any) -> None:
     page.goto(stack.ready["console"])
     expect(page.get_by_role("status")).to_have_text("live")
@@ -75,6 +38,7 @@ def test_the_link_of_dev_opens_the_fleet_and_leaves_no_token(stack: Stack, nodes
     assert stack.ready["operator_token"] not in page.evaluate("() => JSON.stringify(localStorage)")
     page.get_by_role("link", name=nodes[0]).click()
     expect(page.get_by_role("heading", level=1)).to_contain_text(f"{nodes[0]} joined")
+    assert_accessible(page)
     page.go_back()
     expect(page.get_by_role("grid").get_by_role("link")).to_have_text([nodes[0]])
 
