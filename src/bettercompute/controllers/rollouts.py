@@ -15,6 +15,7 @@ from typing import Any, Final
 import structlog
 
 from bettercompute import telemetry
+from bettercompute.delivery.pending_reasons import WaitingFor
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
@@ -215,12 +216,31 @@ class RolloutController:
     async def _send_commands(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
+        if await self._fail_incapable(transaction, rollout, nodes):
+            return []  # the next step decides whether these failures halt it
         if rollout.held:
             held = [node.command_id for node in nodes if node.command_id is not None]
             await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held)
             return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
         payload, _ = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
         return await self._enqueue(transaction, rollout, nodes, payload)
+
+    async def _fail_incapable(
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> bool:
+        """End the work on nodes to which no gateway would send the command. Return whether there were any."""
+        needed = KINDS[rollout.kind].capability
+        incapable = [node for node in nodes if needed is not None and needed not in node.capabilities]
+        reason = WaitingFor.CAPABILITY_MISSING
+        message = f"{rollout.kind} needs the capability {needed}, which the node does not advertise"
+        failed = [
+            EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason=reason, message=message)
+            for node in incapable
+        ]
+        await rollouts.end_workflows(transaction, rollout, failed)
+        held = [node.command_id for node in incapable if node.command_id is not None]
+        await services.cancel_commands(self._context, transaction, held, asked_by=ACTOR, why=message)
+        return bool(incapable)
 
     async def _send_upgrades(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
@@ -385,6 +405,7 @@ def _seen(rollout: StoredRollout, node: RunningNode) -> Seen:
         now_ms=rollout.now_ms,
         started_at_ms=node.started_at_ms,
         timeout_ms=rollout.timeout_ms,
+        last_turn=rollout.now_ms >= rollout.not_after_ms and node.tries >= workflows.TURNS_MIN,
         command=command,
         section=section,
     )

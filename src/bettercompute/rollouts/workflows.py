@@ -18,6 +18,8 @@ SENT_WITHIN_MS: Final = 60_000
 """How long a command may wait to be sent. The node was connected when it was asked, so it has gone away since."""
 ANSWER_GRACE_MS: Final = 30 * 60_000
 """How long after its timeout an answer may still come. Large machines take 20 minutes to boot."""
+TURNS_MIN: Final = 3
+"""So many turns a connected node gets to take its command, also after the rollout's deadline."""
 CONVERGE_MS: Final = 15 * 60_000
 """How long a node may take to apply a section of its spec."""
 
@@ -76,6 +78,8 @@ class Seen:
     started_at_ms: int
     timeout_ms: int
     """How long its command may run."""
+    last_turn: bool = False
+    """If the node does not take this command either, it has failed."""
     command: CommandSeen | None = None
     section: SectionSeen | None = None
 
@@ -129,6 +133,8 @@ def _after_command(seen: Seen) -> Step:
         return End(WorkflowState.SUCCEEDED)
     # A command expires before a node has taken it. One that was sent and came too late was not begun either.
     if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
+        if seen.last_turn:
+            return End(WorkflowState.FAILED, "not-taken", "the node did not take the command in any of its turns")
         return PutBack()
     if command.state is CommandState.PENDING and command.held:
         return PutBack() if seen.now_ms >= seen.started_at_ms + SENT_WITHIN_MS else Wait()

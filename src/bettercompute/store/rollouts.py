@@ -101,6 +101,7 @@ class ReadyNode:
     subject: str
     canary: bool
     command_id: str | None
+    capabilities: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +111,7 @@ class RunningNode:
     workflow_id: str
     subject: str
     command_id: str | None
+    tries: int
     data: Mapping[str, Any]
     started_at_ms: int
     command_state: CommandState | None
@@ -276,6 +278,7 @@ async def running(transaction: Transaction, *, rollout_id: str, silent_ms: int) 
             workflow_id=row["workflow_id"],
             subject=row["subject"],
             command_id=row["command_id"],
+            tries=row["tries"],
             data=json_columns.decode(row["data"]),
             started_at_ms=row["started_at_ms"],
             command_state=None if row["command_state"] is None else CommandState(row["command_state"]),

@@ -103,7 +103,7 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; nodes that wait and can be asked now, in the order of their turns
-SELECT w.workflow_id, w.subject, w.canary, w.command_id
+SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities
   FROM workflows w
   JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = w.subject AND (NOT s.upgrade_only OR w.type = 'upgrade')
@@ -115,7 +115,7 @@ SELECT w.workflow_id, w.subject, w.canary, w.command_id
 
 -- name: rollouts.running
 -- other: read under the rollout's lock; nodes at work whose command has ended, or that have been silent for long
-SELECT w.workflow_id, w.subject, w.command_id, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
+SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
        c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report
   FROM workflows w
   LEFT JOIN commands c ON c.id = w.command_id
