@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 export UV_SYSTEM_CERTS ?= 1
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take under 8 minutes on 2 quiet cores.
-BENCHES := gateway_streams commands events journal bcd_idle tunnel herd herd_sim
+BENCHES := gateway_streams commands events journal bcd_idle tunnel rollouts console herd herd_sim
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 # One test process more than cores: a fifth of their time tests wait for other processes. The long runs only compute.
 TEST_JOBS ?= $(shell expr $(JOBS) + 1)
@@ -18,7 +18,7 @@ TEST_JOBS ?= $(shell expr $(JOBS) + 1)
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo test test-long sim check format golden proto fuzz mutation bench docs lock clean
+.PHONY: help setup demo terminal wheel test test-long sim check format golden proto fuzz mutation bench docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -38,15 +38,26 @@ $(VENV)/.dev: $(VENV)/.runtime requirements-dev.lock
 	$(UV) pip install --quiet --require-hashes -r requirements-dev.lock
 	@touch $@
 
-setup: $(VENV)/.dev  ## the environment for development, from the hash locks
+# All else works without the browser's terminal, so it is tried once and may fail. `make terminal` tries again.
+$(VENV)/.terminal: packaging/fetch-terminal | $(VENV)/.runtime
+	$(BIN)/python packaging/fetch-terminal || true
+	@touch $@
 
-demo: $(VENV)/.runtime  ## control plane and three real nodes on this host; ONCE=1 ends after the first full round
+setup: $(VENV)/.dev $(VENV)/.terminal  ## the environment for development, from the hash locks
+
+demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane and three real nodes on this host; ONCE=1 ends after the first full round
 	$(BIN)/better-compute dev --nodes 3 $(if $(ONCE),--once)
 
-test: $(VENV)/.dev  ## all tests but the exhaustive ones, in under 8 minutes on 2 cores
+terminal: $(VENV)/.runtime  ## fetch xterm.js, the terminal of the web console, by its hash
+	$(BIN)/python packaging/fetch-terminal
+
+wheel: terminal  ## a wheel in dist/, with that terminal
+	$(BIN)/python -m hatchling build --target wheel
+
+test: $(VENV)/.dev $(VENV)/.terminal  ## all tests but the exhaustive ones, in under 8 minutes on 2 cores
 	$(BIN)/python -m pytest -n $(TEST_JOBS) --dist worksteal
 
-test-long: $(VENV)/.dev  ## the exhaustive runs
+test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
 	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600
 
 sim: $(VENV)/.dev  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml
@@ -83,6 +94,9 @@ bench: $(VENV)/.dev  ## the figures of docs/performance.md, as JSON lines; QUICK
 docs: $(VENV)/.dev  ## the generated pages of docs/
 	$(BIN)/python -m docs.generate
 
+pictures: $(VENV)/.dev  ## the pictures of the web console in docs/; needs chromium
+	$(BIN)/python -m docs.pictures
+
 lock:  ## compile the hash locks anew from the ranges in pyproject.toml
 	@compile="$(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url --no-header --python-version 3.11"; \
 	$$compile requirements-setup.in -o requirements-setup.lock; \
@@ -91,4 +105,4 @@ lock:  ## compile the hash locks anew from the ranges in pyproject.toml
 	$$compile requirements-mutation.in --constraint requirements-dev.lock -o requirements-mutation.lock
 
 clean:  ## remove the environment and all caches
-	rm -rf $(VENV) mutants .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) src/bettercompute/console/web/terminal mutants .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

@@ -28,13 +28,21 @@ HEADERS: Final = {
 
 class _Files(StaticFiles):
     async def get_response(self, path: str, scope: Scope) -> Response:
-        """Return a file. The views have addresses without a dot, and all of them are `index.html`."""
-        name = path if "." in path.rpartition("/")[2] and path != "." else "index.html"
+        """Return the file of an address, with the console's headers."""
+        name = _file_of(path)
         response = await super().get_response(name, scope)
         response.headers.update(HEADERS)
         if response.status_code == 200 and (kind := TYPES.get(Path(name).suffix)):
             response.headers["content-type"] = kind
         return response
+
+
+def _file_of(path: str) -> str:
+    """Return the file of an address. Views have no dot in theirs, and all but the terminal are `index.html`."""
+    if path == "terminal":
+        return "terminal.html"
+    # The id of a node may have dots.
+    return path if Path(path).suffix and not path.startswith("nodes/") else "index.html"
 
 
 def console_routes() -> list[BaseRoute]:

@@ -1,0 +1,107 @@
+// @ts-check
+/** `terminal?node=ID`: a shell on a node. With `&logs` it follows the journal, and with `&root` it runs as root. */
+import { h, render } from "./dom.js";
+import { openScreen } from "./terminal_screen.js";
+import { SIGNED_OUT, Tunnel } from "./tunnel.js";
+
+const asked = new URLSearchParams(location.search);
+const node = asked.get("node")?.trim() ?? "",
+  isLogs = asked.has("logs"),
+  isRoot = ["", "1", "true"].includes(asked.get("root") ?? "no");
+const title = `${isLogs ? "Logs of" : "Terminal on"} ${node || "no node"}${isRoot ? " as root" : ""}`;
+const request = {
+  op: "exec",
+  why: "web console",
+  argv: isLogs ? ["journalctl", "-n", "500", "-f"] : [],
+  root: isRoot,
+  environment: { TERM: "xterm-256color", COLORTERM: "truecolor", LANG: "C.UTF-8" },
+};
+
+/** @type {Tunnel | undefined} */
+let tunnel;
+
+function paint() {
+  const state = tunnel?.state;
+  document.title = `${state === "ended" ? "Ended: " : ""}${title}`;
+  render(
+    document.body,
+    h(
+      "header",
+      null,
+      h(
+        "h1",
+        null,
+        h("a", { href: node ? `/console/nodes/${encodeURIComponent(node)}` : "/console/", target: "_blank" }, title),
+      ),
+      tunnel && controls(),
+      isSecureContext ? null : h("span", { class: "alarm" }, "not encrypted"),
+      h("span", { role: "status", class: state === "no connection" ? "alarm" : "quiet" }, state),
+    ),
+    h("main", { own: true }),
+    tunnel?.ending && lastLine(tunnel.ending),
+  );
+}
+
+function controls() {
+  const onchange = (/** @type {any} */ event) => screen?.announceOutput(event.target.checked);
+  return [
+    h("span", { class: "quiet hint" }, "Ctrl+Shift+C copies · Ctrl+. moves the focus out"),
+    h("label", { class: "quiet" }, h("input", { type: "checkbox", onchange }), "screen reader"),
+  ];
+}
+
+/** It stands outside the screen, where no program can imitate or erase it. @param {string} ending */
+function lastLine(ending) {
+  return h(
+    "footer",
+    { mounted: (/** @type {HTMLElement} */ footer) => footer.querySelector("button")?.focus() },
+    sentence(ending),
+    ending === SIGNED_OUT && h("a", { href: "/console/", target: "_blank" }, "Sign in"),
+    h("button", { type: "button", class: "main", onclick: connect }, "Reconnect"),
+  );
+}
+
+/** Commands stand between backticks. @param {string} text */
+function sentence(text) {
+  return h("p", { role: "alert" }, text.split("`").map((part, index) => index % 2 ? h("code", null, part) : part));
+}
+
+function connect() {
+  if (!screen) return;
+  screen.begin();
+  tunnel = new Tunnel(node, { ...request, terminal: screen.size }, {
+    output: (data) => screen.write(data),
+    changed: () => {
+      // The size may have changed while the tunnel opened.
+      sendSize();
+      paint();
+    },
+  });
+  paint();
+}
+
+function sendSize() {
+  if (screen) tunnel?.resize(screen.size);
+}
+
+// Ctrl+W erases a word in a shell, and closes the tab in a browser.
+addEventListener("beforeunload", (event) => {
+  if (tunnel?.isOpen && !isLogs) event.preventDefault();
+});
+
+paint();
+const main = /** @type {HTMLElement} */ (document.querySelector("main"));
+const screen = !node ? null : await openScreen(main, {
+  input: (data) => tunnel?.write(data),
+  resized: sendSize,
+  left: () => document.querySelector("a")?.focus(),
+});
+if (screen) connect();
+else if (!node) render(main, sentence("The address names no node: end it with `?node=ID`."));
+else {
+  // The name comes from a link, and people paste this into a shell.
+  const name = /^\w[\w.-]*$/.test(node) ? node : "NODE";
+  const program = isLogs ? ` -- ${request.argv.join(" ")}` : "";
+  const command = `better-compute exec -it ${isRoot ? "--root " : ""}${name}${program}`;
+  render(main, sentence(`This installation has no terminal for the browser; \`${command}\` opens the same one.`));
+}

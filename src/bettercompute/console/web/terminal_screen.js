@@ -1,0 +1,120 @@
+// @ts-check
+/** xterm.js as this page needs it: within the policy, as large as its place, and never far behind the program. */
+
+const SCROLLBACK_LINES = 10_000;
+// A WebSocket cannot make its sender wait. Beyond this, the oldest output is dropped, so that Ctrl+C acts at once.
+const WAITING_BYTES_MAX = 2 * 1024 * 1024;
+// It begins with CAN, which ends an escape sequence that was cut.
+const SKIPPED = "\x18\x1b[0m\r\n[output skipped: it came faster than this page can draw]\r\n";
+// Leave the second screen, stop reporting the mouse, and reset the other modes. The text stays.
+const RESET_MODES = "\x18\x1b[?1047l\x1b[?1000l\x1b[!p";
+
+/** @typedef {{input: (data: Uint8Array) => void, resized: () => void, left: () => void}} Listener */
+
+/** Return null if this installation has no xterm.js. @param {HTMLElement} place @param {Listener} listener */
+export async function openScreen(place, listener) {
+  // By computed names, which `deno check` does not follow.
+  const loading = ["xterm", "addon-fit"].map((name) =>
+    import(`${location.origin}/console/terminal/${name}/lib/${name}.mjs`)
+  );
+  const modules = await Promise.all(loading).catch(() => null);
+  if (!modules) return null;
+  const [{ Terminal }, { FitAddon }] = modules, { color, backgroundColor } = getComputedStyle(document.body);
+  routeStylesThroughObjectModel();
+  const fitter = new FitAddon();
+  const xterm = new Terminal({
+    fontFamily: "ui-monospace, monospace",
+    fontSize: 14,
+    scrollback: SCROLLBACK_LINES,
+    minimumContrastRatio: 4.5,
+    theme: { foreground: color, background: backgroundColor },
+  });
+  xterm.loadAddon(fitter);
+  xterm.open(place);
+  fitter.fit();
+  new ResizeObserver(() => fitter.fit()).observe(place);
+  return new TerminalScreen(xterm, listener);
+}
+
+class TerminalScreen {
+  #xterm;
+  /** @type {Uint8Array[]} */
+  #waiting = [];
+  #waiting_bytes = 0;
+  #isDrawing = false;
+  #hasSkipped = false;
+
+  /** @param {any} xterm @param {Listener} listener */
+  constructor(xterm, { input, resized, left }) {
+    this.#xterm = xterm;
+    xterm.onData((/** @type {string} */ text) => input(new TextEncoder().encode(text)));
+    xterm.onBinary((/** @type {string} */ bytes) => input(Uint8Array.from(bytes, (one) => one.charCodeAt(0))));
+    xterm.onResize(resized);
+    xterm.attachCustomKeyEventHandler((/** @type {KeyboardEvent} */ event) => {
+      if (event.type !== "keydown" || !event.ctrlKey || event.altKey) return true;
+      // Unlike `navigator.clipboard`, this works over plain HTTP too.
+      if (event.shiftKey && event.key.toLowerCase() === "c") document.execCommand("copy");
+      else if (event.key === ".") left();
+      else return true;
+      event.preventDefault();
+      return false;
+    });
+  }
+
+  get size() {
+    return { rows: this.#xterm.rows, columns: this.#xterm.cols };
+  }
+
+  /** Off by default, because it slows drawing. @param {boolean} isOn */
+  announceOutput(isOn) {
+    this.#xterm.options.screenReaderMode = isOn;
+  }
+
+  /** Make ready for a program, whatever modes the one before it has left. */
+  begin() {
+    const { cursorX, type } = this.#xterm.buffer.active;
+    this.write(new TextEncoder().encode(RESET_MODES + (cursorX || type === "alternate" ? "\r\n" : "")));
+    this.#xterm.focus();
+  }
+
+  /** @param {Uint8Array} data */
+  write(data) {
+    this.#waiting.push(data);
+    this.#waiting_bytes += data.length;
+    while (this.#waiting_bytes > WAITING_BYTES_MAX) {
+      this.#take();
+      this.#hasSkipped = true;
+    }
+    if (!this.#isDrawing) this.#drawNext();
+  }
+
+  #take() {
+    const data = this.#waiting.shift();
+    this.#waiting_bytes -= data?.length ?? 0;
+    return data;
+  }
+
+  #drawNext() {
+    if (this.#hasSkipped) this.#xterm.write(SKIPPED);
+    this.#hasSkipped = false;
+    const data = this.#take();
+    this.#isDrawing = data !== undefined;
+    if (data) this.#xterm.write(data, () => this.#drawNext());
+  }
+}
+
+/** xterm.js writes `<style>` elements and `style` attributes. The policy refuses both, and allows the same rules
+ * through the CSS object model, which only our own scripts reach. */
+function routeStylesThroughObjectModel() {
+  const createElement = document.createElement.bind(document), { setAttribute } = Element.prototype;
+  document.createElement = (/** @type {string} */ tag) => {
+    if (tag !== "style") return createElement(tag);
+    const sheet = new CSSStyleSheet();
+    document.adoptedStyleSheets.push(sheet);
+    return Object.defineProperty(createElement("template"), "textContent", { set: (css) => sheet.replaceSync(css) });
+  };
+  HTMLElement.prototype.setAttribute = function (/** @type {string} */ name, /** @type {string} */ value) {
+    if (name === "style") this.style.cssText = value;
+    else setAttribute.call(this, name, value);
+  };
+}

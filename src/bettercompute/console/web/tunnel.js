@@ -1,0 +1,108 @@
+// @ts-check
+/** The browser's end of a tunnel. See docs/tunnels.md, "A client of your own". */
+import { ask, session } from "./api.js";
+import { ALIVE, DATA_BYTES_MAX, decodeFrame, encodeData, encodeResize } from "./tunnel_frames.js";
+
+export const SIGNED_OUT = "You are not signed in, or your session has ended.";
+const LOST = "The connection to the control plane was lost. That ends the programs of this terminal.";
+
+export class Tunnel {
+  /** @type {"connecting" | "live" | "no connection" | "ended"} */
+  state = "connecting";
+  /** Why it ended, as a sentence. */
+  ending = "";
+  #socket;
+  #listener;
+  #clock = new Worker("/console/tunnel_clock.js");
+
+  /** @param {string} node @param {object} request
+   * @param {{output: (data: Uint8Array) => void, changed: () => void}} listener */
+  constructor(node, request, listener) {
+    const nodePath = `/v1/nodes/${encodeURIComponent(node)}`;
+    const address = `${location.origin.replace("http", "ws")}${nodePath}/tunnel`;
+    const socket = new WebSocket(address, ["bc.tunnel.v1", `bc.token.${session.token}`]);
+    socket.binaryType = "arraybuffer";
+    socket.onopen = () => socket.send(JSON.stringify(request));
+    socket.onmessage = ({ data }) => this.#receive(new Uint8Array(data));
+    socket.onclose = async () => this.#end(socket.protocol ? LOST : await explainRefusal(nodePath));
+    this.#socket = socket;
+    this.#listener = listener;
+    this.#clock.onmessage = () => this.#tick();
+  }
+
+  get isOpen() {
+    return this.state === "live" || this.state === "no connection";
+  }
+
+  /** @param {Uint8Array} data */
+  write(data) {
+    for (let at = 0; at < data.length; at += DATA_BYTES_MAX) {
+      this.#send(encodeData(data.subarray(at, at + DATA_BYTES_MAX)));
+    }
+  }
+
+  /** @param {{rows: number, columns: number}} size */
+  resize(size) {
+    this.#send(encodeResize(size));
+  }
+
+  /** @param {Uint8Array<ArrayBuffer>} frame */
+  #send(frame) {
+    if (this.isOpen) this.#socket.send(frame);
+  }
+
+  /** @param {Uint8Array} message */
+  #receive(message) {
+    let frame;
+    try {
+      frame = decodeFrame(message);
+    } catch {
+      return this.#end("The control plane sent a frame that this page cannot read. Reload the page.");
+    }
+    const { data, closed } = frame;
+    if (closed) {
+      return this.#end(closed.message || closed.reason || `The program ended with exit code ${closed.exit_code}.`);
+    }
+    this.#become("live");
+    if (data) this.#listener.output(data);
+  }
+
+  /** Show life, and look for the API's: a script does not see the pings of a WebSocket. */
+  async #tick() {
+    if (!this.isOpen) return;
+    this.#send(ALIVE);
+    const status = await ask("/v1/me").then(() => 200, (failure) => failure.status);
+    if (status === 401) this.#end(SIGNED_OUT);
+    else this.#become(status ? "live" : "no connection");
+  }
+
+  /** The first reason counts. @param {string} sentence */
+  #end(sentence) {
+    this.ending ||= sentence;
+    this.#clock.terminate();
+    this.#socket.close();
+    this.#become("ended");
+  }
+
+  /** @param {Tunnel["state"]} state */
+  #become(state) {
+    if (this.state === state || this.state === "ended") return;
+    this.state = state;
+    this.#listener.changed();
+  }
+}
+
+/** Browsers hide the answer to a refused upgrade, so ordinary requests find the reason. @param {string} nodePath */
+async function explainRefusal(nodePath) {
+  try {
+    const { node_id, lock, revoked, quarantined } = await ask(nodePath);
+    if (revoked || quarantined) return `The identity of ${node_id} is revoked. Its page says why.`;
+    if (lock) return `${node_id} is locked by ${lock.by} (${lock.reason}). An operator can unlock it on its page.`;
+    // This is refused too: for the token's rights, or else with what a proxy must pass.
+    await ask(`${nodePath}/tunnel`);
+    return LOST;
+  } catch (failure) {
+    const { status, message } = /** @type {import("./api.js").Failure} */ (failure);
+    return status === 401 ? SIGNED_OUT : message;
+  }
+}
