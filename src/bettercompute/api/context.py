@@ -36,6 +36,7 @@ class ApiContext(ServiceContext):
     """None: nothing can be examined here."""
     tunnels: TunnelService | None = None
     """None: this process reaches no gateway."""
+    node_link: str = ""
 
 
 def _context(request: HTTPConnection) -> ApiContext:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, cast
+from typing import Annotated, Literal, cast
 
 from fastapi import APIRouter, Depends
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -15,6 +15,8 @@ from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.services import scripts
 from bettercompute.services.commands.payloads import takes
 
+FieldType = Literal["text", "number", "boolean", "list", "json"]
+
 router = APIRouter(prefix="/v1/kinds", tags=["commands"])
 
 
@@ -22,6 +24,8 @@ class FieldShape(BaseModel):
     """A field of a payload."""
 
     name: str
+    type: FieldType
+    """`list`: of texts or numbers. `json`: an object, or a list of objects."""
     takes: str
     """The values in words."""
     choices: list[str]
@@ -56,8 +60,21 @@ def _shape(kind: CommandKind) -> KindShape:
         roles=sorted(messages.AgentRole.Name(role).removeprefix("AGENT_ROLE_").lower() for role in kind.roles),
         login=scripts.login_for(kind).name.lower(),
         timeout_ms=kind.timeout_ms,
-        fields=[FieldShape(name=one.name, takes=takes(one), choices=_choices(one)) for one in payload.fields],
+        fields=[
+            FieldShape(name=one.name, type=_type(one), takes=takes(one), choices=_choices(one))
+            for one in payload.fields
+        ],
     )
+
+
+def _type(field: FieldDescriptor) -> FieldType:
+    if field.message_type is not None:
+        return "json"
+    if field.is_repeated:
+        return "list"
+    if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
+        return "boolean"
+    return "text" if field.cpp_type in {FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_ENUM} else "number"
 
 
 def _choices(field: FieldDescriptor) -> list[str]:

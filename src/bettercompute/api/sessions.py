@@ -35,6 +35,8 @@ class MeShape(BaseModel):
     session_id: str | None
     """Null: this is an API token."""
     expires_at: str | None
+    node_link: str
+    """The address of a node's dashboard, with `{node}` for its id. Empty: there is none."""
 
 
 class SessionShape(BaseModel):
@@ -54,7 +56,7 @@ class NewSessionShape(SessionShape):
 
 
 @router.get("/me")
-async def get_me(caller: Caller) -> MeShape:
+async def get_me(context: Context, caller: Caller) -> MeShape:
     """Return what the caller's own token may do, and until when."""
     return MeShape(
         name=caller.name,
@@ -63,6 +65,7 @@ async def get_me(caller: Caller) -> MeShape:
         labels=None if caller.labels is None else dict(caller.labels),
         session_id=caller.session_id,
         expires_at=rfc3339(caller.expires_at_ms),
+        node_link=context.node_link,
     )
 
 

@@ -66,6 +66,12 @@ def _web_address(url: str) -> str:
     return url
 
 
+def _node_link(url: str) -> str:
+    if url and not (re.fullmatch(r"https?://\S+", url) and "{node}" in url):
+        raise ValueError("write an address that begins with https:// or http://, with {node} for the node's id")
+    return url
+
+
 def _reference_pattern(pattern: str) -> str:
     if not re.fullmatch(r"\*.*|env://.+|vault://.*[*#].*", pattern.strip()):
         raise ValueError("it matches no reference: write env://NAME or vault://MOUNT/PATH#FIELD, with * for any text")
@@ -164,6 +170,13 @@ class TpmSection(_Section):
     roots: str = ""
 
 
+class CloudSection(_Section):
+    """Instances that join by a document of their cloud: files of the certificates that sign those. Empty: none."""
+
+    aws_certificates: str = ""
+    gcp_certificates: str = ""
+
+
 class IdentitySection(_Section):
     """Tokens of instances. `issuer` is this API's address, as verifiers reach it. Empty: none are issued."""
 
@@ -220,6 +233,12 @@ class TunnelsSection(_Section):
     recordings: str = ""
 
 
+class ConsoleSection(_Section):
+    """The web console. `node_link` is the address of your own dashboard of a node. Empty: no link is shown."""
+
+    node_link: Annotated[str, AfterValidator(_node_link)] = ""
+
+
 class ServerConfig(_Section):
     """The whole file."""
 
@@ -233,9 +252,11 @@ class ServerConfig(_Section):
     secrets: SecretsSection = SecretsSection()
     identity: IdentitySection = IdentitySection()
     tpm: TpmSection = TpmSection()
+    cloud: CloudSection = CloudSection()
     health: HealthSection = HealthSection()
     worker: WorkerSection = WorkerSection()
     tunnels: TunnelsSection = TunnelsSection()
+    console: ConsoleSection = ConsoleSection()
 
     @property
     def state_path(self) -> Path:

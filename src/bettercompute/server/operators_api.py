@@ -74,6 +74,7 @@ def start_api(
         allowed_references=tuple(config.secrets.allow),
         secrets=joining.secrets,
         tokens=joining.tokens,
+        node_link=config.console.node_link,
     )
     app = create_app(context)
     app.router.routes.extend(console_routes())
