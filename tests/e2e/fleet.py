@@ -14,7 +14,7 @@ import pytest
 
 from bettercompute.cli.provisioning import write_identity
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, until
-from tests.e2e.test_roles import Site, free_port
+from tests.e2e.test_roles import Site, connected, free_port
 from tests.unit.cli.window import Window
 
 NODE = "node-1"
@@ -39,6 +39,7 @@ class Fleet:
         write_identity(self.client, node_id=NODE, site=None, role="node", out=identity)
         access = f'[access]\nuser = "{getpass.getuser()}"\nssh = "127.0.0.1:{ssh_port}"\n'
         self._node_config = site.node_config(NODE, f'identity_import = "{identity}"\n{access}')
+        until(lambda: site.said("gateway.log", '"started"'), what="the gateway")
         self.start("bcd")
 
     def start(self, name: str) -> None:
@@ -48,6 +49,8 @@ class Fleet:
             "gateway": self.site.start_gateway,
             "bcd": lambda: self.site.spawn(*BCD, "node", "--config", self._node_config, log="bcd.log"),
         }[name]()
+        until(self.site.answers, what="the api")
+        connected(self.client, NODE)
         until(lambda: self.run("exec", NODE, "true").returncode == 0, what="a way into the node")
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[bytes]:

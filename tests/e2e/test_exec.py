@@ -98,6 +98,11 @@ def test_the_exit_code_arrives_while_input_is_on_its_way(fleet: Fleet, program, 
         assert client.wait(WAIT_S) == code, client.stderr.read()
 
 
+def test_a_script_fails_with_output_and_exit_code_of_each_node(fleet: Fleet) -> None:
+    failed = fleet.run("script", "--all", "--", "bash", "-c", "exec > >(sleep 0.1; cat); echo late; exit 3")
+    assert (failed.returncode, failed.stdout) == (1, b"node-1 (exit code 3): late\n")
+
+
 def test_a_mistyped_node_is_no_error_of_the_api(fleet: Fleet) -> None:
     assert b"did you mean node-1" in fleet.run("exec", "nod-1", "true").stderr
     assert not fleet.site.said("api.log", "handshake")
@@ -192,7 +197,7 @@ def test_a_terminal_and_a_copy_outlive_renewal_new_trust_and_drain(tmp_path: Pat
             until(lambda: NODE.encode() not in own.run("pki", "trust-version").stdout, what="the new bundle")
             both_work("trusted")
             gateway = until(lambda: node()["session"]["gateway_id"], what="a session")
-            assert b"2 tunnels" in succeeds("gateway", "drain", gateway, "--force")
+            assert b"2 open tunnels" in succeeds("gateway", "drain", gateway, "--force")
             both_work("drained")
         assert copy.wait(WAIT_S) == 0, copy.stderr.read()
     assert (tmp_path / "copy").read_bytes() == 4 * content

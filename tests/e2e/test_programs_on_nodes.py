@@ -56,16 +56,6 @@ async def test_a_program_outlives_the_certificate_under_which_it_began(in_proces
         tunnel.close()
 
 
-async def test_programs_run_for_an_operator(in_process_site: Site) -> None:
-    await in_process_site.join("n1")
-    await in_process_site.all_run()
-    assert await in_process_site.run("exec", "n1", "--", "sh", "-c", "echo out; exit 3") == (3, "out\n", "")
-    code, _, told = await in_process_site.run("exec", "n1", "--", "no-such-program")
-    assert (code, "no such program" in told) == (127, True)
-    code, _, told = await in_process_site.run("exec", "--root", "n1", "--", "id")
-    assert (code, "runs no program as root" in told) == (255, True)
-
-
 @pytest.mark.long
 async def test_output_comes_whole_ten_times_of_ten(in_process_site: Site) -> None:
     await in_process_site.join("n1")

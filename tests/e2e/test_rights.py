@@ -7,6 +7,7 @@ import base64
 import contextlib
 import itertools
 import os
+import subprocess
 
 import pytest
 
@@ -16,7 +17,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.limits import SCRIPT_CREDITS
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import ExecRequest
-from tests.e2e.conftest import Stack, dev_stack, until
+from tests.e2e.conftest import BETTER_COMPUTE, WAIT_S, Stack, dev_stack, until
 from tests.e2e.owned_node import OwnedNode
 
 TOKENS = {
@@ -131,6 +132,9 @@ def test_a_new_node_with_a_parked_section_lets_an_operator_in_but_not_as_root(st
             assert CURES["token"] in outcome(token, node, op=op, root=True)
             assert CURES["host"] in outcome(stack.ready["operator_token"], node, op=op, root=True)
         assert stack.client.get("/v1/nodes/first-day/spec")["state"] == "parked"
+        environment = {**stack.environment, "BETTER_COMPUTE_TOKEN": token}
+        for words in (("exec", "-n", "first-day", "df", "-h", "/"), ("cp", "first-day:/etc/passwd", tmp_path)):
+            subprocess.run([*BETTER_COMPUTE, *words], env=environment, timeout=WAIT_S, check=True)
 
 
 def test_stuck_scripts_stop_a_reboot_only_without_force(stack: Stack, tmp_path) -> None:

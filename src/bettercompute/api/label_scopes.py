@@ -33,7 +33,8 @@ async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[st
         raise refuse(
             Reason.ACCESS_DENIED,
             f"the token of {caller.name} is for nodes with {caller.scope_text} only, not for "
-            f"{', '.join(outside[:SHOWN_MAX])}{more}",
+            f"{', '.join(outside[:SHOWN_MAX])}{more}: an administrator makes another by "
+            "`better-compute api-token create`",
         )
 
 

@@ -142,7 +142,9 @@ async def test_bytes_go_both_ways_and_all_is_on_record(site, clients, context) -
         "recording": "",
     }
     assert {name: found[name] for name in expected} == expected
-    [entry] = await context.database.fetch("audit.list_of_target", target="node/n1", before="\uffff", page_size=10)
+    [entry] = await context.database.fetch(
+        "audit.list_of_target", target="node/n1", actor=None, action=None, before="\uffff", page_size=10
+    )
     assert (entry["actor"], entry["action"], entry["why"]) == ("a-admin", "tunnel.open", "disk full")
     assert (await clients["operator"].get(f"/v1/tunnels/{found['tunnel_id'][:13]}")).json() == found
     assert (await clients["operator"].get("/v1/tunnels", params={"open": True})).json()["items"] == []

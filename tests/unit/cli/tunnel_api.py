@@ -21,7 +21,7 @@ from websockets.http11 import Request, Response
 
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.tunnel_requests import ExecRequest, SshRequest, TcpRequest, TerminalSize, parse_request
+from bettercompute.protocol.tunnel_requests import ExecRequest, TcpRequest, TerminalSize, parse_request
 from bettercompute.session.tunnels import DATA_BYTES_MAX, TunnelState, after_client
 
 TOKEN = "bct_test"
@@ -44,7 +44,6 @@ class TunnelApi:
     port: int = 0
     requests: list[object] = field(default_factory=list)
     signs_of_life: int = 0
-    ssh_port: int = 0
     refusal: messages.TunnelFrame | None = None
     """Answers every tunnel, if there is one."""
     cut_after: int | None = None
@@ -88,8 +87,6 @@ class TunnelApi:
                     await tunnel.run_in_terminal(request, size)
                 case TcpRequest(host=host, port=port):
                     await tunnel.connect(host, port)
-                case SshRequest():
-                    await tunnel.connect("127.0.0.1", self.ssh_port)
 
     def answer(self, connection: ServerConnection, request: Request) -> Response | None:
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
