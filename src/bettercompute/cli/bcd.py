@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from bettercompute import __version__
 from bettercompute.cli.plain_parser import PlainParser
 from bettercompute.daemon import launcher
-from bettercompute.daemon.launcher import Launch
+from bettercompute.daemon.launcher import DEFAULT_CONFIG, Launch
 from bettercompute.errors import BetterComputeError, Bug, Refused
 from bettercompute.logs import stream
 from bettercompute.text import files
@@ -39,7 +39,6 @@ EXIT_NEEDS_REJOIN = 4
 
 _PASSING_STATUSES = frozenset({4, 8, 14})  # DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE
 
-DEFAULT_CONFIG = Path("/etc/bcd/config.toml")
 TOKEN_BYTES_MAX = 64 * 1024
 
 
@@ -222,7 +221,7 @@ def install_unit(options: argparse.Namespace) -> int:
         except Refused as refused:  # an account that is missing must not keep a node from running
             _note(f"{refused.message}. Until then operators' programs run as `nobody`")
     units.compile_byte_code()
-    option = "" if where.config == DEFAULT_CONFIG else f" --config {shlex.quote(str(where.config))}"
+    option = "" if where.config == launcher.default_config() else f" --config {shlex.quote(str(where.config))}"
     program = shlex.quote(str(units.program("bcd")))
     _note(f"next:\n  {program} join{option}\n  systemctl {'--user ' * options.user}enable --now bcd")
     return 0
@@ -314,6 +313,7 @@ def _parser() -> PlainParser:
     checking.add_argument("--json", action="store_true", help="print JSON")
 
     installing = _command(commands, "install-unit", install_unit, "have systemd run the daemon of this installation")
+    installing.set_defaults(config=DEFAULT_CONFIG)
     installing.add_argument("--user", action="store_true", help="as a service of your own, by `systemctl --user`")
 
     journal = _group(commands, "journal", "what the node owes and must not do twice")
@@ -350,9 +350,9 @@ def _command(
     parser.add_argument(
         "--config",
         type=Path,
-        default=DEFAULT_CONFIG,
+        default=launcher.default_config(),
         metavar="FILE",
-        help=f"the configuration (default: {DEFAULT_CONFIG}, or the defaults where that does not exist)",
+        help=f"the configuration (default: {DEFAULT_CONFIG}, else ~/.config/bcd/config.toml, else the defaults)",
     )
     return parser
 

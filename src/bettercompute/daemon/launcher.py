@@ -29,8 +29,8 @@ RELEASES_FOLDER: Final = "releases"
 SWITCH_FILE: Final = "switch.json"
 ERROR_FILE: Final = "error"
 STARTS_MAX: Final = 3
+DEFAULT_CONFIG: Final = Path("/etc/bcd/config.toml")
 
-_DEFAULT_CONFIG: Final = Path("/etc/bcd/config.toml")
 _DEFAULT_STATE: Final = "/var/lib/bcd"
 _VARIABLE: Final = "BCD_LAUNCHED"
 # These are about the program that was called, and not about the one that is in use.
@@ -115,6 +115,17 @@ def launch(arguments: Sequence[str]) -> Launch:
     return own
 
 
+def default_config() -> Path:
+    """Return the machine's configuration file or, if there is none, the one that `install-unit --user` has written."""
+    variables = environment()
+    own = Path(variables.get("XDG_CONFIG_HOME") or f"{variables.get('HOME', '')}/.config", "bcd/config.toml")
+    with contextlib.suppress(OSError):
+        # sudo may keep the HOME of another user.
+        if not DEFAULT_CONFIG.exists() and own.stat().st_uid == os.geteuid():
+            return own
+    return DEFAULT_CONFIG
+
+
 def restart(launched: Launch) -> NoReturn:
     """Execute the installed `bcd` in place of this process. It then chooses what runs."""
     # The next process handles this signal only after its start, and until then `systemctl reload` would end it.
@@ -185,7 +196,7 @@ def _releases_folder(arguments: Sequence[str]) -> Path | None:
 
     Only `state_dir` is read: a newer release may have keys that this version does not know.
     """
-    config = _DEFAULT_CONFIG
+    config = default_config()
     for word, following in zip(arguments, [*arguments[1:], ""], strict=True):
         name, equals, value = word.partition("=")
         if len(name) > len("--") and "--config".startswith(name):

@@ -13,7 +13,7 @@ import pytest
 
 from bettercompute import __version__
 from bettercompute.cli import bcd
-from bettercompute.daemon import maintenance
+from bettercompute.daemon import launcher, maintenance
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity.store import IdentityStore
 from bettercompute.daemon.journal.database import JournalDatabase
@@ -265,3 +265,19 @@ def test_an_interrupt_is_exit_code_130(config_file: Path, monkeypatch: pytest.Mo
     assert bcd.run(["status", "--config", str(config_file)]) == 130
     monkeypatch.setattr(server, "ask", lambda _, **__: (_ for _ in ()).throw(Unavailable("later")))
     assert bcd.run(["status", "--config", str(config_file)]) == 3
+
+
+def test_the_configuration_of_a_user_counts_where_the_machine_has_none(monkeypatch, tmp_path):
+    machine, own = tmp_path / "etc.toml", tmp_path / "bcd/config.toml"
+    monkeypatch.setattr(launcher, "DEFAULT_CONFIG", machine)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+
+    def found(command):
+        return bcd._parser().parse_args([command]).config
+
+    assert found("status") == machine
+    own.parent.mkdir()
+    own.touch()
+    assert found("status") == own != found("install-unit")
+    machine.touch()
+    assert found("status") == machine
