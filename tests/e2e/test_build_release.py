@@ -90,7 +90,7 @@ def test_a_release_runs_in_a_debian_without_python(tmp_path):
         inside("bcd join", stack.client.post("/v1/tokens", {"node_id": "bare"})["token"])
         daemon = subprocess.Popen([*shell, f"{start} & wait"], env=ENVIRONMENT)
         try:
-            until(lambda: '"connected"' in inside("bcd status --json || true"), what="the daemon")
+            until(lambda: inside("if bcd status >&2; then echo connected; fi"), what="the daemon")
             stack.run("run", "inventory.refresh", "--node", "bare")
             stack.run("releases", "add", str(newer), "--key", str(key))
             assert "1 of 1 succeeded" in stack.run("rollouts", "upgrade", "9.0.0", "--node", "bare").stdout

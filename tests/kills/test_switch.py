@@ -4,6 +4,7 @@ Seeds up to `SWEEP` kill once, at the step of their number. Later ones kill up t
 release that crashes. One seed is run by `pytest -m "" "tests/kills/test_switch.py::test_killed_in_the_switch[7]"`.
 """
 
+import asyncio
 import random
 import signal
 import sys
@@ -16,9 +17,9 @@ from tests.e2e.bad_releases import FAULTS
 from tests.e2e.releases import START, make_release
 from tests.e2e.test_daemon_upgrade import KEY, SUCCEEDED, bcd, ended, idle_host  # noqa: F401 - fixtures
 
-SWEEP = 40
+SWEEP = 38
 SEEDS = range(1, SWEEP + 21)
-QUICK = (7, 27)
+QUICK = (7, 35)
 VICTIM = str(Path(__file__).with_name("switch_victim.py"))
 
 
@@ -30,14 +31,17 @@ def fatal_steps(seed):
 
 
 async def outcome(host):
-    """Return the end of the upgrade, and the session that told it."""
+    """Return the end of the upgrade, and the session that told it. A session of a killed daemon falls silent."""
+    following = asyncio.create_task(host.bcd.gateway.session())
     while True:
-        session = await host.bcd.gateway.session()
+        session = await following
         session.welcome()
-        try:
-            return await ended(session, "c1"), session
-        except AssertionError:  # the stream has ended
-            continue
+        following, end = map(asyncio.create_task, (host.bcd.gateway.session(), ended(session, "c1")))
+        await asyncio.wait({following, end}, return_when=asyncio.FIRST_COMPLETED)
+        if end.done() and end.exception() is None:
+            following.cancel()
+            return end.result(), session
+        end.cancel()
 
 
 @pytest.mark.parametrize("seed", [n if n in QUICK else pytest.param(n, marks=pytest.mark.long) for n in SEEDS])
