@@ -1,0 +1,20 @@
+"""The console's bench runs and prints its rows, at sizes that mean nothing."""
+
+import json
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.e2e.installing import BOUND_S, ROOT
+
+
+@pytest.mark.long
+@pytest.mark.foreign
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium on the PATH")
+def test_it_measures_server_and_page() -> None:
+    printed = subprocess.check_output([sys.executable, ROOT / "bench/console.py", "--quick"], timeout=BOUND_S)
+    server, page = map(json.loads, printed.splitlines())
+    assert server.keys() >= {"cpu_percent", "shared_rss_mb", "rss_mb_per_page"}
+    assert min(page["first_nodes_ms"], page["filter_ms"]) > 0
