@@ -18,7 +18,7 @@ TEST_JOBS ?= $(shell expr $(JOBS) + 1)
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel test test-long sim check format golden proto fuzz mutation bench docs pictures lock clean
+.PHONY: help setup demo terminal wheel test test-long test-tpm sim check format golden proto fuzz mutation bench docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -59,6 +59,9 @@ test: $(VENV)/.dev $(VENV)/.terminal  ## all tests but the exhaustive ones, in u
 
 test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
 	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600
+
+test-tpm: $(VENV)/.dev  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root
+	VENV=$(VENV) tests/tpm/run
 
 sim: $(VENV)/.dev  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml
 	$(BIN)/better-compute sim run --seed $(SEED) --scenario $(SCENARIO)

@@ -14,8 +14,8 @@ PICTURE = Path(__file__).with_name("console.png")
 async def take(running: BenchStack) -> None:
     """Write the picture of the fleet with one dark rack."""
     async with running.database() as database, chromium() as browser:
-        await add_fleet(database, nodes=2_560)
-        page = await browser.new_page(viewport={"width": 1280, "height": 720}, locale="en-GB", timezone_id="UTC")
+        await add_fleet(database, nodes=3_072)
+        page = await browser.new_page(viewport={"width": 1280, "height": 728}, locale="en-GB", timezone_id="UTC")
         await page.goto(console_link(running))
         await page.get_by_role("grid").get_by_role("link").first.wait_for()
         await page.screenshot(path=PICTURE)

@@ -25,6 +25,8 @@ export async function openScreen(place, listener) {
   const xterm = new Terminal({
     fontFamily: "ui-monospace, monospace",
     fontSize: 14,
+    // At 1, the underscore of DejaVu Sans Mono is cut off.
+    lineHeight: 1.15,
     scrollback: SCROLLBACK_LINES,
     minimumContrastRatio: 4.5,
     theme: { foreground: color, background: backgroundColor },
