@@ -18,6 +18,7 @@ from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.selector_hints import likely_label
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, local, relative
+from bettercompute.protocol.capabilities import DRIVER_LABEL_PREFIX
 from bettercompute.text.quoting import describe_fields
 
 CERTIFICATES_SHOWN = 3
@@ -142,6 +143,11 @@ def _print_node(node: dict[str, Any]) -> None:
             "boot": session["boot_id"],
             "journal": session["journal_id"],
             "capabilities": ", ".join(session["capabilities"]),
+            "drivers": ", ".join(
+                f"{label['key'].removeprefix(DRIVER_LABEL_PREFIX)} {label['value']}"
+                for label in node["labels"]
+                if label["key"].startswith(DRIVER_LABEL_PREFIX)
+            ),
         },
         title="Session",
     )

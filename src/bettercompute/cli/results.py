@@ -16,6 +16,7 @@ from bettercompute.cli.tables import Column
 from bettercompute.text.quoting import describe_fields
 
 ROWS_MAX: Final = 100
+OUTPUT_CHARACTERS_MAX: Final = 1_000
 NAMED_MAX: Final = 5
 GAPS_MAX: Final = 2
 
@@ -143,6 +144,11 @@ def _script(result: Result) -> str:
     return words + (f": {last}" if last else "")
 
 
+def _driver(result: Result) -> str:
+    text = str(result.get("output_json", ""))
+    return text if len(text) <= OUTPUT_CHARACTERS_MAX else f"{text[:OUTPUT_CHARACTERS_MAX]}... (--json has the rest)"
+
+
 _WORDS: Final[Mapping[str, Callable[[Result], str]]] = {
     "inventory.refresh": _refresh,
     "logs.collect": _logs,
@@ -152,6 +158,8 @@ _WORDS: Final[Mapping[str, Callable[[Result], str]]] = {
     "diag.nvml": _gpus,
     "script.run": _script,
     "script.root": _script,
+    "driver.invoke": _driver,
+    "driver.invoke.destructive": _driver,
 }
 
 _GPU_COLUMNS: Final = (

@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bettercompute.daemon.access import LOCAL_TCP, OPS, AccessSettings, parse_tcp_rule
-from bettercompute.daemon.inventory.capabilities import RebootSettings
+from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
 from bettercompute.daemon.inventory.facts import DEFAULT_PROGRAM_TIMEOUT_MS, MAX_PROGRAM_TIMEOUT_MS, FactSettings
 from bettercompute.daemon.log_sources import SIZE_DEFAULT_BYTES, SIZE_LIMIT_BYTES, LogsSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol.addresses import is_gateway_url, is_host
+from bettercompute.protocol.capabilities import DRIVER_NAME
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import release_order
 from bettercompute.text import files, quantities, spelling
@@ -40,6 +41,10 @@ _USER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@\\-]{0,255}\$?", re.ASCII)
 # A collection takes a second of one core; more often than each minute it would show in the host's own load.
 REFRESH_MIN_S = 60
 REFRESH_MAX_S = 7 * 24 * 3600
+
+DRIVERS_MAX = 32
+# The longest path that fits the address of a Unix socket.
+SOCKET_BYTES_MAX = 107
 
 RELEASE_KEYS_MAX = 4
 TRIAL_MIN_S = 1
@@ -101,6 +106,8 @@ class DaemonConfig:
     tpm_device: Path = Path("/dev/tpmrm0")
     tpm_certificate: Path | None = None
     """The certificate of the endorsement key. None: the TPM holds it."""
+    drivers: Mapping[str, Path] = field(default_factory=dict, hash=False)
+    """The socket of each driver, by name."""
 
 
 def load(path: Path) -> DaemonConfig:
@@ -190,6 +197,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
         metadata_listen=flat.address("imds.listen", default=""),
         tpm_device=flat.path("tpm.device") or DaemonConfig().tpm_device,
         tpm_certificate=flat.path("tpm.certificate"),
+        drivers=flat.drivers(),
     )
     flat.refuse_unknown()
     if bool(config.reboot.command) != (config.reboot.boot_id_file is not None):
@@ -290,6 +298,27 @@ class _Reader:
 
         paths: list[str] = self._take(key, empty, limit, fits)
         return tuple(map(Path, paths))
+
+    def drivers(self) -> dict[str, Path]:
+        self._known.append("drivers.NAME")
+        keys = [key for key in self._values if key.startswith("drivers.")]
+        if len(keys) > DRIVERS_MAX:
+            raise _wrong(self._path, f"there are {len(keys)} drivers: at most {DRIVERS_MAX} are allowed")
+        return dict(map(self._driver, keys))
+
+    def _driver(self, key: str) -> tuple[str, Path]:
+        name, table = key.removeprefix("drivers."), self._values.pop(key)
+        if not DRIVER_NAME.fullmatch(name) or name == NVIDIA_DRIVER:
+            rule = f"has 1 to 64 small letters, digits, - and _, and is not {NVIDIA_DRIVER}, which is built in"
+            raise _wrong(self._path, f"[{key}]: the name of a driver {rule}")
+        if not isinstance(table, dict) or set(table) != {"socket"}:
+            raise _wrong(self._path, f'{key} = {table!r}: write [drivers.NAME], and only socket = "PATH" below it')
+        self._values[f"{key}.socket"] = table["socket"]
+        limit = f"must be an absolute path of at most {SOCKET_BYTES_MAX} bytes"
+        socket = self._take(
+            f"{key}.socket", "", limit, lambda text: _is_path(text) and len(text.encode()) <= SOCKET_BYTES_MAX
+        )
+        return name, Path(socket)
 
     def address(self, key: str, *, default: str) -> str:
         limit = f"must be an address with its port, as in {default or '127.0.0.1:80'}"

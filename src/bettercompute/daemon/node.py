@@ -67,6 +67,7 @@ from bettercompute.session.tunnels import TunnelReason
 from bettercompute.world import World
 
 if TYPE_CHECKING:
+    from bettercompute.daemon.drivers.registry import DriverRegistry
     from bettercompute.daemon.metadata import MetadataService
 
 log = structlog.get_logger("bcd")
@@ -154,6 +155,7 @@ class Node:
         self.secrets: SecretClient
         self.tokens: WorkloadTokenClient
         self._metadata: MetadataService | None = None
+        self._drivers: DriverRegistry | None = None
         self.tunnels: Tunnels
         self._stream: SessionStream | None = None
         self._status_server = StatusServer(self._state_dir, self.status)
@@ -168,6 +170,7 @@ class Node:
         ended_processes = await self._end_leftover_programs(space)
         name = self.identity.present.node.spiffe_id
         await owner.settle(self._journal, name=name, new_journal_id=self._parts.world.ids.uuid7)
+        self.configure_drivers()
         first_collection = asyncio.create_task(self.inventory.collect(), name="first inventory")
         await asyncio.wait({first_collection}, timeout=FIRST_COLLECTION_S)
         releases = self._parts.releases
@@ -237,6 +240,8 @@ class Node:
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, *self._storing, return_exceptions=True)
+        if self._drivers is not None:
+            await self._drivers.close()
         if self._stream is not None:
             await self._stream.close()
         await self._status_server.close()
@@ -247,6 +252,19 @@ class Node:
         """End the wait for the next dial, because an operator asked or the configuration changed."""
         if self._stream is not None:
             self._stream.dial_now()
+
+    def configure_drivers(self) -> None:
+        """Connect to the drivers of the present configuration."""
+        sockets = self._parts.config.value.drivers
+        if self._drivers is None and sockets:
+            # Imported late: few hosts have drivers, and an idle daemon is to be small.
+            from bettercompute.daemon.drivers.registry import DriverRegistry
+
+            self._drivers = DriverRegistry(
+                world=self._parts.world, conditions=self.conditions, announce=self._announce_drivers
+            )
+        if self._drivers is not None:
+            self._drivers.configure(sockets)
 
     def status(self) -> DaemonStatus:
         """Return what `bcd status` shows."""
@@ -301,6 +319,7 @@ class Node:
             releases=self._parts.releases,
             pinned_version=lambda: self.spec.daemon.pinned_version,
             connection=lambda: None if self._stream is None else self._stream.connection,
+            drivers=lambda: {} if self._drivers is None else self._drivers.links,
         )
         handlers = self._parts.handlers
         return Executor(
@@ -460,13 +479,23 @@ class Node:
         sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
         return Advertised(
             capabilities=tuple(capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url))),
-            drivers=tuple(drivers(sections)),
+            drivers=(*drivers(sections), *(() if self._drivers is None else self._drivers.manifests)),
             inventory_hashes=self.inventory.hashes,
             observed_generation=spec.observed_generation,
             applied_generation=spec.applied_generation,
             spec_sha256=spec.spec_sha256,
             trust_version=self.identity.present.trust.version,
         )
+
+    def _announce_drivers(self) -> bool:
+        """End a session whose Hello had other manifests, and return whether there was one."""
+        if self._stream is None or self._stream.connection is None:
+            return False
+        if self.driver.state.advertised.drivers == self._advertised().drivers:
+            return False
+        self._stream.end("drivers-changed", "the drivers have changed: dialing with their manifests")
+        self._stream.dial_now()
+        return True
 
     def _send(self, frame: messages.AgentFrame) -> None:
         """Send a frame if there is a session."""

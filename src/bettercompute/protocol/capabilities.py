@@ -18,6 +18,10 @@ NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 LABEL_PREFIX = "bc.dev/cap."
 LABEL_VALUE = "1"
 
+DRIVER_NAME = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,62}[a-z0-9])?")
+DRIVER_VERSION = re.compile(r"[A-Za-z0-9.+~_-]{1,64}")
+DRIVER_LABEL_PREFIX = "bc.dev/driver."
+
 CDI = "cdi"
 DEVICES_LIMITS = "devices.limits"
 BINDING_KUBERNETES = "binding.kubernetes"
@@ -61,7 +65,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 "`node.reboot`",
             ),
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
-            Capability(SCRIPT, "a daemon that knows scripts", "`script.run` and `script.root`"),
+            Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
             Capability(
                 TUNNEL_INSTANCE_DIAL, "a node agent that runs an instance runtime", "instance ssh and tcp tunnels"
             ),
@@ -88,3 +92,12 @@ def normalise(names: Iterable[str]) -> tuple[str, ...]:
 def labels(names: Iterable[str]) -> dict[str, str]:
     """Return the system labels for these capabilities. They replace the labels from the previous Hello."""
     return {LABEL_PREFIX + name: LABEL_VALUE for name in normalise(names)}
+
+
+def driver_labels(versions: Mapping[str, str]) -> dict[str, str]:
+    """Return the system labels for the versions of drivers, by name. Those that no selector could name are dropped."""
+    return {
+        DRIVER_LABEL_PREFIX + name: version
+        for name, version in versions.items()
+        if DRIVER_NAME.fullmatch(name) and DRIVER_VERSION.fullmatch(version)
+    }

@@ -188,6 +188,34 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
             ),
+            # Drivers have two kinds for the same reason. They need the lane that came with scripts.
+            CommandKind(
+                name="driver.invoke",
+                lane=messages.LANE_SCRIPT,
+                retry_safe=False,
+                self_terminating=False,
+                attested=True,
+                destructive=False,
+                roles=frozenset({NODE, SITE}),
+                payload=messages.DriverInvokePayload,
+                result=messages.DriverInvokeResult,
+                timeout_ms=15 * MINUTE_MS,
+                capability=capabilities.SCRIPT,
+            ),
+            CommandKind(
+                name="driver.invoke.destructive",
+                lane=messages.LANE_SCRIPT,
+                retry_safe=False,
+                self_terminating=False,
+                attested=True,
+                destructive=True,
+                roles=frozenset({NODE, SITE}),
+                payload=messages.DriverInvokePayload,
+                result=messages.DriverInvokeResult,
+                timeout_ms=15 * MINUTE_MS,
+                destructive_tiers=EVERY_TIER,
+                capability=capabilities.SCRIPT,
+            ),
         )
     }
 )

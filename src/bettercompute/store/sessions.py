@@ -214,7 +214,7 @@ async def apply_hello(
         observed_generation=plan.observed_generation,
         applied_generation=plan.applied_generation,
         first_use=plan.first_use,
-        capability_labels=list(plan.capability_labels),
+        **columns(plan.capability_labels.items(), "capability_labels", "label_values"),
         **columns(plan.inventory_hashes.items(), "sections", "section_hashes"),
         gap_first_seq=None if plan.event_gap is None else plan.event_gap.first_seq,
         gap_last_seq=None if plan.event_gap is None else plan.event_gap.last_seq,

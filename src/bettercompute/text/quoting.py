@@ -27,6 +27,11 @@ def shown(value: object) -> str:
     return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."
 
 
+def printable(text: str) -> str:
+    """Return another program's text as one line without control characters."""
+    return " ".join("".join(character if character.isprintable() else " " for character in text).split())
+
+
 def describe_fields(value: Mapping[str, Any]) -> str:
     """Return the first fields of an object with their values, in one line."""
     words = [f"{name} {_field(item)}" for name, item in islice(value.items(), FIELDS_MAX)]

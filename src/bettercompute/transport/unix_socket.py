@@ -21,8 +21,6 @@ from bettercompute.world import World
 
 # What gRPC clients send as `:authority` on a Unix socket.
 AUTHORITY = "localhost"
-# The longest path that fits the address of a Unix socket.
-PATH_BYTES_MAX = 107
 
 
 async def dial_socket(

@@ -22,6 +22,8 @@ PUBLISHED = {
     "logs.collect": ("bulk", True, False, False, False, "node site ramdisk"),
     "node.reboot": ("control", True, True, False, True, "node site"),
     "gpu.reset": ("control", False, False, True, True, "node"),
+    "driver.invoke": ("script", False, False, True, False, "node site"),
+    "driver.invoke.destructive": ("script", False, False, True, True, "node site"),
     "script.run": ("script", False, False, True, False, "node site"),
     "script.root": ("script", False, False, True, True, "node site"),
 }
@@ -48,7 +50,7 @@ def test_self_terminating_kinds_have_their_proofs():
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.name)
 def test_messages_are_named_after_the_kind(kind):
     # Both kinds of script have one message, because they differ only in their user.
-    words = "".join(word.capitalize() for word in kind.name.removesuffix(".run").removesuffix(".root").split("."))
+    words = "".join(word.capitalize() for word in kind.name.removesuffix(".run").removesuffix(".root").split(".")[:2])
     assert (kind.payload.__name__, kind.result.__name__) == (f"{words}Payload", f"{words}Result")
     assert kind.capability is None or kind.capability in CAPABILITIES
 

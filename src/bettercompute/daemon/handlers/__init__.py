@@ -29,6 +29,7 @@ from bettercompute.world import World
 if TYPE_CHECKING:
     from bettercompute.daemon.access import HostUser
     from bettercompute.daemon.config import DaemonConfig
+    from bettercompute.daemon.drivers.link import DriverLink
     from bettercompute.daemon.releases import Releases
     from bettercompute.transport.calls import Connection
 
@@ -240,6 +241,8 @@ class HandlerDependencies:
     """The version at which the spec holds this node; empty: none."""
     connection: Callable[[], Connection | None] = lambda: None
     """The connection to the gateway."""
+    drivers: Callable[[], Mapping[str, DriverLink]] = dict
+    """The configured drivers, by name."""
 
 
 def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:

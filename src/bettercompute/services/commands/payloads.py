@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
@@ -12,6 +14,7 @@ from google.protobuf.json_format import ParseDict, ParseError
 
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
+from bettercompute.protocol.drivers import parse_json
 from bettercompute.protocol.kinds import CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import parse_for_field
@@ -48,6 +51,9 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
                 kind, f"there is no field {shown(name)}; its fields are: {known(name, described.fields_by_name)}"
             )
     value = with_quantities(described, value)
+    if kind.payload is messages.DriverInvokePayload and not isinstance(value.get("input"), str | None):
+        # As text, because protobuf's own JSON type would turn whole numbers into floating-point ones.
+        value = {**value, "input": json.dumps(value["input"], sort_keys=True, ensure_ascii=False)}
     try:
         payload = ParseDict(dict(value), kind.payload())
     except _FAULTS:
@@ -144,7 +150,21 @@ def _check_script(kind: CommandKind, payload: messages.ProtoMessage) -> None:
         seen.add(variable.name)
 
 
+def _check_invocation(kind: CommandKind, payload: messages.ProtoMessage) -> None:
+    assert isinstance(payload, messages.DriverInvokePayload)
+    if not payload.driver or not payload.method:
+        raise _wrong(kind, 'name a driver and its method, as in {"driver": "pdu", "method": "status"}')
+    with contextlib.suppress(ValueError):
+        if isinstance(parse_json(payload.input), dict):
+            return
+    raise _wrong(kind, f'input is {shown(payload.input)}: it takes a JSON object, as in {{"outlet": 3}}')
+
+
 # Rules beyond the payload's types: what a node would ignore or fail at is refused here.
 _CHECKS: Mapping[type[messages.ProtoMessage], Callable[[CommandKind, messages.ProtoMessage], None]] = MappingProxyType(
-    {messages.InventoryRefreshPayload: _check_sections, messages.ScriptPayload: _check_script}
+    {
+        messages.InventoryRefreshPayload: _check_sections,
+        messages.ScriptPayload: _check_script,
+        messages.DriverInvokePayload: _check_invocation,
+    }
 )

@@ -154,7 +154,8 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: 
         results=results,
         replay=replayed,
         events=hello_events.published(facts, row, hello, judgement, journal, epoch),
-        capability_labels=capabilities.labels(hello.capabilities),
+        capability_labels=capabilities.labels(hello.capabilities)
+        | capabilities.driver_labels({driver.name: driver.version for driver in hello.drivers}),
         inventory_hashes=reported,
         conditions=hello_events.conditions(facts, judgement),
         event_gap=None if gap is None else MissingEvents(*gap),

@@ -254,7 +254,7 @@ class HelloPlan:
     # inserts and the rest
     events: tuple[HelloEvent, ...]
     capability_labels: Mapping[str, str]
-    """System labels `bc.dev/cap.<name>`: they replace all labels with that prefix."""
+    """System labels `bc.dev/cap.<name>` and `bc.dev/driver.<name>`: they replace all with these prefixes."""
     inventory_hashes: Mapping[str, bytes]
     """As the daemon reports them."""
     conditions: tuple[ConditionChange, ...]

@@ -100,11 +100,16 @@ WITH taken AS (
   RETURNING c.id
 ), unlabelled AS (
   DELETE FROM node_labels l USING taken
-  WHERE l.node_id = taken.node_id AND l.source = 'system' AND starts_with(l.key, 'bc.dev/cap.')
-    AND l.key <> ALL (:capability_labels::text[])
+  WHERE l.node_id = taken.node_id AND l.source = 'system' AND (starts_with(l.key, 'bc.dev/driver.')
+    OR (starts_with(l.key, 'bc.dev/cap.') AND l.key <> ALL (:capability_labels::text[])))
+  RETURNING l.key
 ), labelled AS (
   INSERT INTO node_labels (node_id, source, key, value)
-  SELECT taken.node_id, 'system', key, '1' FROM taken, unnest(:capability_labels::text[]) AS u (key) ORDER BY key
+  SELECT taken.node_id, 'system', u.key, u.value
+  FROM taken, unnest(:capability_labels::text[], :label_values::text[]) AS u (key, value)
+  -- A gateway may neither read nor update values. The count makes the deletion of a driver's old version come first.
+  WHERE (SELECT count(*) FROM unlabelled) >= 0
+  ORDER BY u.key
   ON CONFLICT DO NOTHING
 ), unhashed AS (
   DELETE FROM inventory_hashes h USING taken

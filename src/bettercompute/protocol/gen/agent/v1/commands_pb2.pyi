@@ -859,3 +859,55 @@ class ScriptOutput(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScriptOutput: _TypeAlias = ScriptOutput  # noqa: Y015
+
+@_typing.final
+class DriverInvokePayload(_message.Message):
+    """Payload of `driver.invoke` and `driver.invoke.destructive`: run a method of a driver on the host."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRIVER_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    driver: _builtins.str
+    """The driver's name."""
+    method: _builtins.str
+    """The method's name."""
+    input: _builtins.str
+    """The text of a JSON object; empty: an empty one. The API also takes the object itself."""
+    def __init__(
+        self,
+        *,
+        driver: _builtins.str = ...,
+        method: _builtins.str = ...,
+        input: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "input", b"input", "method", b"method"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DriverInvokePayload: _TypeAlias = DriverInvokePayload  # noqa: Y015
+
+@_typing.final
+class DriverInvokeResult(_message.Message):
+    """Result of `driver.invoke` and `driver.invoke.destructive`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTPUT_JSON_FIELD_NUMBER: _builtins.int
+    output_json: _builtins.str
+    """The method's output, as JSON."""
+    def __init__(
+        self,
+        *,
+        output_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["output_json", b"output_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DriverInvokeResult: _TypeAlias = DriverInvokeResult  # noqa: Y015

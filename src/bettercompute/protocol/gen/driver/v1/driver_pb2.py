@@ -22,37 +22,39 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from bettercompute.protocol.gen.common.v1 import common_pb2 as bettercompute_dot_common_dot_v1_dot_common__pb2
-from google.protobuf import any_pb2 as google_dot_protobuf_dot_any__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$bettercompute/driver/v1/driver.proto\x12\x17\x62\x65ttercompute.driver.v1\x1a$bettercompute/common/v1/common.proto\x1a\x19google/protobuf/any.proto\"7\n\x0f\x44\x65scribeRequest\x12\x11\n\tproto_min\x18\x01 \x01(\r\x12\x11\n\tproto_max\x18\x02 \x01(\r\"g\n\x10\x44\x65scribeResponse\x12\x39\n\x08manifest\x18\x01 \x01(\x0b\x32\'.bettercompute.common.v1.DriverManifest\x12\x18\n\x10protocol_version\x18\x02 \x01(\r\"F\n\x0fValidateRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12#\n\x05input\x18\x02 \x01(\x0b\x32\x14.google.protobuf.Any\"$\n\x10ValidateResponse\x12\x10\n\x08problems\x18\x01 \x03(\t\"o\n\rInvokeRequest\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12#\n\x05input\x18\x03 \x01(\x0b\x32\x14.google.protobuf.Any\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\"W\n\x0eInvokeResponse\x12$\n\x06output\x18\x01 \x01(\x0b\x32\x14.google.protobuf.Any\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\"[\n\rStreamRequest\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12#\n\x05input\x18\x03 \x01(\x0b\x32\x14.google.protobuf.Any\"6\n\x0eStreamResponse\x12$\n\x06output\x18\x01 \x01(\x0b\x32\x14.google.protobuf.Any\"\x0f\n\rHealthRequest\"2\n\x0eHealthResponse\x12\x0f\n\x07healthy\x18\x01 \x01(\x08\x12\x0f\n\x07message\x18\x02 \x01(\t2\xe3\x03\n\x0c\x44riverPlugin\x12_\n\x08\x44\x65scribe\x12(.bettercompute.driver.v1.DescribeRequest\x1a).bettercompute.driver.v1.DescribeResponse\x12_\n\x08Validate\x12(.bettercompute.driver.v1.ValidateRequest\x1a).bettercompute.driver.v1.ValidateResponse\x12Y\n\x06Invoke\x12&.bettercompute.driver.v1.InvokeRequest\x1a\'.bettercompute.driver.v1.InvokeResponse\x12[\n\x06Stream\x12&.bettercompute.driver.v1.StreamRequest\x1a\'.bettercompute.driver.v1.StreamResponse0\x01\x12Y\n\x06Health\x12&.bettercompute.driver.v1.HealthRequest\x1a\'.bettercompute.driver.v1.HealthResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$bettercompute/driver/v1/driver.proto\x12\x17\x62\x65ttercompute.driver.v1\"7\n\x0f\x44\x65scribeRequest\x12\x11\n\tproto_min\x18\x01 \x01(\r\x12\x11\n\tproto_max\x18\x02 \x01(\r\"\x8b\x01\n\x10\x44\x65scribeResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x18\n\x10protocol_version\x18\x02 \x01(\r\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x0c\n\x04kind\x18\x04 \x01(\t\x12\x30\n\x07methods\x18\x05 \x03(\x0b\x32\x1f.bettercompute.driver.v1.Method\"<\n\x06Method\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65structive\x18\x02 \x01(\x08\x12\x0f\n\x07streams\x18\x03 \x01(\x08\"5\n\x0fValidateRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x12\n\ninput_json\x18\x02 \x01(\t\"$\n\x10ValidateResponse\x12\x10\n\x08problems\x18\x01 \x03(\t\"^\n\rInvokeRequest\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x12\n\ninput_json\x18\x03 \x01(\t\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\"F\n\x0eInvokeResponse\x12\x13\n\x0boutput_json\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\"^\n\rStreamRequest\x12\x15\n\rinvocation_id\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x12\n\ninput_json\x18\x03 \x01(\t\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\"\x88\x01\n\x0eStreamResponse\x12\x13\n\x0boutput_json\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x33\n\x08progress\x18\x04 \x01(\x0b\x32!.bettercompute.driver.v1.Progress\x12\x0b\n\x03log\x18\x05 \x01(\t\";\n\x08Progress\x12\r\n\x05stage\x18\x01 \x01(\t\x12\x14\n\x07percent\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\n\n\x08_percent\"\x0f\n\rHealthRequest\"2\n\x0eHealthResponse\x12\x0f\n\x07healthy\x18\x01 \x01(\x08\x12\x0f\n\x07message\x18\x02 \x01(\t2\xe3\x03\n\x0c\x44riverPlugin\x12_\n\x08\x44\x65scribe\x12(.bettercompute.driver.v1.DescribeRequest\x1a).bettercompute.driver.v1.DescribeResponse\x12_\n\x08Validate\x12(.bettercompute.driver.v1.ValidateRequest\x1a).bettercompute.driver.v1.ValidateResponse\x12Y\n\x06Invoke\x12&.bettercompute.driver.v1.InvokeRequest\x1a\'.bettercompute.driver.v1.InvokeResponse\x12[\n\x06Stream\x12&.bettercompute.driver.v1.StreamRequest\x1a\'.bettercompute.driver.v1.StreamResponse0\x01\x12Y\n\x06Health\x12&.bettercompute.driver.v1.HealthRequest\x1a\'.bettercompute.driver.v1.HealthResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bettercompute.protocol.gen.driver.v1.driver_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DESCRIBEREQUEST']._serialized_start=130
-  _globals['_DESCRIBEREQUEST']._serialized_end=185
-  _globals['_DESCRIBERESPONSE']._serialized_start=187
-  _globals['_DESCRIBERESPONSE']._serialized_end=290
-  _globals['_VALIDATEREQUEST']._serialized_start=292
-  _globals['_VALIDATEREQUEST']._serialized_end=362
-  _globals['_VALIDATERESPONSE']._serialized_start=364
-  _globals['_VALIDATERESPONSE']._serialized_end=400
-  _globals['_INVOKEREQUEST']._serialized_start=402
+  _globals['_DESCRIBEREQUEST']._serialized_start=65
+  _globals['_DESCRIBEREQUEST']._serialized_end=120
+  _globals['_DESCRIBERESPONSE']._serialized_start=123
+  _globals['_DESCRIBERESPONSE']._serialized_end=262
+  _globals['_METHOD']._serialized_start=264
+  _globals['_METHOD']._serialized_end=324
+  _globals['_VALIDATEREQUEST']._serialized_start=326
+  _globals['_VALIDATEREQUEST']._serialized_end=379
+  _globals['_VALIDATERESPONSE']._serialized_start=381
+  _globals['_VALIDATERESPONSE']._serialized_end=417
+  _globals['_INVOKEREQUEST']._serialized_start=419
   _globals['_INVOKEREQUEST']._serialized_end=513
   _globals['_INVOKERESPONSE']._serialized_start=515
-  _globals['_INVOKERESPONSE']._serialized_end=602
-  _globals['_STREAMREQUEST']._serialized_start=604
-  _globals['_STREAMREQUEST']._serialized_end=695
-  _globals['_STREAMRESPONSE']._serialized_start=697
-  _globals['_STREAMRESPONSE']._serialized_end=751
-  _globals['_HEALTHREQUEST']._serialized_start=753
-  _globals['_HEALTHREQUEST']._serialized_end=768
-  _globals['_HEALTHRESPONSE']._serialized_start=770
-  _globals['_HEALTHRESPONSE']._serialized_end=820
-  _globals['_DRIVERPLUGIN']._serialized_start=823
-  _globals['_DRIVERPLUGIN']._serialized_end=1306
+  _globals['_INVOKERESPONSE']._serialized_end=585
+  _globals['_STREAMREQUEST']._serialized_start=587
+  _globals['_STREAMREQUEST']._serialized_end=681
+  _globals['_STREAMRESPONSE']._serialized_start=684
+  _globals['_STREAMRESPONSE']._serialized_end=820
+  _globals['_PROGRESS']._serialized_start=822
+  _globals['_PROGRESS']._serialized_end=881
+  _globals['_HEALTHREQUEST']._serialized_start=883
+  _globals['_HEALTHREQUEST']._serialized_end=898
+  _globals['_HEALTHRESPONSE']._serialized_start=900
+  _globals['_HEALTHRESPONSE']._serialized_end=950
+  _globals['_DRIVERPLUGIN']._serialized_start=953
+  _globals['_DRIVERPLUGIN']._serialized_end=1436
 # @@protoc_insertion_point(module_scope)

@@ -1,0 +1,178 @@
+"""One connection to a driver, and the calls on it. Every failure is a `HandlerFailed`.
+
+A driver is foreign code. Its answers are checked here, because a gateway ends the session of a node that sends a text
+which the database cannot store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import stat
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
+from bettercompute.errors import BetterComputeError
+from bettercompute.protocol import messages
+from bettercompute.protocol.drivers import DEFAULT_KIND, PROTOCOL_VERSION, SERVICE, check_description, parse_json
+from bettercompute.protocol.frames import ProtocolError, decode_message
+from bettercompute.protocol.limits import MAX_NAME_CHARS, MAX_SENTENCE_CHARS
+from bettercompute.protocol.statuses import Status
+from bettercompute.text.quoting import printable, shown
+from bettercompute.transport.streams import CallRefused, Connection, DialFailed, EndKind, raise_for_status
+from bettercompute.transport.unix_socket import dial_socket
+from bettercompute.world import World
+
+# For the dial, and for each call that has no effect.
+ANSWER_S: Final = 10.0
+
+_REASON = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
+
+
+@dataclass(frozen=True, slots=True)
+class DriverConnection:
+    """A connection with its description. After a restart, a driver may call other methods destructive."""
+
+    transport: Connection
+    description: messages.driver.DescribeResponse
+
+    @property
+    def manifest(self) -> messages.DriverManifest:
+        """The driver's entry in Hello."""
+        return messages.DriverManifest(
+            name=self.description.name,
+            version=self.description.version,
+            kind=self.description.kind or DEFAULT_KIND,
+            command_kinds=sorted(method.name for method in self.description.methods),
+            plugin=True,
+        )
+
+    async def check_health(self) -> None:
+        """Fail unless the driver says that it can work."""
+        with _explained(self.description.name), _optional():
+            data = await self.transport.unary(f"{SERVICE}/Health", b"", timeout_s=ANSWER_S)
+            health = decode_message(messages.driver.HealthResponse, data)
+            if not health.healthy:
+                raise _failed("unhealthy", self.description.name, health.message or "it says that it cannot work")
+
+    async def validate(self, method: str, *, input_json: str) -> None:
+        """Fail with all problems that the driver finds in an input."""
+        request = messages.driver.ValidateRequest(method=method, input_json=input_json)
+        with _explained(self.description.name, "; the method has not run"), _optional():
+            data = await self.transport.unary(f"{SERVICE}/Validate", request.SerializeToString(), timeout_s=ANSWER_S)
+            if problems := decode_message(messages.driver.ValidateResponse, data).problems:
+                raise _failed("bad-input", self.description.name, "; ".join(problems))
+
+    async def invoke(self, method: messages.driver.Method, context: HandlerContext, *, input_json: str) -> str:
+        """Run a method once and return its output."""
+        name = self.description.name
+        request = (messages.driver.StreamRequest if method.streams else messages.driver.InvokeRequest)(
+            invocation_id=context.command_id, method=method.name, input_json=input_json, timeout_ms=context.timeout_ms
+        )
+        with _explained(name, "; the method may have run, and is not repeated"):
+            end = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
+        if end.reason:
+            reason = end.reason if _REASON.fullmatch(end.reason) else "driver-error"
+            raise _failed(reason, name, end.message or end.reason)
+        try:
+            parse_json(end.output_json)
+        except ValueError as error:
+            raise _failed("bad-answer", name, f"the method has run, but its output is not JSON: {error}") from None
+        return end.output_json or "{}"
+
+    async def _unary(self, request: bytes, context: HandlerContext) -> messages.driver.InvokeResponse:
+        data = await self.transport.unary(f"{SERVICE}/Invoke", request, timeout_s=context.timeout_ms / 1000)
+        return decode_message(messages.driver.InvokeResponse, data)
+
+    async def _stream(self, request: bytes, context: HandlerContext) -> messages.driver.InvokeResponse:
+        news = messages.driver.StreamResponse()
+        call = await self.transport.call(f"{SERVICE}/Stream")
+        try:
+            call.send(request)
+            call.half_close()
+            while not news.reason and (data := await call.receive()) is not None:
+                news = decode_message(messages.driver.StreamResponse, data)
+                if news.HasField("progress"):
+                    percent = news.progress.percent if news.progress.HasField("percent") else None
+                    await context.progress(printable(news.progress.stage[:MAX_NAME_CHARS]), percent)
+                await context.output(news.log.encode())
+                await asyncio.sleep(0)  # a flood of buffered messages must not hold up the session
+        finally:
+            call.cancel()
+        if not news.reason:
+            raise_for_status(call)
+        return messages.driver.InvokeResponse(output_json=news.output_json, reason=news.reason, message=news.message)
+
+
+async def connect(name: str, socket: Path, *, world: World) -> DriverConnection:
+    """Dial a driver and ask for its description."""
+    try:
+        transport = await dial_socket(await asyncio.to_thread(_trusted, name, socket), world=world, timeout_s=ANSWER_S)
+    except OSError as error:
+        raise _failed("no-driver", name, f"{socket}: {error.strerror}; start the driver") from None
+    except DialFailed as error:
+        raise _failed("no-driver", name, f"{error.message}; start the driver") from None
+    try:
+        return DriverConnection(transport, await _describe(name, transport))
+    except BaseException:
+        transport.close()
+        raise
+
+
+async def _describe(name: str, transport: Connection) -> messages.driver.DescribeResponse:
+    request = messages.driver.DescribeRequest(proto_min=PROTOCOL_VERSION, proto_max=PROTOCOL_VERSION)
+    with _explained(name):
+        data = await transport.unary(f"{SERVICE}/Describe", request.SerializeToString(), timeout_s=ANSWER_S)
+        description = decode_message(messages.driver.DescribeResponse, data)
+    try:
+        check_description(description)
+    except ValueError as error:
+        raise _failed("bad-answer", name, f"in its description, {error}") from None
+    if description.name != name:
+        raise _failed("no-driver", name, f"{shown(description.name)} answers on its socket: correct [drivers.{name}]")
+    return description
+
+
+def _trusted(name: str, socket: Path) -> Path:
+    """Return the socket's real path, unless another user could have made it or could replace it."""
+    real = Path(os.path.realpath(socket))
+    for path in (real, *real.parents, socket, *socket.parents):
+        found = path.lstat()
+        if found.st_uid not in {0, os.geteuid()}:
+            raise _failed("socket-owner", name, f"user {found.st_uid} owns {path}: only root or the user of bcd may")
+        others = stat.S_IWOTH if found.st_gid in {0, os.getegid()} else stat.S_IWOTH | stat.S_IWGRP
+        if stat.S_ISDIR(found.st_mode) and found.st_mode & others and not found.st_mode & stat.S_ISVTX:
+            raise _failed("socket-owner", name, f"other users may write to {path}: `chmod go-w` it")
+    return real
+
+
+@contextlib.contextmanager
+def _optional() -> Iterator[None]:
+    try:
+        yield
+    except CallRefused as refusal:
+        if refusal.status != Status.UNIMPLEMENTED:
+            raise
+
+
+@contextlib.contextmanager
+def _explained(name: str, consequence: str = "") -> Iterator[None]:
+    try:
+        yield
+    except BetterComputeError as error:
+        if isinstance(error, ProtocolError) or error.reason == EndKind.PROTOCOL:
+            reason, message = "bad-answer", error.message
+        elif error.status == Status.DEADLINE_EXCEEDED:
+            reason, message = "timeout", "it did not answer in time"
+        else:
+            reason, message = "driver-lost" if error.status == Status.UNAVAILABLE else "driver-error", error.message
+        raise _failed(reason, name, message + consequence) from None
+
+
+def _failed(reason: str, name: str, message: str) -> HandlerFailed:
+    return HandlerFailed(reason, f"driver {name}: {printable(message[:MAX_SENTENCE_CHARS])}")

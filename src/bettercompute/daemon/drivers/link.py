@@ -1,0 +1,115 @@
+"""One configured driver across its restarts: dials it, watches its health, and runs commands in it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.drivers.connection import DriverConnection, connect
+from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.text.quoting import shown
+from bettercompute.text.spelling import hint
+from bettercompute.world import World
+
+HEALTH_INTERVAL_S: Final = 30.0
+REDIAL_S_MIN: Final = 1.0
+REDIAL_S_MAX: Final = 60.0
+
+
+class DriverLink:
+    """Calls `on_change` when `manifest` or `problem` may have changed."""
+
+    def __init__(self, name: str, socket: Path, *, world: World, on_change: Callable[[], None]) -> None:
+        self.socket = socket
+        self.manifest: messages.DriverManifest | None = None
+        """It stays while the driver is away, so that a restart of the driver does not end the node's session."""
+        self.problem: HandlerFailed | None = None
+        self._name = name
+        self._world = world
+        self._on_change = on_change
+        self._connection: DriverConnection | None = None
+        self._dialing = asyncio.Lock()
+        self._dialed = asyncio.Event()
+
+    async def watch(self) -> None:
+        """Keep a connection and ask for the driver's health, until cancelled."""
+        redial_s = REDIAL_S_MIN
+        try:
+            while True:
+                try:
+                    connection = await self._connected()
+                except HandlerFailed as failure:
+                    self._report(failure)
+                else:
+                    await self._watch_health(connection)
+                    redial_s = REDIAL_S_MIN
+                self._dialed.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(redial_s):
+                        await self._dialed.wait()
+                redial_s = min(2 * redial_s, REDIAL_S_MAX)
+        finally:
+            if self._connection is not None:
+                self._connection.transport.close_when_unused()
+
+    async def invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
+        """Run a command and return its output. A cancel of the command cancels the call."""
+        invoking = asyncio.create_task(self._invoke(payload, context))
+        cancelled = asyncio.create_task(context.cancelled.wait())
+        try:
+            await asyncio.wait({invoking, cancelled}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            invoking.cancel()
+            cancelled.cancel()
+            await asyncio.gather(invoking, cancelled, return_exceptions=True)
+        if invoking.cancelled():
+            raise HandlerCancelled
+        return invoking.result()
+
+    async def _invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
+        connection = await self._connected()
+        methods = {method.name: method for method in connection.description.methods}
+        method = methods.get(payload.method)
+        if method is None:
+            cure = hint(payload.method, methods, what="methods")
+            raise HandlerFailed("no-method", f"driver {self._name} has no method {shown(payload.method)}; {cure}")
+        if method.destructive and not KINDS[context.kind].destructive:
+            raise HandlerFailed(
+                "destructive-method",
+                f"{method.name} of driver {self._name} is destructive: run it by driver.invoke.destructive",
+            )
+        input_json = payload.input or "{}"
+        await connection.validate(method.name, input_json=input_json)
+        return await connection.invoke(method, context, input_json=input_json)
+
+    async def _connected(self) -> DriverConnection:
+        """Return the connection, or dial now: a command does not wait for the next turn of `watch`."""
+        async with self._dialing:
+            if self._connection is None or self._connection.transport.end is not None:
+                self._connection = await connect(self._name, self.socket, world=self._world)
+                self.manifest = self._connection.manifest
+                self._dialed.set()
+                self._on_change()
+            return self._connection
+
+    async def _watch_health(self, connection: DriverConnection) -> None:
+        """Return when the connection has ended. An unhealthy driver keeps it, because methods may be running."""
+        while connection.transport.end is None:
+            try:
+                await connection.check_health()
+            except HandlerFailed as failure:
+                self._report(failure)
+            else:
+                self._report(None)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HEALTH_INTERVAL_S):
+                    await connection.transport.wait_closed()
+
+    def _report(self, problem: HandlerFailed | None) -> None:
+        self.problem = problem
+        self._on_change()

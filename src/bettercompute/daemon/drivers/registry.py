@@ -1,0 +1,69 @@
+"""All configured drivers: their manifests for Hello, and the condition `DriverUnhealthy`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.drivers.link import DriverLink
+from bettercompute.daemon.status.conditions import Conditions
+from bettercompute.protocol import messages
+from bettercompute.world import World
+
+UNHEALTHY: Final = "DriverUnhealthy"
+# New manifests take a new session. A driver in a crash loop might have another version at each start.
+ANNOUNCE_PAUSE_S: Final = 30.0
+
+
+class DriverRegistry:
+    """`announce` begins a new session if the present one has other manifests, and returns whether it did."""
+
+    def __init__(self, *, world: World, conditions: Conditions, announce: Callable[[], bool]) -> None:
+        self.links: dict[str, DriverLink] = {}
+        self._world = world
+        self._conditions = conditions
+        self._changed = asyncio.Event()
+        self._watching: dict[str, asyncio.Task[None]] = {}
+        self._announcing = asyncio.create_task(self._announce_changes(announce), name="drivers")
+
+    @property
+    def manifests(self) -> list[messages.DriverManifest]:
+        """The manifests of the drivers that have ever answered."""
+        return [link.manifest for _, link in sorted(self.links.items()) if link.manifest is not None]
+
+    def configure(self, sockets: Mapping[str, Path]) -> None:
+        """Watch these drivers and no others. Running calls go on."""
+        for name, link in list(self.links.items()):
+            if sockets.get(name) != link.socket:
+                del self.links[name]
+                self._watching.pop(name).cancel()
+        for name in sockets.keys() - self.links.keys():
+            link = self.links[name] = DriverLink(name, sockets[name], world=self._world, on_change=self._report)
+            self._watching[name] = asyncio.create_task(link.watch(), name=f"driver {name}")
+        self._report()
+
+    async def close(self) -> None:
+        """Close all connections."""
+        tasks = [self._announcing, *self._watching.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _report(self) -> None:
+        problems = [link.problem for _, link in sorted(self.links.items()) if link.problem is not None]
+        self._conditions.set(
+            UNHEALTHY,
+            holds=bool(problems),
+            reason=problems[0].reason if problems else "",
+            message="; ".join(problem.message for problem in problems),
+        )
+        self._changed.set()
+
+    async def _announce_changes(self, announce: Callable[[], bool]) -> None:
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            if announce():
+                await asyncio.sleep(ANNOUNCE_PAUSE_S)

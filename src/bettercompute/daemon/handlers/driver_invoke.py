@@ -1,0 +1,38 @@
+"""`driver.invoke`: run a method of a driver. See docs/drivers.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from bettercompute.daemon.handlers import Handler, HandlerContext, HandlerDependencies, HandlerFailed
+from bettercompute.protocol import messages
+from bettercompute.text.quoting import shown
+from bettercompute.text.spelling import hint
+
+if TYPE_CHECKING:
+    from bettercompute.daemon.drivers.link import DriverLink
+
+
+class DriverInvoke:
+    """Runs the commands of one of the two kinds."""
+
+    def __init__(self, kind: str, *, drivers: Callable[[], Mapping[str, DriverLink]]) -> None:
+        self.kind = kind
+        self._drivers = drivers
+
+    async def run(self, context: HandlerContext) -> bytes:
+        """Return the serialized `DriverInvokeResult`."""
+        payload, drivers = context.payload, self._drivers()
+        assert isinstance(payload, messages.DriverInvokePayload), "the kind table names the payload"
+        if payload.driver not in drivers:
+            cure = "name its socket under [drivers.NAME] in the configuration of bcd"
+            cure = hint(payload.driver, sorted(drivers), what="drivers") if drivers else cure
+            raise HandlerFailed("no-driver", f"this node has no driver {shown(payload.driver)}; {cure}")
+        output = await drivers[payload.driver].invoke(payload, context)
+        return messages.DriverInvokeResult(output_json=output).SerializeToString()
+
+
+def create_handler(dependencies: HandlerDependencies) -> Handler:
+    """Return the handler of this module's kind."""
+    return DriverInvoke("driver.invoke", drivers=dependencies.drivers)
