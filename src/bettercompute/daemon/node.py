@@ -21,9 +21,9 @@ from bettercompute import __version__
 from bettercompute.daemon.commands.execution import ExecutorParts
 from bettercompute.daemon.commands.executor import Executor
 from bettercompute.daemon.commands.process_groups import process_space
-from bettercompute.daemon.commands.programs import ProgramStarter, end_left_running
+from bettercompute.daemon.commands.programs import Programs, ProgramStarter, end_left_running
 from bettercompute.daemon.config import DaemonConfig
-from bettercompute.daemon.handlers import Handler, HandlerDependencies, load_handlers
+from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, load_handlers
 from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity
 from bettercompute.daemon.inventory.capabilities import capabilities, drivers
@@ -69,6 +69,7 @@ from bettercompute.world import World
 if TYPE_CHECKING:
     from bettercompute.daemon.drivers.registry import DriverRegistry
     from bettercompute.daemon.metadata import MetadataService
+    from bettercompute.daemon.units.runner import UnitRunner
 
 log = structlog.get_logger("bcd")
 
@@ -139,6 +140,7 @@ class Node:
             identities=parts.identities,
             config=lambda: parts.config.value,
             dice=parts.world.dice,
+            start_unit=self._start_unit,
         )
         self.link = GatewayLink(
             world=parts.world,
@@ -240,6 +242,7 @@ class Node:
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, *self._storing, return_exceptions=True)
+            await self.spec.close()
         if self._drivers is not None:
             await self._drivers.close()
         if self._stream is not None:
@@ -499,11 +502,41 @@ class Node:
 
     def _send(self, frame: messages.AgentFrame) -> None:
         """Send a frame if there is a session."""
-        if self._stream is not None:
+        if self._stream is not None and self.driver.state.phase is StreamPhase.LIVE:
             self._stream.send(frame)
 
     async def _secret(self, ref: str, body: messages.CommandBody) -> bytes:
         return await self.secrets.fetch(ref, command=body)
+
+    def _start_unit(self, name: str) -> UnitRunner:
+        # Imported late: an idle daemon is to be small.
+        from bettercompute.daemon.units.runner import UnitRunner
+        from bettercompute.daemon.units.unit import UnitParts
+
+        parts = UnitParts(
+            world=self._parts.world,
+            node_id=self.identity.present.record.node_id,
+            root=self._parts.config.value.host_root,
+            journal=self._journal,
+            run_program=Programs(
+                command_id=f"host.{name}",
+                space=process_space(self._boot_id),
+                write=self._journal.write,
+                cancelled=asyncio.Event(),
+                interruptible=False,
+            ),
+            secret=self._unit_secret,
+            load=self._load,
+            pressure=PressureMeter(self._parts.root()).read,
+            conditions=self.conditions.reported,
+        )
+        return UnitRunner(name, parts, on_change=self.spec.desired.reconcile_soon)
+
+    async def _unit_secret(self, ref: str, unit: str) -> bytes:
+        if not self.spec.desired.signed:
+            # A gateway could have made this spec, with an address of its own for the secret.
+            raise HandlerFailed("secret-not-bound", "secrets reach only signed specs: set `pki.command_signing`")
+        return await self.secrets.fetch_for_unit(ref, unit=unit)
 
     def _server_time_ms(self) -> int:
         """Return the confirmed server time, or the session's time if none is confirmed."""

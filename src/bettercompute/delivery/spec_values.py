@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from bettercompute.protocol import messages
+from bettercompute.protocol.addresses import is_gateway_url
 from bettercompute.protocol.limits import KIB, MAX_NAME_CHARS, MIB
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
@@ -39,9 +40,18 @@ HUGE_PAGE_BYTES_MAX: Final = 16 * 1024 * MIB
 # 64 TiB of the usual 2 MiB pages.
 HUGE_PAGES_MAX: Final = 2**25
 NUMA_NODE_MAX: Final = 1023
+CA_HASHES_MAX: Final = 16
+NODE_LABELS_MAX: Final = 64
+ENDPOINT_CHARS_MAX: Final = 2 * KIB
+TELEMETRY_INTERVAL_MS_MIN: Final = 10_000
+TELEMETRY_INTERVAL_MS_MAX: Final = 86_400_000
 
 _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+-]*", re.ASCII)
 _ENVIRONMENT_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}", re.ASCII)
+_CA_HASH = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII | re.IGNORECASE)
+_LABEL_WORD = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
+_NODE_LABEL = re.compile(rf"(?:[a-z0-9.-]{{1,253}}/)?{_LABEL_WORD}=(?:{_LABEL_WORD})?")
+_ENDPOINT = re.compile(r"(?i:https?)://(?P<authority>[^/?#]+)(?:[/?][!-~]*)?", re.ASCII)
 _PRIVATE_PARTS = frozenset({"d", "p", "q", "dp", "dq", "qi", "oth", "k"})
 
 
@@ -137,6 +147,52 @@ def _jwks_fault(text: str) -> str:
 
 
 def _host(section: messages.HostSection) -> Iterator[Fault]:
+    yield from _huge_pages(section)
+    if section.HasField("k8s_join"):
+        yield from _k8s_join(section.k8s_join)
+    if section.HasField("telemetry"):
+        yield from _telemetry(section.telemetry)
+
+
+def _k8s_join(unit: messages.KubernetesJoin) -> Iterator[Fault]:
+    path = "host.k8s_join"
+    if not (is_gateway_url(f"https://{unit.api_server}") and unit.api_server.rpartition(":")[2].isdecimal()):
+        yield Fault(f"{path}.api_server", unit.api_server, "must be a host and its port, as in 10.0.0.1:6443")
+    if "://" not in unit.token_ref:
+        # Not shown, because it may be the token itself.
+        yield Fault(f"{path}.token_ref", f"{len(unit.token_ref)} characters", "must name a secret, as in secret://k8s")
+    if not 1 <= len(unit.ca_cert_hashes) <= CA_HASHES_MAX:
+        yield Fault(
+            f"{path}.ca_cert_hashes",
+            f"{len(unit.ca_cert_hashes)} entries",
+            f"must have 1 to {CA_HASHES_MAX}; `kubeadm token create --print-join-command` prints one",
+        )
+    for index, text in enumerate(unit.ca_cert_hashes):
+        if not _CA_HASH.fullmatch(text):
+            yield Fault(f"{path}.ca_cert_hashes[{index}]", text, "must be sha256: and 64 hex digits")
+    if len(unit.node_labels) > NODE_LABELS_MAX:
+        yield Fault(f"{path}.node_labels", f"{len(unit.node_labels)} entries", f"must have at most {NODE_LABELS_MAX}")
+    for index, text in enumerate(unit.node_labels):
+        if not _NODE_LABEL.fullmatch(text):
+            yield Fault(f"{path}.node_labels[{index}]", text, "must be a Kubernetes label, as in example.com/gpu=h100")
+        elif text.startswith("node-role.kubernetes.io/"):
+            yield Fault(f"{path}.node_labels[{index}]", text, "must be set by `kubectl label`: a kubelet refuses it")
+
+
+def _telemetry(unit: messages.HostTelemetry) -> Iterator[Fault]:
+    url = _ENDPOINT.fullmatch(unit.otlp_endpoint) if len(unit.otlp_endpoint) <= ENDPOINT_CHARS_MAX else None
+    if url is None or not is_gateway_url(f"https://{url['authority']}"):
+        yield Fault(
+            "host.telemetry.otlp_endpoint",
+            unit.otlp_endpoint,
+            f"must be a URL without a user, of at most {ENDPOINT_CHARS_MAX} characters, as in http://127.0.0.1:4318",
+        )
+    yield from _interval(
+        "host.telemetry.interval_ms", unit.interval_ms, TELEMETRY_INTERVAL_MS_MIN, TELEMETRY_INTERVAL_MS_MAX
+    )
+
+
+def _huge_pages(section: messages.HostSection) -> Iterator[Fault]:
     if len(section.huge_pages) > HUGE_PAGE_ENTRIES_MAX:
         yield Fault(
             "host.huge_pages",

@@ -11,6 +11,9 @@ from google.protobuf.message import Message
 
 SUFFIX = "_ref"
 
+# The fields of the spec's section `host` that have a secret, each with the workflow and step of a request for it.
+HOST_UNITS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("host:telemetry", "headersRef")}
+
 
 def references_in(message: Message) -> frozenset[str]:
     """Return the references in a message and in those within it."""

@@ -28,7 +28,7 @@ from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in, plan_run
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.secrets.rules import check_references
+from bettercompute.services.secrets.rules import check_host_units, check_references
 from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
@@ -77,7 +77,7 @@ class RolloutRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Leader:
-    """The person who resumes a rollout: its next commands run by their right."""
+    """The person who begins or resumes a rollout: its next commands run by their right."""
 
     name: str
     login: Login
@@ -325,6 +325,14 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
         if not request.spec.ListFields():
             raise refuse(Reason.BAD_REQUEST, "a rollout of the spec names at least one section")
         nodes = await choose_by_role(transaction, request.targets, roles=set(SPEC_ROLES), work="a spec")
+        await check_host_units(
+            context,
+            transaction,
+            request.spec.host,
+            held=messages.HostSection(),
+            node_ids=[node.node_id for node in nodes],
+            caller=_Leader(name=request.asked_by, login=request.login),
+        )
         return _Plan(type=WorkflowType.SPEC, kind="", nodes=nodes, timeout_ms=CONVERGE_MS, approved=False)
     command = _command_request(request)
     run = await plan_run(transaction, command)

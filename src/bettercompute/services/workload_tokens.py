@@ -14,7 +14,7 @@ from typing import Any, Final
 import structlog
 
 from bettercompute.errors import BetterComputeError, Refused
-from bettercompute.pki import certificates, intent, jwe, token_keys, trust
+from bettercompute.pki import certificates, jwe, token_keys
 from bettercompute.pki.jwt import ALGORITHM, make_key_set, sign_jwt
 from bettercompute.pki.tickets import read_point
 from bettercompute.protocol import messages
@@ -23,8 +23,8 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.references import OWN_PREFIX
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import controller_runs, nodes, specs
-from bettercompute.store import trust as stored_trust
+from bettercompute.services.signed_specs import verified_spec
+from bettercompute.store import controller_runs, nodes
 
 log = structlog.get_logger("bettercompute.workload_tokens")
 
@@ -114,22 +114,11 @@ class WorkloadTokenIssuer:
             )
         except Refused as refused:
             raise _NoToken("not-bound", refused.message) from refused
-        signed = await specs.signed(database, node_id=node_id)
-        bundle = await stored_trust.current(database)
-        roots = () if bundle is None else trust.read_own(bundle.signed_bundle).content.command_roots
-        if signed is None or signed.signature is None or not roots:
-            raise _NoToken("not-bound", "the node has no signed spec")
-        body = messages.DesiredStateBody.FromString(signed.body)
-        desired = messages.DesiredState(body=signed.body, signature=messages.Signature.FromString(signed.signature))
         try:
-            intent.check_desired_state(desired, body, roots=roots, now_ms=now_ms)
+            spec = await verified_spec(database, node_id=node_id, now_ms=now_ms)
         except Refused as refused:
             raise _NoToken("not-bound", f"the node's spec: {refused.message}") from refused
-        running = {
-            one.instance_id
-            for one in body.full.instances.instances
-            if one.state == messages.INSTANCE_STATE_RUNNING and body.node_id == node_id
-        }
+        running = {one.instance_id for one in spec.instances.instances if one.state == messages.INSTANCE_STATE_RUNNING}
         if request.instance_id not in running:
             raise _NoToken("not-bound", "by its spec, the node does not run this instance")
 

@@ -22,6 +22,7 @@ from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.references import is_allowed, parse_reference
 from bettercompute.services.secrets.sealing import FILE, SecretKeyFile
 from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.services.specs import set_spec
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store import nodes
 from bettercompute.store import trust as stored_trust
@@ -288,3 +289,34 @@ def test_a_pattern_matches_the_whole_reference():
     assert is_allowed("vault://kv/fleet/a/b#c", ["vault://kv/fleet/*"])
     assert not is_allowed("vault://kv/fleet2/a#c", ["vault://kv/fleet/*"])
     assert not is_allowed("env://AB", ["env://A", "env://?B", "env://A."])
+
+
+async def test_a_unit_gets_the_secret_that_the_signed_spec_of_its_node_names_now(context, store, broker):
+    database = context.database
+    keys = {node_id: await certified(database, node_id) for node_id in ("n1", "n2")}
+
+    async def desire(ref):
+        spec = messages.NodeSpec(host={"telemetry": {"headers_ref": ref}})
+        await set_spec(context, node_id="n1", edit=lambda _: spec, issued_by="a")
+
+    async def error(node_id="n1", step=("headersRef", "host:telemetry"), ref=REFERENCE):
+        return (await broker.answer(asked(keys[node_id], step, ref=ref), node_id)).error
+
+    await desire(REFERENCE)
+    assert await error() == "not-found"
+    await store.put(context, name="ngc-key", value=b"s3cret", labels={"team": "b"}, set_by="admin")
+    assert await error() == "access-denied"
+    await store.put(context, name="ngc-key", value=b"s3cret", labels={}, set_by="admin")
+    assert await error() == ""
+    assert await error(step=("tokenRef", "host:k8s-join")) == "not-bound"
+    assert await error("n2") == "not-bound"
+    await database.query(
+        "UPDATE nodes n SET spec_generation = 1, spec_body = o.spec_body, spec_sha256 = o.spec_sha256, "
+        "spec_signature = o.spec_signature FROM nodes o WHERE n.node_id = 'n2' AND o.node_id = 'n1'"
+    )
+    assert await error("n2") == "not-bound"
+    await desire("env://NGC_KEY")
+    assert await error() == "not-bound"
+    assert await error(ref="env://NGC_KEY") == "access-denied"  # this broker allows no variable
+    await database.query("UPDATE nodes SET spec_body = (SELECT spec_body FROM nodes WHERE node_id = 'n2')")
+    assert await error() == "not-bound"  # the signature is of another body

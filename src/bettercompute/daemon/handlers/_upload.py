@@ -13,6 +13,7 @@ import ipaddress
 import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from socket import SOCK_STREAM
 from urllib.parse import urlsplit
 
@@ -99,7 +100,7 @@ async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsS
         authority=split.netloc,
         path=(split.path or "/") + (f"?{split.query}" if split.query else ""),
         addresses=tuple(dict.fromkeys(addresses)),
-        headers=_checked(headers),
+        headers=checked_headers(headers),
     )
 
 
@@ -116,11 +117,22 @@ def is_forbidden(address: str, allow_networks: Sequence[str]) -> bool:
 
 async def put(target: Target, body: AsyncIterator[bytes], *, size_bytes: int, settings: LogsSettings) -> int:
     """Send the body and return the answer's status, which is a success; raises `HandlerFailed`."""
+    status = await send("PUT", target, body, size_bytes=size_bytes, ca_file=settings.ca_file, cure=CURE)
+    if not 200 <= status < 300:
+        raise HandlerFailed("upload-refused", f"{target.host}:{target.port} answered the upload with status {status}")
+    return status
+
+
+async def send(
+    method: str, target: Target, body: bytes | AsyncIterator[bytes], *, size_bytes: int, ca_file: Path | None, cure: str
+) -> int:
+    """Return the status of one request; raises `HandlerFailed`. `cure` says how to make a CA known."""
     # Imported late: an idle daemon does not carry it.
     import httpx
 
     try:
-        context = await asyncio.to_thread(https.context_for, settings.ca_file, environment())
+        # Reading the host's CAs costs far more than a small request.
+        context = target.scheme == "https" and await asyncio.to_thread(https.context_for, ca_file, environment())
     except Refused as refusal:
         raise HandlerFailed("upload-failed", refusal.message) from None
     url = f"{target.scheme}://{authority_of(await _answering(target), target.port)}{target.path}"
@@ -130,15 +142,13 @@ async def put(target: Target, body: AsyncIterator[bytes], *, size_bytes: int, se
         async with (
             client,
             client.stream(
-                "PUT", url, content=body, headers=headers, extensions={"sni_hostname": plain_host(target.host)}
+                method, url, content=body, headers=headers, extensions={"sni_hostname": plain_host(target.host)}
             ) as answer,
         ):
             status = answer.status_code
     except (httpx.HTTPError, OSError) as error:
-        reason = https.explain(error, cure=CURE) or str(error) or type(error).__name__
+        reason = https.explain(error, cure=cure) or str(error) or type(error).__name__
         raise HandlerFailed("upload-failed", f"the upload to {target.host}:{target.port} broke off: {reason}") from None
-    if not 200 <= status < 300:
-        raise HandlerFailed("upload-refused", f"{target.host}:{target.port} answered the upload with status {status}")
     return status
 
 
@@ -157,7 +167,8 @@ async def _answering(target: Target) -> str:
         raise HandlerFailed("upload-failed", f"{target.host}:{target.port} cannot be connected to: {why}") from None
 
 
-def _checked(headers: Sequence[tuple[str, str]]) -> Mapping[str, str]:
+def checked_headers(headers: Sequence[tuple[str, str]]) -> Mapping[str, str]:
+    """Return the headers by their names in lower case; raises `HandlerFailed` `upload-not-allowed`."""
     if len(headers) > HEADERS_MAX:
         raise _not_allowed(f"{len(headers)} upload_headers, at most {HEADERS_MAX} are allowed")
     for name, value in headers:

@@ -21,6 +21,13 @@ class SectionFailed(Exception):
         self.message = message
 
 
+class SectionPending(SectionFailed):
+    """A section is not reconciled yet, and work on it goes on in the background."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__("", message)
+
+
 class SpecSection(Protocol):
     """Reconciles one section. It runs in a thread, so it may block."""
 

@@ -1,4 +1,4 @@
-"""The `host` section: huge pages, written to the kernel and read back. Its other units are reported as unsupported.
+"""The `host` section: huge pages, written to the kernel and read back. The rest is in `daemon/units/`.
 
 The kernel reserves only free, contiguous memory, so it often reserves fewer pages than requested. That is reported, and
 each reconciliation tries again. See docs/desired-state.md, "Sections".
@@ -7,11 +7,12 @@ each reconciliation tries again. See docs/desired-state.md, "Sections".
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import structlog
 
-from bettercompute.daemon.sections import SectionFailed, require_sound
+from bettercompute.daemon.sections import SectionFailed, SectionPending, require_sound
 from bettercompute.protocol import messages
 
 WHOLE_HOST = Path("sys/kernel/mm/hugepages")
@@ -24,7 +25,8 @@ log = structlog.get_logger("bcd.host")
 class HostSection:
     """Writes the kernel's files below `root`: `/`, or the host's root as a container sees it."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, unit_problems: Callable[[], Iterable[SectionFailed]] = tuple) -> None:
+        self._unit_problems = unit_problems
         self._root = root
 
     def converge(self, spec: messages.NodeSpec) -> str:
@@ -39,13 +41,12 @@ class HostSection:
                 self._reserve(entry)
             except SectionFailed as failure:
                 failed.append(failure)
-        failed += [
-            SectionFailed("unit-unsupported", f"this bcd has no unit for host.{name}: upgrade it, or take it out")
-            for name in ("k8s_join", "telemetry")
-            if spec.host.HasField(name)
-        ]
+        problems = list(self._unit_problems())
+        failed += [problem for problem in problems if not isinstance(problem, SectionPending)]
         if failed:
             raise SectionFailed(failed[0].reason, "; ".join(failure.message for failure in failed))
+        if problems:
+            raise SectionPending("; ".join(problem.message for problem in problems))
         return ""
 
     def _reserve(self, entry: messages.HugePageReservation) -> None:

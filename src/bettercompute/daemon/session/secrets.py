@@ -1,4 +1,4 @@
-"""Ask the control plane for the secrets that a command was signed with.
+"""Ask the control plane for the secrets that a command or the spec was signed with.
 
 The request goes over the session and is signed by the node. The answer is signed, and sealed to a key that is used
 once, so the gateway in between can neither read nor replace it. See docs/secrets.md, "How a secret reaches a node".
@@ -22,6 +22,7 @@ from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
+from bettercompute.protocol.references import HOST_UNITS
 from bettercompute.world import World
 
 # The session may be between two gateways when a command begins.
@@ -32,7 +33,7 @@ RETRY_S: Final = 2.0
 _WHY: Final[Mapping[str, str]] = MappingProxyType(
     {
         "not-found": "does not exist: the log of the API says what is missing",
-        "not-bound": "was not signed for this command and node",
+        "not-bound": "was not signed for this use on this node",
         "access-denied": "may not be read: the log of the API says why",
         "unavailable": "cannot be had now: the log of the API or the gateway says why",
     }
@@ -60,15 +61,23 @@ class SecretClient:
 
     async def fetch(self, ref: str, *, command: messages.CommandBody) -> bytes:
         """Return the value of a reference. Raises `HandlerFailed` with the reason and the cure."""
+        return await self._fetch(ref, workflow_id=command.workflow_id, step_id=command.command_id, kind=command.kind)
+
+    async def fetch_for_unit(self, ref: str, *, unit: str) -> bytes:
+        """Do the same for a unit of the spec's section `host`."""
+        workflow_id, step_id = HOST_UNITS[unit]
+        return await self._fetch(ref, workflow_id=workflow_id, step_id=step_id, kind=intent.DESIRED_STATE)
+
+    async def _fetch(self, ref: str, *, workflow_id: str, step_id: str, kind: str) -> bytes:
         error = "unavailable"
         for attempt in range(ATTEMPTS):
             if attempt:
                 await asyncio.sleep(RETRY_S)
             one_use_key = certificates.generate_key()
-            request = self._request(ref, one_use_key, command=command)
+            request = self._request(ref, one_use_key, workflow_id=workflow_id, step_id=step_id)
             response = await self._ask(request)
             if response is not None and not response.error:
-                return self._opened(request, response, one_use_key, kind=command.kind)
+                return self._opened(request, response, one_use_key, kind=kind)
             error = "unavailable" if response is None else response.error
             if error != "unavailable":
                 break
@@ -79,12 +88,12 @@ class SecretClient:
         self._answers.deliver(response.request_id, response)
 
     def _request(
-        self, ref: str, one_use_key: ec.EllipticCurvePrivateKey, *, command: messages.CommandBody
+        self, ref: str, one_use_key: ec.EllipticCurvePrivateKey, *, workflow_id: str, step_id: str
     ) -> messages.SecretRequest:
         request = messages.SecretRequest(
             ref=ref,
-            workflow_id=command.workflow_id,
-            step_id=command.command_id,
+            workflow_id=workflow_id,
+            step_id=step_id,
             epk=write_point(one_use_key.public_key()),
             request_id=self._world.ids.uuid7(),
         )

@@ -7,17 +7,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING
 
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity.store import IdentityStore
 from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT, Write
+from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.sections.access import AccessSection
 from bettercompute.daemon.sections.daemon import DaemonSection
 from bettercompute.daemon.sections.host import HostSection
 from bettercompute.daemon.spec.periodic import Intervals
 from bettercompute.daemon.spec.reconciler import DesiredState, SpecStore
+from bettercompute.delivery.spec_values import faults
 from bettercompute.protocol import messages
+from bettercompute.protocol.references import HOST_UNITS
 from bettercompute.world import Dice
+
+if TYPE_CHECKING:
+    from bettercompute.daemon.units.runner import UnitRunner
 
 
 class NodeSpec:
@@ -32,6 +39,7 @@ class NodeSpec:
         identities: IdentityStore,
         config: Callable[[], DaemonConfig],
         dice: Dice,
+        start_unit: Callable[[str], UnitRunner] | None = None,
     ) -> None:
         self.on_change: Callable[[], None] = lambda: None
         self.access = AccessSection()
@@ -39,15 +47,23 @@ class NodeSpec:
         self._config = config
         self._identities = identities
         self._intervals = Intervals(dice)
+        self._start_unit = start_unit
+        self._units: dict[str, UnitRunner] = {}
+        self._units_generation = 0
         self.desired = DesiredState(
             owner,
             kept=documents.get(SPEC_DOCUMENT, b""),
             signed_sha256=documents.get(SPEC_SIGNED_DOCUMENT, b""),
             write=write,
             raise_floor=self._raise_floor,
-            sections={"access": self.access, "daemon": self.daemon, "host": HostSection(config().host_root)},
+            sections={
+                "access": self.access,
+                "daemon": self.daemon,
+                "host": HostSection(config().host_root, unit_problems=self._unit_problems),
+            },
         )
         self.desired.on_change = self._changed
+        self.desired.on_reconcile = self._pass_to_units
 
     def tunnel_access(self) -> messages.AccessSection:
         """Return the section `access` if a command root has signed it. Otherwise return an empty one.
@@ -70,6 +86,25 @@ class NodeSpec:
             report()
 
         await self._intervals.regularly(lambda: self.daemon.status_interval_s, act)
+
+    async def close(self) -> None:
+        """End the units of the section `host`."""
+        await asyncio.gather(*(unit.close() for unit in self._units.values()))
+
+    def _pass_to_units(self, body: messages.DesiredStateBody) -> None:
+        if body.generation == self._units_generation or self._start_unit is None:
+            return
+        self._units_generation = body.generation
+        host = body.full.host
+        wanted = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
+        for name in HOST_UNITS:
+            if name in wanted and name not in self._units:
+                self._units[name] = self._start_unit(name)
+        for name, unit in self._units.items():
+            unit.want(host if name in wanted else None)
+
+    def _unit_problems(self) -> list[SectionFailed]:
+        return [problem for unit in self._units.values() if (problem := unit.problem) is not None]
 
     def _changed(self) -> None:
         self._intervals.changed()

@@ -19,7 +19,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT, PutDocument, Write
-from bettercompute.daemon.sections import SectionFailed, SpecSection
+from bettercompute.daemon.sections import SectionFailed, SectionPending, SpecSection
 from bettercompute.delivery.desired_state import ASK_FOR_FULL, HeldSpec, SpecVerdict, judge, of_another
 from bettercompute.delivery.spec_generations import SECTIONS, merged, spec_sha256
 from bettercompute.errors import BetterComputeError, Refused
@@ -66,6 +66,8 @@ class DesiredState:
         """The verdict on the last refused generation, and its number."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when a reconciliation has changed the state of a section."""
+        self.on_reconcile: Callable[[messages.DesiredStateBody], None] = lambda _: None
+        """Called on the event loop before each reconciliation."""
         self.applied_generation = owner.floor_generation
         """The highest generation of which every section converged. It never decreases, even if the journal is lost."""
         self._owner = owner
@@ -144,6 +146,10 @@ class DesiredState:
             return messages.SpecRequest(held_generation=self._body.generation, reason=verdict.value)
         return None
 
+    def reconcile_soon(self) -> None:
+        """End the wait for the next reconciliation."""
+        self._due.set()
+
     async def run(self) -> None:
         """Reconcile the sections at each new generation and once a minute, until cancelled."""
         while True:
@@ -159,6 +165,7 @@ class DesiredState:
         body = self._body
         if not body.generation:
             return False
+        self.on_reconcile(body)
         states = await asyncio.to_thread(self._reconcile_sections, body)
         if body is not self._body:
             return False  # a newer generation has come and is next
@@ -175,8 +182,8 @@ class DesiredState:
             self.applied_generation = body.generation
             log.info("desired state applied", generation=body.generation)
             return True
-        if changed and not converged:
-            stuck = {state.section or str(state.field_number): state.reason for state in states if state.reason}
+        stuck = {state.section or str(state.field_number): state.reason for state in states if state.reason}
+        if changed and stuck:
             log.warning("desired state does not converge", generation=body.generation, sections=stuck)
         return changed
 
@@ -234,6 +241,8 @@ def _state_after(section: SpecSection, spec: messages.NodeSpec, *, name: str, nu
     state = messages.SectionState(section=name, field_number=number)
     try:
         state.message = section.converge(spec)[:MAX_SENTENCE_CHARS]
+    except SectionPending as pending:
+        state.convergence, state.message = messages.SECTION_CONVERGENCE_CONVERGING, pending.message
     except SectionFailed as failure:
         state.convergence = messages.SECTION_CONVERGENCE_FAILED
         state.reason, state.message = failure.reason, failure.message[:MAX_SENTENCE_CHARS]

@@ -1,4 +1,4 @@
-"""Answer nodes that ask for a secret: only for a running command of theirs that was signed with its reference.
+"""Answer nodes that ask for a secret: only if their spec or a running command was signed with its reference.
 
 The request comes through a gateway, which may have been taken over and can write states into the database. So the
 broker itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and
@@ -7,7 +7,7 @@ sealed to the node's one-use key. See docs/secrets.md, "How a secret reaches a n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import structlog
@@ -21,7 +21,8 @@ from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.kinds import KINDS, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
-from bettercompute.protocol.references import references_in
+from bettercompute.protocol.references import HOST_UNITS, references_in
+from bettercompute.protocol.statuses import Reason
 from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import (
@@ -30,8 +31,10 @@ from bettercompute.services.secrets.references import (
     VaultReference,
     parse_reference,
 )
+from bettercompute.services.secrets.rules import check_reach
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.services.secrets.vault import Vault
+from bettercompute.services.signed_specs import verified_spec
 from bettercompute.store import commands, controller_runs
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.database import Database
@@ -53,9 +56,11 @@ class SecretBroker:
         vault: Vault | None,
         environment: Mapping[str, str],
         signing: Callable[[], Signing],
+        allowed_references: Sequence[str] = (),
     ) -> None:
         """`signing` is called for each answer: a process that sends no secret needs no worker key."""
         self._signing = signing
+        self._allowed_references = allowed_references
         self._database = database
         self._store = store
         self._vault = vault
@@ -81,13 +86,34 @@ class SecretBroker:
         return response
 
     async def _check_bound(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
-        """Refuse a reference that no running command of this node was signed with."""
+        """Refuse a reference that neither the spec nor a running command of this node was signed with."""
         try:
             await check_node_signature(
                 self._database, request.node_sig, secret_request_input(request), node_id=node_id, now_ms=now_ms
             )
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
+        unit = next((name for name, step in HOST_UNITS.items() if step == (request.workflow_id, request.step_id)), None)
+        if unit is None:
+            await self._check_command(request, node_id=node_id, now_ms=now_ms)
+        else:
+            await self._check_spec(request.ref, unit=unit, node_id=node_id, now_ms=now_ms)
+
+    async def _check_spec(self, ref: str, *, unit: str, node_id: str, now_ms: int) -> None:
+        try:
+            spec = await verified_spec(self._database, node_id=node_id, now_ms=now_ms)
+        except Refused as refused:
+            raise NoSecret(SecretError.NOT_BOUND, f"the node's spec: {refused.message}") from refused
+        if ref not in references_in(getattr(spec.host, unit)):
+            raise NoSecret(SecretError.NOT_BOUND, f"host.{unit} of the node's spec does not name this reference")
+        try:
+            # Unlike a command, a spec lasts for years: it may be older than the rules.
+            await check_reach(self._database, [ref], node_ids=[node_id], allowed=self._allowed_references)
+        except Refused as refused:
+            error = SecretError.NOT_FOUND if refused.reason == Reason.NOT_FOUND else SecretError.ACCESS_DENIED
+            raise NoSecret(error, refused.message) from refused
+
+    async def _check_command(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
         command = await commands.get(self._database, command_id=request.step_id)
         signed = await commands.signed_body(self._database, command_id=request.step_id)
         if command is None or signed is None or signed.node_id != node_id or command.batch_id != request.workflow_id:

@@ -1,4 +1,4 @@
-"""Which references a command may contain. It is checked once, when the command is made and signed."""
+"""Which references a command or a spec may contain."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
-from bettercompute.protocol.references import references_in
+from bettercompute.protocol.references import HOST_UNITS, references_in
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.access import Caller, check_login
 from bettercompute.services.context import ServiceContext
@@ -38,9 +38,33 @@ async def check_references(
             Reason.CONFLICT,
             "secrets reach only signed commands, and this installation signs none: set pki.command_signing",
         )
+    await check_reach(queries, references, node_ids=node_ids, allowed=context.allowed_references)
+
+
+async def check_host_units(
+    context: ServiceContext,
+    queries: Queries,
+    wanted: messages.HostSection,
+    *,
+    held: messages.HostSection,
+    node_ids: Sequence[str],
+    caller: Caller,
+) -> None:
+    """Refuse a new or changed unit that the caller may not set. Even a new address alone redirects its secret."""
+    if wanted.HasField("k8s_join") and wanted.k8s_join != held.k8s_join:
+        check_login(caller, root=True)  # a cluster runs programs as root on its members
+    for unit in HOST_UNITS:
+        if getattr(wanted, unit) != getattr(held, unit):
+            await check_references(context, queries, getattr(wanted, unit), node_ids=node_ids, caller=caller)
+
+
+async def check_reach(
+    queries: Queries, references: Sequence[str], *, node_ids: Sequence[str], allowed: Sequence[str]
+) -> None:
+    """Refuse a reference that these nodes may not get. `allowed` are the patterns of `[secrets] allow`."""
     names = []
     for text in references:
-        check_allowed(text, context.allowed_references)
+        check_allowed(text, allowed)
         reference = parse_reference(text)
         if isinstance(reference, StoredReference):
             names.append(reference.name)

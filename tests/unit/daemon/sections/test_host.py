@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bettercompute.daemon.sections import SectionFailed
+from bettercompute.daemon.sections import SectionFailed, SectionPending
 from bettercompute.daemon.sections.host import HostSection
 from bettercompute.protocol import messages
 
@@ -110,8 +110,8 @@ def test_what_this_host_has_not(root: Path, entry: tuple[int, int, int | None], 
 
 def test_one_that_fails_does_not_keep_the_others_back(root: Path) -> None:
     spec = wanted((2**16, 1, None), (KIB_2048, 8, None))
-    spec.host.k8s_join.api_server = "10.0.0.1:6443"
-    failed = failure(root, spec)
-    assert failed.reason == "no-such-size"
-    assert "no unit for host.k8s_join" in failed.message
+    problems = [SectionPending("telemetry is being applied"), SectionFailed("no-kubeadm", "install kubeadm")]
+    with pytest.raises(SectionFailed, match=r"; install kubeadm$") as failed:
+        HostSection(root, unit_problems=lambda: problems).converge(spec)
+    assert failed.value.reason == "no-such-size"
     assert pages(root).read_text() == "8\n"

@@ -1,0 +1,145 @@
+"""`host.k8s_join`: join a Kubernetes cluster by kubeadm, and never leave one. See docs/desired-state.md, "Sections".
+
+The token reaches kubeadm through a pipe, so it is on no command line and in no file of bcd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+
+from bettercompute.daemon.handlers import ProgramOutcome
+from bettercompute.daemon.journal.records import PutDocument
+from bettercompute.daemon.sections import SectionFailed
+from bettercompute.daemon.units.unit import UnitParts
+from bettercompute.pki.certificates import spki_sha256
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import KIB
+from bettercompute.text.quoting import printable
+
+KUBELET_CONFIG: Final = Path("etc/kubernetes/kubelet.conf")
+CLUSTER_CA: Final = Path("etc/kubernetes/pki/ca.crt")
+PROGRAM_FOLDERS: Final = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin", "opt/bin")
+# A hash of the token that was refused last, and of its cluster. It outlasts a restart.
+REFUSED_DOCUMENT: Final = "k8s-refused-token"
+
+# kubeadm itself waits 5 minutes for the cluster and 5 for the kubelet's certificate.
+TIMEOUT_MS: Final = 12 * 60_000
+PAUSE_S_MIN: Final = 60
+PAUSE_S_MAX: Final = 15 * 60
+V1BETA4_SINCE: Final = (1, 31)
+
+_TOKEN = re.compile(r"[a-z0-9]{6}\.[a-z0-9]{16}")
+_VERSION = re.compile(rb"v(\d+)\.(\d+)")
+# kubeadm has no exit code for a token that is unknown, has expired, has a wrong secret, or may not authenticate.
+_REFUSED = re.compile(
+    rb"could not find a JWS signature|is invalid for this cluster|failed to verify JWS signature|: Unauthorized"
+)
+
+
+class KubernetesJoin:
+    """A `Unit`."""
+
+    def __init__(self, parts: UnitParts) -> None:
+        self._parts = parts
+        self._refused = parts.journal.contents.documents.get(REFUSED_DOCUMENT, b"")
+        self._path = ":".join(str(parts.root / folder) for folder in PROGRAM_FOLDERS)
+
+    async def apply(self, host: messages.HostSection) -> None:
+        """Join, unless the host is a member of a cluster."""
+        wanted = host.k8s_join
+        if await asyncio.to_thread(self._is_member, wanted):
+            return
+        kubeadm = await asyncio.to_thread(shutil.which, "kubeadm", path=self._path)
+        if kubeadm is None:
+            raise SectionFailed("no-kubeadm", "this host has no kubeadm: install it with the kubelet")
+        token = (await self._parts.secret(wanted.token_ref, "k8s_join")).decode("utf-8-sig", "replace").strip()
+        cure = f"put the output of `kubeadm token create` into {wanted.token_ref}"
+        if not _TOKEN.fullmatch(token):
+            raise SectionFailed("bad-secret", f"the secret is no bootstrap token: {cure}")
+        attempt = hashlib.sha256(f"{wanted.api_server} {token}".encode()).digest()
+        if attempt != self._refused:
+            if await self._join(kubeadm, wanted, token=token):
+                return
+            self._refused = attempt
+            await self._parts.journal.write(PutDocument(REFUSED_DOCUMENT, attempt))
+        raise SectionFailed("token-refused", f"{wanted.api_server} has refused the token: {cure}")
+
+    def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
+        """Wait longer after each failure: an attempt asks the control plane for the token."""
+        del host
+        return min(PAUSE_S_MIN * max(failures, 1), PAUSE_S_MAX)
+
+    def _is_member(self, wanted: messages.KubernetesJoin) -> bool:
+        try:
+            (self._parts.root / KUBELET_CONFIG).stat()
+        except FileNotFoundError:
+            return False
+        except PermissionError as error:
+            raise SectionFailed("not-permitted", f"bcd may not read {error.filename}: run it as root") from None
+        try:
+            authorities = x509.load_pem_x509_certificates((self._parts.root / CLUSTER_CA).read_bytes())
+        except (OSError, ValueError):
+            return True  # other installers keep the CA elsewhere
+        if {f"sha256:{spki_sha256(one)}" for one in authorities}.isdisjoint(map(str.lower, wanted.ca_cert_hashes)):
+            raise SectionFailed(
+                "other-cluster", "this host is in a cluster with another CA: drain it and run `kubeadm reset`"
+            )
+        return True
+
+    async def _join(self, kubeadm: str, wanted: messages.KubernetesJoin, *, token: str) -> bool:
+        """Return whether the cluster has accepted the token."""
+        found = _VERSION.match((await self._run(kubeadm, "version", "-o", "short")).stdout)
+        version = (int(found[1]), int(found[2])) if found else V1BETA4_SINCE
+        config = join_configuration(wanted, token=token, version=version)
+        secret = token.partition(".")[2].encode()  # the first half is a public id
+        outcome = await self._run(kubeadm, "join", "--config", "/dev/fd/0", stdin=config, secrets=(secret,))
+        if await asyncio.to_thread(self._is_member, wanted):
+            return True
+        if _REFUSED.search(outcome.stderr):
+            return False
+        end = "took too long" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
+        words = printable(outcome.stderr.decode(errors="replace")) or f"it has not written /{KUBELET_CONFIG}"
+        raise SectionFailed("join-failed", f"kubeadm {end}: {words}")
+
+    async def _run(self, *argv: str, stdin: bytes = b"", secrets: tuple[bytes, ...] = ()) -> ProgramOutcome:
+        try:
+            return await self._parts.run_program(
+                argv,
+                environment={"PATH": self._path},
+                timeout_ms=TIMEOUT_MS,
+                limit_bytes=2 * KIB,
+                keep_last=True,
+                stdin=stdin,
+                secrets=secrets,
+            )
+        except OSError as error:
+            raise SectionFailed("no-kubeadm", f"{argv[0]} cannot be started: {error.strerror}") from None
+
+
+def join_configuration(wanted: messages.KubernetesJoin, *, token: str, version: tuple[int, int]) -> bytes:
+    """Return the JoinConfiguration for a kubeadm of this version. JSON is YAML."""
+    recent = version >= V1BETA4_SINCE
+    flags = {"node-labels": ",".join(wanted.node_labels)} if wanted.node_labels else {}
+    hashes = [one.lower() for one in wanted.ca_cert_hashes]
+    config = {
+        "apiVersion": f"kubeadm.k8s.io/{'v1beta4' if recent else 'v1beta3'}",
+        "kind": "JoinConfiguration",
+        "discovery": {
+            "bootstrapToken": {"apiServerEndpoint": wanted.api_server, "token": token, "caCertHashes": hashes}
+        },
+        "nodeRegistration": {
+            "kubeletExtraArgs": [{"name": name, "value": value} for name, value in flags.items()] if recent else flags
+        },
+    }
+    return json.dumps(config).encode()
+
+
+UNIT = KubernetesJoin

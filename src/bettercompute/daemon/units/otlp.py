@@ -1,0 +1,68 @@
+"""Encodes gauges as an `ExportMetricsServiceRequest` of OpenTelemetry.
+
+The field numbers are those of opentelemetry.proto.metrics.v1, which is stable. Its package would tie every host to its
+range of protobuf versions; the tests decode with it.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+_FIXED_64 = 1
+_LENGTH_DELIMITED = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """One value of a gauge."""
+
+    value: float
+    attributes: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gauge:
+    """A metric. Without points it is left out."""
+
+    name: str
+    unit: str
+    points: Sequence[Point]
+
+
+def encode(gauges: Iterable[Gauge], *, resource: Mapping[str, str], scope: str, at_ms: int) -> bytes:
+    """Return the body of one export."""
+    metrics = (_field(2, _metric(gauge, at_ms)) for gauge in gauges if gauge.points)
+    scope_metrics = _field(2, _field(1, _text(1, scope)), *metrics)
+    return _field(1, _field(1, _attributes(1, resource)), scope_metrics)
+
+
+def _metric(gauge: Gauge, at_ms: int) -> bytes:
+    time_unix_nano = _tag(3, _FIXED_64) + struct.pack("<Q", at_ms * 1_000_000)
+    data_points = (
+        _field(1, time_unix_nano, _tag(4, _FIXED_64), struct.pack("<d", point.value), _attributes(7, point.attributes))
+        for point in gauge.points
+    )
+    return _text(1, gauge.name) + _text(3, gauge.unit) + _field(5, *data_points)
+
+
+def _attributes(number: int, values: Mapping[str, str]) -> bytes:
+    return b"".join(_field(number, _text(1, key), _field(2, _text(1, value))) for key, value in values.items())
+
+
+def _text(number: int, text: str) -> bytes:
+    return _field(number, text.encode(errors="replace"))
+
+
+def _field(number: int, *parts: bytes) -> bytes:
+    content = b"".join(parts)
+    return _tag(number, _LENGTH_DELIMITED) + _varint(len(content)) + content
+
+
+def _tag(number: int, wire_type: int) -> bytes:
+    return _varint(number << 3 | wire_type)
+
+
+def _varint(value: int) -> bytes:
+    return bytes([value]) if value < 0x80 else bytes([value & 0x7F | 0x80]) + _varint(value >> 7)

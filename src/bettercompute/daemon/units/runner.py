@@ -1,0 +1,70 @@
+"""Runs each unit in a task of its own, because a join takes minutes and the other sections must not wait for it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+from collections.abc import Callable
+
+import structlog
+
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.sections import SectionFailed, SectionPending
+from bettercompute.daemon.spec.periodic import JITTER
+from bettercompute.daemon.units.unit import Unit, UnitParts
+from bettercompute.protocol import messages
+
+log = structlog.get_logger("bcd.host")
+
+
+class UnitRunner:
+    """Runs the unit of the module with this name. Calls `on_change` when `problem` has changed."""
+
+    def __init__(self, name: str, parts: UnitParts, *, on_change: Callable[[], None]) -> None:
+        self.problem: SectionFailed | None = None
+        self._name = name
+        self._unit: Unit = importlib.import_module(f"{__package__}.{name}").UNIT(parts)
+        self._dice = parts.world.dice
+        self._on_change = on_change
+        self._wanted: messages.HostSection | None = None
+        self._new_spec = asyncio.Event()
+        self._task = asyncio.create_task(self._run(), name=f"host.{name}")
+
+    def want(self, host: messages.HostSection | None) -> None:
+        """Take a new generation. None: it lacks this unit. A running attempt is not cut short."""
+        self._wanted = host
+        self.problem = None if host is None else SectionPending(f"{self._name} is being applied")
+        self._new_spec.set()
+
+    async def close(self) -> None:
+        """End the unit and its program."""
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _run(self) -> None:
+        failures = 0
+        while True:
+            self._new_spec.clear()
+            host, pause_s = self._wanted, None
+            if host is not None:
+                problem = await self._attempt(host)
+                if not self._new_spec.is_set() and str(problem) != str(self.problem):
+                    self.problem = problem
+                    self._on_change()
+                failures = 0 if problem is None else failures + 1
+                pause_s = self._unit.pause_s(host, failures=failures) * self._dice.uniform(1 - JITTER, 1 + JITTER)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._new_spec.wait()
+                failures = 0
+
+    async def _attempt(self, host: messages.HostSection) -> SectionFailed | None:
+        try:
+            await self._unit.apply(host)
+        except (SectionFailed, HandlerFailed) as failure:
+            return SectionFailed(failure.reason, f"{self._name}: {failure.message}")
+        except Exception as error:
+            log.exception("a unit failed", unit=self._name)
+            return SectionFailed("section-fault", f"{self._name}: {type(error).__name__}; the log of bcd says more")
+        return None

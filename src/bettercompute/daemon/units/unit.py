@@ -1,0 +1,41 @@
+"""What a unit is, and the parts of the daemon that it runs with."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from bettercompute.daemon.handlers import ProgramRunner
+from bettercompute.daemon.journal.journal import Journal
+from bettercompute.protocol import messages
+from bettercompute.world import World
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnitParts:
+    """The parts of the daemon that units need."""
+
+    world: World
+    node_id: str
+    root: Path
+    journal: Journal
+    run_program: ProgramRunner
+    secret: Callable[[str, str], Awaitable[bytes]]
+    """Returns the value of a reference for the unit with this name. Raises `HandlerFailed`."""
+    load: Callable[[], messages.NodeLoad]
+    pressure: Callable[[], messages.HostPressure]
+    conditions: Callable[[], list[messages.Condition]]
+
+
+class Unit(Protocol):
+    """One field of the `host` section."""
+
+    async def apply(self, host: messages.HostSection) -> None:
+        """Make one attempt. Raises `SectionFailed` or `HandlerFailed`."""
+        ...
+
+    def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
+        """Return the time until the next attempt, after so many failures in a row."""
+        ...

@@ -1,0 +1,215 @@
+"""`host.k8s_join` and `host.telemetry` against their peers."""
+
+import asyncio
+import contextlib
+import dataclasses
+import gc
+import shutil
+import socket
+import subprocess
+import tracemalloc
+from unittest import mock
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from bettercompute.daemon.commands.process_groups import process_space
+from bettercompute.daemon.commands.programs import Programs
+from bettercompute.daemon.journal.journal import Journal
+from bettercompute.daemon.sections import SectionFailed
+from bettercompute.daemon.units import telemetry
+from bettercompute.daemon.units.k8s_join import CLUSTER_CA, KubernetesJoin, join_configuration
+from bettercompute.daemon.units.runner import UnitRunner
+from bettercompute.daemon.units.telemetry import Telemetry, parse_headers
+from bettercompute.daemon.units.unit import UnitParts
+from bettercompute.delivery.spec_values import faults
+from bettercompute.pki import certificates
+from bettercompute.protocol import messages
+from bettercompute.system import system_world
+from tests.unit.daemon.journal_samples import SMALL
+from tests.unit.daemon.unit_peers import EXPIRED, JOIN, TOKEN, attributes, install_kubeadm, receiving
+
+WORLD = system_world()
+MEMBER = messages.HostSection(k8s_join=JOIN)
+
+
+@contextlib.asynccontextmanager
+async def daemon(root, secret):
+    journal = await Journal.open(root / "state", world=WORLD, limits=SMALL)
+    try:
+        yield UnitParts(
+            world=WORLD,
+            node_id="n1",
+            root=root,
+            journal=journal,
+            run_program=Programs(
+                command_id="unit",
+                space=process_space("boot"),
+                write=journal.write,
+                cancelled=asyncio.Event(),
+                interruptible=False,
+            ),
+            secret=mock.AsyncMock(return_value=secret.encode()),
+            load=lambda: messages.NodeLoad(load1=1.5, uptime_ms=2_500),
+            pressure=lambda: messages.HostPressure(io_some_avg10=0),
+            conditions=lambda: [messages.Condition(type="JournalFull", reason="no-room")],
+        )
+    finally:
+        await journal.close()
+
+
+async def failure(unit, host=MEMBER):
+    with pytest.raises(SectionFailed) as caught:
+        await unit.apply(host)
+    return caught.value
+
+
+def exporting(url):
+    return messages.HostSection(telemetry={"otlp_endpoint": url, "headers_ref": "secret://otlp"})
+
+
+async def test_a_refused_token_is_not_tried_again_even_after_a_restart(tmp_path):
+    joins = install_kubeadm(tmp_path)
+    for _ in range(2):
+        async with daemon(tmp_path, EXPIRED) as parts:
+            unit = KubernetesJoin(parts)
+            assert [(await failure(unit)).reason for _ in range(2)] == ["token-refused"] * 2
+    assert len(joins()) == 1
+
+
+async def test_other_failures_are_tried_again_and_never_show_the_token(tmp_path):
+    async with daemon(tmp_path, "no token") as parts:
+        unit = KubernetesJoin(parts)
+        assert (await failure(unit)).reason == "no-kubeadm"
+        joins = install_kubeadm(tmp_path)
+        assert (await failure(unit)).reason == "bad-secret"
+        parts.secret.return_value = b"abcdef." + b"x" * 16
+        for _ in range(2):
+            assert (await failure(unit)).message.endswith("runtime is not running abcdef.***")
+    assert len(joins()) == 2
+
+
+async def test_a_member_joins_no_cluster(tmp_path):
+    joins = install_kubeadm(tmp_path)
+    authority = certificates.make_node_ca(serial=b"1" * 16, now_ms=WORLD.clock.now_ms()).certificate
+    own = messages.HostSection(k8s_join=JOIN | {"ca_cert_hashes": [f"SHA256:{certificates.spki_sha256(authority)}"]})
+    async with daemon(tmp_path, f"\ufeff{TOKEN}\r\n") as parts:
+        await KubernetesJoin(parts).apply(own)
+        (tmp_path / CLUSTER_CA).write_bytes(authority.public_bytes(Encoding.PEM))
+        await KubernetesJoin(parts).apply(own)
+        assert (await failure(KubernetesJoin(parts))).reason == "other-cluster"
+    assert (len(joins()), parts.secret.await_count) == (1, 1)
+
+
+@pytest.mark.foreign
+@pytest.mark.skipif(not shutil.which("kubeadm"), reason="needs kubeadm 1.31 or later")
+def test_a_real_kubeadm_reads_the_configuration_from_a_pipe():
+    config = join_configuration(MEMBER.k8s_join, token=TOKEN, version=(1, 31))
+    argv = [shutil.which("kubeadm"), "config", "validate", "--config", "/dev/fd/0"]
+    assert subprocess.run(argv, input=config, check=False).returncode == 0
+
+
+@pytest.mark.parametrize("path", ["", "/", "/v1/metrics"])
+async def test_opentelemetry_reads_the_export(tmp_path, path):
+    async with daemon(tmp_path, "Authorization: Bearer a=b") as parts:
+        with receiving() as receiver:
+            await Telemetry(parts).apply(exporting(receiver.url + path))
+    asked, headers, export = receiver.exports.get_nowait()
+    assert (asked, headers["content-type"]) == ("/v1/metrics", "application/x-protobuf")
+    assert headers["authorization"] == "Bearer a=b"
+    export.DiscardUnknownFields()
+    assert export.ByteSize() == int(headers["content-length"])
+    [node] = export.resource_metrics
+    assert attributes(node.resource)["service.instance.id"] == "n1"
+    points = {(one.name, one.unit): one.gauge.data_points[0] for one in node.scope_metrics[0].metrics}
+    assert points["system.uptime", "s"].as_double == 2.5
+    assert points["system.uptime", "s"].time_unix_nano / 1e6 == pytest.approx(WORLD.clock.now_ms(), abs=600_000)
+    assert points["bcd.pressure.io_some_avg10", "%"].HasField("as_double")
+    assert attributes(points["bcd.condition", "{condition}"]) == {"type": "JournalFull", "reason": "no-room"}
+
+
+async def test_the_secret_is_read_again_only_when_the_receiver_refuses_it(tmp_path):
+    async with daemon(tmp_path, "key=1") as parts:
+        unit = Telemetry(parts)
+        with receiving() as receiver:
+            for receiver.status in (503, 302, 401):
+                assert (await failure(unit, exporting(receiver.url))).reason == "receiver-refused"
+                parts.secret.return_value = b"key=2"
+            receiver.status = 200
+            await unit.apply(exporting(receiver.url))
+    assert [headers["key"] for _, headers, _ in receiver.exports.queue] == ["1", "1", "1", "2"]
+
+
+async def test_an_hour_of_exports_to_a_receiver_that_is_away_costs_no_memory_and_one_report(tmp_path, monkeypatch):
+    monkeypatch.setattr(telemetry, "INTERVAL_S", 0.001)
+    minutes, changed = asyncio.Semaphore(0), mock.Mock()
+
+    def load():
+        minutes.release()
+        return messages.NodeLoad()
+
+    async def bytes_after(count):
+        for _ in range(count):
+            await minutes.acquire()
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    async with daemon(tmp_path, "key=1") as parts, contextlib.AsyncExitStack() as stack:
+        away = stack.enter_context(socket.socket())
+        away.bind(("127.0.0.1", 0))
+        runner = UnitRunner("telemetry", dataclasses.replace(parts, load=load), on_change=changed)
+        stack.push_async_callback(runner.close)
+        runner.want(exporting(f"http://127.0.0.1:{away.getsockname()[1]}"))
+        await bytes_after(3)
+        tracemalloc.start()
+        stack.callback(tracemalloc.stop)
+        before = await bytes_after(20)
+        assert await bytes_after(60) - before < 30_000  # the exports of an hour have 40 kB
+    assert (runner.problem.reason, changed.call_count, parts.secret.await_count) == ("receiver-away", 1, 1)
+
+
+@pytest.mark.parametrize("address", ["169.254.169.254", "fe80::1", "::ffff:169.254.0.1", "100.100.100.200"])
+async def test_link_local_and_metadata_addresses_get_nothing(tmp_path, monkeypatch, address):
+    # Both the lookup and the request are replaced: nothing leaves this test even if the guard fails.
+    found = [(0, 0, 0, "", (address, 80))]
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", mock.AsyncMock(return_value=found))
+    monkeypatch.setattr(telemetry.upload, "send", mock.AsyncMock(return_value=200))
+    async with daemon(tmp_path, "") as parts:
+        assert (await failure(Telemetry(parts), exporting("http://collector.invalid"))).reason == "not-allowed"
+
+
+@pytest.mark.parametrize("text", ["\ufeffA: b c\r\n\r\nD : e:f=\r\n", "A=b%20c, d=e:f=,\n"])
+def test_headers_are_read_in_both_forms(text):
+    assert parse_headers(text.encode()) == {"a": "b c", "d": "e:f="}
+
+
+@given(st.binary() | st.text("ab=:,%0AD \r\n").map(str.encode))
+@example(b"a=b%0D%0Ahost:c")
+def test_any_secret_gives_clean_headers_or_a_failure(secret):
+    with contextlib.suppress(SectionFailed):
+        assert all(name and (name + value).isprintable() for name, value in parse_headers(secret).items())
+
+
+@pytest.mark.parametrize(
+    ("unit", "field", "value"),
+    [
+        ("k8s_join", "api_server", "https://k8s:6443"),
+        ("k8s_join", "api_server", "k8s"),
+        ("k8s_join", "token_ref", TOKEN),
+        ("k8s_join", "ca_cert_hashes", []),
+        ("k8s_join", "ca_cert_hashes", ["sha256:12"]),
+        ("k8s_join", "node_labels", ["a=b --config=/x"]),
+        ("k8s_join", "node_labels", ["node-role.kubernetes.io/worker="]),
+        ("telemetry", "otlp_endpoint", "collector:4317"),
+        ("telemetry", "otlp_endpoint", "http://user@collector"),
+        ("telemetry", "interval_ms", 1),
+    ],
+)
+def test_a_wrong_value_is_named(unit, field, value):
+    host = {"k8s_join": dict(JOIN), "telemetry": {"otlp_endpoint": "http://[::1]:4318/otlp"}}
+    host[unit][field] = value
+    [fault] = faults(messages.NodeSpec(host=host), "host")
+    assert fault.path.startswith(f"host.{unit}.{field}")
+    assert TOKEN not in fault.sentence()
