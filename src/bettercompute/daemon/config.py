@@ -108,6 +108,8 @@ class DaemonConfig:
     """The certificate of the endorsement key. None: the TPM holds it."""
     drivers: Mapping[str, Path] = field(default_factory=dict, hash=False)
     """The socket of each driver, by name."""
+    cloud_metadata_url: str = ""
+    """Empty: the metadata service of the cloud."""
 
 
 def load(path: Path) -> DaemonConfig:
@@ -198,6 +200,7 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
         tpm_device=flat.path("tpm.device") or DaemonConfig().tpm_device,
         tpm_certificate=flat.path("tpm.certificate"),
         drivers=flat.drivers(),
+        cloud_metadata_url=flat.http_url("cloud.metadata_url"),
     )
     flat.refuse_unknown()
     if bool(config.reboot.command) != (config.reboot.boot_id_file is not None):
@@ -242,6 +245,15 @@ class _Reader:
             "",
             limit,
             lambda text: text == "" or (text.startswith("wss://") and is_gateway_url(f"https{text[3:]}")),
+        )
+
+    def http_url(self, key: str) -> str:
+        limit = "must be a URL of the form http://HOST:PORT, as in http://[fd00:ec2::254]:80"
+        return self._take(
+            key,
+            "",
+            limit,
+            lambda text: text == "" or (text.startswith("http://") and is_gateway_url(f"https{text[4:]}")),
         )
 
     def path(self, key: str) -> Path | None:
