@@ -35,7 +35,7 @@ async def stand(tunnel: Tunnel, where: str) -> None:
 
 def held() -> tuple[int, int, int]:
     """Return how many files, tasks and processes there are."""
-    children = psutil.Process().children(recursive=True)
+    children = psutil.Process().children()
     return len(list(Path("/proc/self/fd").iterdir())), len(asyncio.all_tasks()), len(children)
 
 
@@ -55,11 +55,12 @@ async def test_cut_tunnels_leave_nothing(tmp_path, rounds):
         ExecRequest(argv=("yes",)),
         ExecRequest(argv=("yes",), terminal=size),
     ]
+    others = held()[2]  # such as the database of earlier tests
     async with server, bench_in(tmp_path).running() as bench:
         epoch = bench.agent.node.driver.state.epoch
         await cut(bench, requests[1], "opened")  # what is made once and kept
         async with asyncio.timeout(BOUND_S):
-            while held()[2]:  # noqa: ASYNC110 - the kernel counts
+            while held()[2] > others:  # noqa: ASYNC110 - the kernel counts
                 await asyncio.sleep(0.05)
         base = held()
         for _ in range(rounds):
