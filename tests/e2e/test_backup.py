@@ -29,5 +29,5 @@ def test_nodes_go_on_after_a_restore_into_another_folder(tmp_path: Path) -> None
             lambda: (found := after.client.get("/v1/nodes/node-1"))["state"] == "connected" and found,
             what="the node",
         )
-        assert {"key": "rack", "value": "7"}.items() <= node["labels"][0].items()
+        assert ("rack", "7") in [(label["key"], label["value"]) for label in node["labels"]]
         assert after.run("run", "inventory.refresh", "--node", "node-1").returncode == 0

@@ -14,8 +14,12 @@ UNCERTAIN = {
     "gpu.reset": {"interrupted"},
     "node.reboot": {"no-effect", "not-proven", "interrupted", "inhibited"},
     "daemon.upgrade": {"unsupported", "no-effect"},
+    "script.run": {"interrupted"},
+    "script.root": {"interrupted"},
+    "driver.invoke": {"interrupted", "no-driver"},
+    "driver.invoke.destructive": {"interrupted", "no-driver"},
 }
-ONCE = {"gpu.reset": "nvidia-smi", "node.reboot": "reboot"}
+ONCE = {"gpu.reset": "nvidia-smi", "node.reboot": "reboot", "script.run": "script-run", "script.root": "script-root"}
 """The kinds that never run twice, and the program that each runs."""
 
 

@@ -41,6 +41,8 @@ echo "{name} $BC_COMMAND_ID$* end" >> {folder}/runs
 LAST = {
     "nvidia-smi": "",
     "journalctl": "echo a line",
+    "script-run": "echo a line",
+    "script-root": "echo a line",
     "fact": "echo '{\"held\": 1}'",
     # The machine goes down with the daemon, and comes up under another boot id.
     "reboot": 'echo "boot-$BC_COMMAND_ID" > {folder}/boot_id; kill -9 $(cat {folder}/{process_id})',
@@ -104,6 +106,8 @@ class Node:
             f'[inventory]\nfacts_dir = "{facts}"\n'
             f'[reboot]\ncommand = ["{programs / "reboot"}"]\nboot_id_file = "{folder / "boot_id"}"\n'
             '[logs]\nallow_http = true\nallow_networks = ["127.0.0.1/32"]\n'
+            # The programs write to this folder and kill their daemon, so they run as its user.
+            '[access]\nuser = "root"\nroot = true\n'
         )
 
     def start(self, life: Life) -> None:

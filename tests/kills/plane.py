@@ -135,6 +135,10 @@ class Plane:
             "logs.collect": {"units": [name], "upload_url": self.put_url},
             "inventory.refresh": {"sections": ["facts", "system"]},
             "daemon.upgrade": {"target_version": "9.9.9"},
+            "script.run": {"argv": [str(node.folder / "programs/script-run")]},
+            "script.root": {"argv": [str(node.folder / "programs/script-root")]},
+            "driver.invoke": {"driver": "absent", "method": "cycle"},
+            "driver.invoke.destructive": {"driver": "absent", "method": "cycle"},
         }
         wanted = {"kind": kind, "nodes": [node.node_id], "payload": payloads.get(kind, {}), "timeout_ms": 60_000}
         key = f"{node.node_id}-{kind}-{name}"

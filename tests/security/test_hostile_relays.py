@@ -126,11 +126,11 @@ async def test_an_older_spec_is_not_brought_back():
     node = Node()
     await node.held.take(SPEC, roots=ROOTS)
     assert node.held.held.observed_generation == 3
-    before = node.held.held
+    before, written = node.held.held, list(node.writes)
     for generation in (1, 2, 3):
         await node.held.take(desired(generation), roots=ROOTS)
         assert node.held.held == before
-    assert len(node.writes) == 1
+    assert node.writes == written
     node.held.applied_generation = 3
     assert await node.refuses(desired(2)) is SpecVerdict.GENERATION_BEHIND
 

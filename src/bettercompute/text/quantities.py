@@ -107,7 +107,8 @@ def describe_time_left(left_ms: int) -> str:
         return f"{seconds} s"
     if left_ms >= 2 * _DAY_MS:
         return f"{left_ms // _DAY_MS} days"
-    hours, minutes = divmod(left_ms // _MINUTE_MS, 60)
+    # The nearest minute: a lock of one hour that was set a moment ago is "1 h", not "59 min".
+    hours, minutes = divmod(round(left_ms / _MINUTE_MS), 60)
     return " ".join(f"{count} {unit}" for count, unit in ((hours, "h"), (minutes, "min")) if count)
 
 

@@ -221,7 +221,7 @@ async def test_a_run_in_steps_is_approved_as_a_whole_and_sent_as_its_maker_says(
     assert (approved["state"], approved["stepwise"]) == ("approved", True)
     [why] = (await api.get(f"/v1/commands/{first}/why")).json()["reasons"][-1:]
     assert why["sentence"].startswith(
-        f"it waits for its step of the rolling run that {made_by(approved)} leads; and it is not to"
+        f"it waits for its step of the rolling run that {made_by(approved)} leads; and it is not sent for another"
     )
     assert [(await step(api, batch_id, first))["released"] for _ in range(2)] == [1, 0]
     commands = {

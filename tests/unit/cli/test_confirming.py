@@ -28,7 +28,7 @@ class Api:
     def get(self, path: str) -> dict[str, Any]:
         return {"items": []} if path == "/v1/gateways" else {"gateway_id": "gw", "nodes": 3}
 
-    def post(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    def post(self, path: str, body: dict[str, Any], **_: object) -> dict[str, Any]:
         if path == "/v1/commands/preview":
             nodes = [{"node_id": node, "state": "connected"} for node in NODES]
             return {"kind": body["kind"], "nodes": nodes, **self.preview}

@@ -917,6 +917,7 @@ def test_answers_are_handed_on():
 # Every input in every phase
 
 EVERY_INPUT = (
+    node_inputs.GatewayProven(serving_not_before_ms=START_MS, serving_not_after_ms=START_MS + 86_400_000),
     node_inputs.Dialed(fresh_nonce=FRESH),
     node_inputs.ServerFrameReceived(messages.ServerFrame(command=command()), wall_ms=START_MS),
     node_inputs.JournalRefused("c-1"),
