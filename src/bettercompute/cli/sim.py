@@ -115,7 +115,7 @@ def _facts(outcome: HerdOutcome) -> dict[str, object]:
 def run(
     seed: Annotated[str, typer.Option(help="A seed, or a range of them: 1..200.")] = "1",
     scenario: Annotated[
-        str, typer.Option(help="A .toml file, or one that is shipped: all, short, outages, days.")
+        str, typer.Option(help="A .toml file, or one that is shipped: all, short, outages, days, rollouts.")
     ] = "all",
     json: Annotated[bool, typer.Option("--json", help="One JSON line for each seed.")] = False,
 ) -> None:

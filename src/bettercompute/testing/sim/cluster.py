@@ -90,6 +90,8 @@ class Cluster:
         self.gateways: dict[str, GatewayHost] = {}
         self.workers: dict[str, WorkerHost] = {}
         self.processes: list[SimulatedProcess] = []
+        self.trust_domain: str | None = None
+        """With it, workers make commands and so lead rollouts."""
         self._server = server
         self._network = network
         self._registrar = registrar
@@ -163,7 +165,7 @@ class Cluster:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
         signing = await self._signing(world)
-        worker = Worker(database, world=world, holder=process.name, signing=signing)
+        worker = Worker(database, world=world, holder=process.name, signing=signing, trust_domain=self.trust_domain)
         worker.start()
         await asyncio.Event().wait()
 

@@ -15,6 +15,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.store.database import Database
 from bettercompute.store.signing import Signing
 from bettercompute.testing.sim import ledger
+from bettercompute.testing.sim.check_rollouts import RolloutRules
 from bettercompute.testing.sim.cluster import Cluster, GatewayHost, WorkerHost
 from bettercompute.testing.sim.fleet import Registrar
 from bettercompute.testing.sim.interceptors import FrameRules
@@ -48,6 +49,7 @@ class SimulationContext:
     violations: Violations
     transactions: TransactionRules
     frames: FrameRules
+    rollouts: RolloutRules
     operator: Database
     operator_process: SimulatedProcess
     world: World
@@ -151,3 +153,4 @@ class SimulationContext:
             }
             self.trace.update(f"{self.server.now_ms()} {client} {changes}".encode())
             self.transactions.judge(client, changes)
+            self.rollouts.judge(client, changes)

@@ -37,7 +37,13 @@ async def settle(context: SimulationContext, *, after: str) -> float | None:
 
 def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
     """Return what has not settled yet: each time the rule and a sentence."""
-    return [*_nodes(context), *_commands(context), *_events(context), *_sessions(context)]
+    return [
+        *_nodes(context),
+        *_commands(context),
+        *_events(context),
+        *_sessions(context),
+        *context.rollouts.unsettled(),
+    ]
 
 
 def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:

@@ -170,6 +170,10 @@ class FrameRules:
         (first, first_ms), (second, _) = ((who.rpartition("#")[0], at_ms) for who, at_ms in runs[-2:])
         return first != second and self._welcomed_before_ms.get(second, 0) <= self.copied.get(node_id, -1) <= first_ms
 
+    def has_begun(self, command_id: str) -> bool:
+        """Return whether a node has started the effect of a command."""
+        return command_id in self._runs
+
     def began(self, node_id: str, command_id: str, kind: str, *, who: str) -> None:
         """Check the start of a command's effect on a node. `who` names the process."""
         if command_id in self.forged and node_id in self.checks_signatures:

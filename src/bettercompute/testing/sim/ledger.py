@@ -56,13 +56,15 @@ WATCHED = (
     Watched(
         "commands",
         ("id",),
-        ("node_id", "kind", "lane", "seq", "state", "session_id", "session_epoch", "attempt", "reason"),
+        ("node_id", "kind", "lane", "seq", "state", "session_id", "session_epoch", "attempt", "reason", "batch_id"),
         ("cancel_requested_at", "not_after", "asked_not_before"),
     ),
     Watched("node_events", ("node_id", "journal_id", "seq"), ("event_id", "recovered")),
     Watched("node_event_gaps", ("node_id", "journal_id", "first_seq"), ("last_seq",)),
     Watched("leases", ("name",), ("draining",), ("expires_at", "retired_at")),
     Watched("node_certs", ("serial",), ("node_id",), ("revoked_at", "superseded_at", "not_after")),
+    Watched("rollouts", ("rollout_id",), ("state", "at_once", "failures_max"), ("ended_at",)),
+    Watched("workflows", ("rollout_id", "subject"), ("state", "reason", "command_id", "forgiven")),
 )
 _BY_TABLE = {watched.table: watched for watched in WATCHED}
 

@@ -42,6 +42,8 @@ class Phases:
     calm_s: float = 30
     faults_s: float = 900
     settle_s: float = 900
+    final_checks: bool = True
+    """Whether every node and gateway must do new work afterwards."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +64,7 @@ class Work:
     event_every_s: float = 8
     spec_every_s: float = 30
     abandon_every_s: float = 120
+    rollout_every_s: float = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

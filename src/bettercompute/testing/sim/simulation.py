@@ -19,9 +19,10 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import channels
 from bettercompute.store.limits import SERVER_LIMITS
 from bettercompute.testing.postgres import MEMORY
-from bettercompute.testing.sim import convergence, final_checks, ledger, operator_faults, work
+from bettercompute.testing.sim import convergence, final_checks, ledger, operator_faults, rollout_work, work
 from bettercompute.testing.sim.bcd_node import BcdNode
 from bettercompute.testing.sim.check_logs import watch_log
+from bettercompute.testing.sim.check_rollouts import RolloutRules
 from bettercompute.testing.sim.cluster import Cluster
 from bettercompute.testing.sim.context import SimulationContext
 from bettercompute.testing.sim.fake_node import FakeNode
@@ -167,6 +168,7 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
         violations=violations,
         transactions=TransactionRules(kept, violations, monotonic_ms=world.clock.monotonic_ms),
         frames=frames,
+        rollouts=RolloutRules(kept, violations, frames),
         operator=SimulatedDatabase(server, dice=world.dice, client=operator_process.name, limits=SERVER_LIMITS),
         operator_process=operator_process,
         world=world,
@@ -204,6 +206,8 @@ def _populate(context: SimulationContext) -> None:
             lease_in_thread=False,
         )
         context.cluster.start_gateway(context.cluster.add_gateway(config))
+    if context.scenario.work.rollout_every_s:
+        context.cluster.trust_domain = context.services.trust_domain
     for number in range(1, fleet.workers + 1):
         context.cluster.start_worker(context.cluster.add_worker(f"worker{number}"))
     for number in range(1, fleet.nodes + 1):
@@ -218,11 +222,13 @@ def _populate(context: SimulationContext) -> None:
 
 async def _phases(context: SimulationContext) -> float | None:
     phases = context.scenario.phases
+    context.operator_process.spawn(rollout_work.resume_for_ever(context))  # also after the last fault
     working = [
         context.operator_process.spawn(work.enqueue_for_ever(context)),
         context.operator_process.spawn(work.events_for_ever(context)),
         context.operator_process.spawn(work.abandon_for_ever(context)),
         context.operator_process.spawn(work.specs_for_ever(context)),
+        context.operator_process.spawn(rollout_work.begin_for_ever(context)),
         context.operator_process.spawn(work.attend_for_ever(context)),
     ]
     await _while_sound(context, asyncio.sleep(phases.calm_s))
@@ -237,7 +243,7 @@ async def _phases(context: SimulationContext) -> float | None:
         return None
     context.log("no more faults")
     settled_s = await _settle(context)
-    if settled_s is not None:
+    if settled_s is not None and phases.final_checks:
         await final_checks.prove(context)
     return settled_s
 

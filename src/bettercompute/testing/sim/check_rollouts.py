@@ -1,0 +1,91 @@
+"""Rules of rollouts: every node is asked, none twice, and never more are at work than allowed.
+
+They go by the commands and by what nodes have begun, not by the controller's own account. They expect a database that
+loses no commit, and an operator who does not ask failed nodes again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.testing.sim.interceptors import FrameRules
+from bettercompute.testing.sim.invariants import TERMINAL_FROM, Violations
+from bettercompute.testing.sim.ledger import Ledger, RowChange, Values
+
+
+class RolloutRules:
+    """Checks each transaction that asks a node or ends a rollout."""
+
+    def __init__(self, ledger: Ledger, violations: Violations, frames: FrameRules) -> None:
+        self._ledger = ledger
+        self._violations = violations
+        self._frames = frames
+
+    def judge(self, client: str, changes: Sequence[RowChange]) -> None:
+        """Check one transaction. `client` is the name of the process."""
+        for change in changes:
+            if change.new is None:
+                continue
+            if change.table == "commands" and change.old is None:
+                rollout = self._ledger.row("rollouts", change.new["batch_id"])
+                if rollout is not None:
+                    for rule, text in self._asked(rollout, change.new):
+                        self._violations.add(rule, f"{client} asked {change.new['node_id']} for {rollout}: {text}")
+            elif change.table == "rollouts" and change.became("ended_at"):
+                for rule, text in self._ended(change.new):
+                    self._violations.add(rule, f"{client} ended {change.new}: {text}")
+
+    def unsettled(self) -> Iterator[tuple[str, str]]:
+        """Yield the rollouts that are not over, each as a rule and a sentence."""
+        for rollout in self._ledger.rows["rollouts"].values():
+            if rollout["ended_at"] is None:
+                yield "every rollout ends", f"{rollout}: {Counter(node['state'] for node in self._nodes(rollout))}"
+
+    def _asked(self, rollout: Values, command: Values) -> Iterator[tuple[str, str]]:
+        if rollout["state"] != "running":
+            yield "only a running rollout asks", f"it is {rollout['state']}"
+        failed = [node["subject"] for node in self._nodes(rollout) if _counts_as_failure(node)]
+        if len(failed) > rollout["failures_max"]:
+            yield "one failure too many halts a rollout", f"{failed} have failed"
+        at_work = [row["node_id"] for row in self._commands(rollout) if _is_at_work(row)]
+        if len(at_work) > rollout["at_once"]:
+            yield "never more nodes at work than allowed", f"{at_work} are at work"
+        if len(turns := self._turns(rollout, command["node_id"])) > 1:
+            yield "no node is asked twice", str(turns)
+
+    def _ended(self, rollout: Values) -> Iterator[tuple[str, str]]:
+        self._frames.met[f"rollout-{rollout['state']}"] += 1
+        self._frames.met.update("rollout-turn-missed" for row in self._commands(rollout) if self._is_void(row))
+        for node in self._nodes(rollout):
+            turns = self._turns(rollout, node["subject"])
+            if len(turns) > 1:  # a command that was taken for void has begun after all
+                yield "no node is asked twice", str(turns)
+            elif not turns and node["reason"] != "node-forgotten":
+                yield "every node is asked", str(node)
+            elif node["state"] == "succeeded" and turns[0]["state"] != CommandState.SUCCEEDED:
+                yield "a node has succeeded only if its command has", f"{node}: {turns}"
+
+    def _turns(self, rollout: Values, node_id: str) -> list[Values]:
+        return [row for row in self._commands(rollout) if row["node_id"] == node_id and not self._is_void(row)]
+
+    def _is_void(self, command: Values) -> bool:
+        """Return whether a command came too late, and its node has indeed not begun it."""
+        late = command["state"] == CommandState.EXPIRED or command["reason"] == "rejected-expired"
+        return late and not self._frames.has_begun(command["id"])
+
+    def _commands(self, rollout: Values) -> list[Values]:
+        return [row for row in self._ledger.rows["commands"].values() if row["batch_id"] == rollout["rollout_id"]]
+
+    def _nodes(self, rollout: Values) -> list[Values]:
+        return [row for row in self._ledger.rows["workflows"].values() if row["rollout_id"] == rollout["rollout_id"]]
+
+
+def _is_at_work(command: Values) -> bool:
+    """Return whether a command takes a place. That of a node which was given up is cancelled, and takes none."""
+    return command["state"] < TERMINAL_FROM and command["cancel_requested_at"] is None
+
+
+def _counts_as_failure(node: Values) -> bool:
+    return node["state"] == "failed" and not node["forgiven"]
