@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from bench import bcd_idle, commands, events, gateway_streams, herd, herd_sim, journal, tunnel
+from bench import bcd_idle, commands, events, gateway_streams, herd, herd_sim, journal, rollouts, tunnel
 from bench.echo_reference import reference
 from bench.stack import BenchStack, stack
 from bettercompute.testing import postgres
@@ -25,6 +25,7 @@ ROWS = {
     "commands": {"per_s", "cpu_us", "paced_cpu_us", "p50_ms", "p99_ms"},
     "events": {"per_s", "cpu_us"},
     "journal": {"accept_p50_ms", "per_s"},
+    "rollout_step": {"step_ms", "half_way_step_ms", "begin_ms"},
     "bcd_idle": {"rss_mb", "cpu_percent"},
     **{
         name: {"mb_per_s", "gateway_api_cpu_ms_per_mb", "bcd_cpu_ms_per_mb", "client_cpu_ms_per_mb"}
@@ -114,3 +115,8 @@ def test_herd_sim(printed: Printed, postgres_server: postgres.TestServer) -> Non
     rows = printed()
     assert rows.keys() == {herd_sim.row_name(story) for story in herd_sim.STORIES}
     assert rows["herd_sim_power_on"]["ratio_to_n_over_rate"] <= 1.5
+
+
+def test_rollouts(printed: Printed, postgres_server: postgres.TestServer) -> None:
+    rollouts.measure(rollouts.QUICK, repeats=1, server=postgres_server)
+    assert printed()["rollout_step"]["step_ms"] > 0
