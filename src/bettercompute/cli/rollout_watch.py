@@ -108,6 +108,8 @@ class Ended:
     commands: list[dict[str, Any]]
     """The last command of each node that was asked."""
     not_asked: list[str]
+    unable: dict[str, list[str]]
+    """Nodes that have failed without a command, by the sentence that says why."""
 
     @property
     def succeeded(self) -> bool:
@@ -116,6 +118,8 @@ class Ended:
 
     def print_rest(self) -> None:
         """Say which nodes were not asked, and how to go on."""
+        for why, names in self.unable.items():
+            output.note(f"{fold(names)}: {why}")
         if self.not_asked:
             open_count = sum(command["state"] not in TERMINAL for command in self.commands)
             failed = sum(command["state"] != "succeeded" for command in self.commands) - open_count
@@ -157,7 +161,11 @@ def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
         found = client.pages("/v1/commands", batch_id=rollout_id) if asked else iter(())
         commands = [command for command in found if command["id"] in asked]
         rest = {node["node_id"] for node in nodes} - set(asked.values())
-        return Ended(rollout, commands, sorted(rest))
+        unable: dict[str, list[str]] = {}
+        for node in nodes:
+            if node["state"] == "failed" and node["command_id"] is None:
+                unable.setdefault(node["message"], []).append(node["node_id"])
+        return Ended(rollout, commands, sorted(rest), unable)
 
     return patiently(read, until=time.monotonic() + RESTART_S)
 

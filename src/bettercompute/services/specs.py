@@ -139,7 +139,7 @@ def with_sections(held: messages.NodeSpec, sections: Mapping[str, messages.NodeS
     for name, section in sections.items():
         spec.ClearField(name)  # type: ignore[arg-type]  # the caller has checked that it is one of its fields
         if section is not None:
-            spec.MergeFrom(section)
+            getattr(spec, name).CopyFrom(getattr(section, name))
     return spec
 
 

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from bettercompute.controllers.retention import RetentionController
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -13,7 +14,9 @@ from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue
 from bettercompute.services.commands.runs import release_step
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.nodes import forget
 from bettercompute.services.rollouts import RolloutRequest
+from bettercompute.services.specs import set_spec
 from bettercompute.store import api_tokens, nodes, rollouts
 from bettercompute.store.nodes import JoinedNode
 from bettercompute.system import system_world
@@ -222,6 +225,9 @@ async def test_what_a_person_cancels_is_not_asked_again(context):
     await step(context)
     assert (await states(context, rollout_id))["n1"] == "cancelled"
     assert await asked(context) == ["n2"]
+    await services.resume(context, rollout_id=rollout_id, asked_by="ben", retry_failed=True, max_concurrency="2")
+    await step(context)
+    assert await asked(context) == ["n2"]
 
 
 async def test_a_silent_node_fails_and_its_command_is_withdrawn(context):
@@ -257,7 +263,7 @@ async def test_a_section_of_the_spec_ends_by_its_own_report(context):
             messages.SectionState(section="host", convergence=messages.SECTION_CONVERGENCE_FAILED, generation=1),
         ]
         await context.database.query(
-            "INSERT INTO node_status (node_id, report) VALUES ($1, $2)",
+            "INSERT INTO node_status (node_id, report) VALUES ($1, $2) ON CONFLICT (node_id) DO UPDATE SET report = $2",
             node_id,
             messages.StatusReport(sections=states).SerializeToString(),
         )
@@ -269,7 +275,13 @@ async def test_a_section_of_the_spec_ends_by_its_own_report(context):
     await step(context)
     assert (await read(context, rollout_id)).state == "halted"
     assert (await states(context, rollout_id))["n3"] == "waiting"
-    # Repeated, it changes only nodes that do not have it.
+    # Repeated, it does not take a canary for good that has the section and has failed at it.
+    again = await begin(context, kind="", spec=spec, targets=Targets(node_ids=["n2", "n3"]), canary="1")
+    await step(context)
+    assert await states(context, again) == {"n2": "unsupported", "n3": "waiting"}
+    assert (await read(context, again)).reason == "canary-failed"
+    # It changes only nodes that do not have the section.
+    await report("n2", messages.SECTION_CONVERGENCE_CONVERGED)
     again = await begin(context, kind="", spec=spec, targets=Targets(node_ids=["n1", "n2", "n3"]))
     await step(context)
     assert await states(context, again) == {"n1": "unchanged", "n2": "unchanged", "n3": "running"}
@@ -377,3 +389,94 @@ async def answer_one(context, command_id, state):
     await context.database.query(
         "UPDATE commands SET state = $1, finished_at = compute_now() WHERE id = $2", state, command_id
     )
+
+
+async def test_several_sections_arrive_as_they_were_given(context):
+    spec = messages.NodeSpec(access={"ticket_jwks": "{}", "ops": ["exec"]}, daemon={"log_level": "debug"}, host={})
+    await begin(context, kind="", spec=spec)
+    await step(context)
+    stored = await set_spec(context, node_id="n1", edit=lambda held: held, issued_by="ben", dry_run=True)
+    assert stored.spec == spec
+
+
+@pytest.mark.parametrize("newer", ["type = 'deploy'", "kind = 'node.dance'", "type = 'spec', sections = '{drivers}'"])
+async def test_what_a_newer_release_began_is_left_alone(context, newer):
+    unknown = await begin(context, targets=Targets(node_ids=["n1"]))
+    await context.database.query(f"UPDATE rollouts SET {newer}")
+    await begin(context, targets=Targets(node_ids=["n2"]))
+    await step(context)
+    assert ((await read(context, unknown)).revision, await asked(context)) == (1, ["n2"])
+
+
+async def test_forgetting_a_node_cancels_its_turn_also_while_paused(context):
+    rollout_id = await begin(context, targets=Targets(node_ids=["n1", "n2"]))
+    await services.pause(context, rollout_id=rollout_id, asked_by="ben")
+    await forget(context, node_id="n1", forgotten_by="ben")
+    assert await states(context, rollout_id) == {"n1": "node-forgotten", "n2": "waiting"}
+
+
+async def test_a_person_goes_on_without_a_lost_canary(context):
+    rollout_id = await begin(context, canary="1")
+    await step(context)
+    await answer(context, SUCCEEDED, "n1")
+    await leave(context.database, "n1")
+    await step(context)
+    await context.database.query("UPDATE workflows SET ended_at = ended_at - interval '11 minutes'")
+    await step(context)
+    assert (await read(context, rollout_id)).reason == "canary-lost"
+    await services.resume(context, rollout_id=rollout_id, asked_by="ben")
+    await step(context)
+    assert await asked(context) == ["n2"]
+
+
+async def test_a_canary_that_has_passed_may_leave(context):
+    await begin(context, canary="1")
+    for node_id in ("n1", "n2"):
+        await step(context)
+        await answer(context, SUCCEEDED, node_id)
+    await leave(context.database, "n1")
+    await step(context)
+    assert await asked(context) == ["n3"]
+
+
+async def test_a_node_without_the_capability_fails_at_once(context):
+    rollout_id = await begin(context, kind="node.reboot", targets=Targets(node_ids=["n1", "n2"]))
+    await step(context)
+    assert await states(context, rollout_id) == {"n1": "capability-missing", "n2": "waiting"}
+    assert ((await read(context, rollout_id)).state, await asked(context)) == ("halted", [])
+
+
+async def test_connected_nodes_that_take_no_command_are_not_waited_for_for_ever(context):
+    await context.database.query("UPDATE node_sessions SET upgrade_only = true WHERE node_id = 'n2'")
+    rollout_id = await begin(context, targets=Targets(node_ids=["n1", "n2"]))
+    await context.database.query("UPDATE rollouts SET not_after = compute_now()")
+    for _ in range(3):
+        await step(context)
+        assert await asked(context) == ["n1"]
+        await answer(context, EXPIRED, "n1", reason="expired")
+    await step(context)
+    assert await states(context, rollout_id) == {"n1": "not-taken", "n2": "away"}
+
+
+async def test_neither_beginning_nor_resuming_passes_the_limit(context, monkeypatch):
+    monkeypatch.setattr(services, "RUNNING_MAX", 1)
+    paused = await begin(context)
+    await services.pause(context, rollout_id=paused, asked_by="ben")
+    await begin(context)
+    with pytest.raises(Refused, match="which is the most"):
+        await begin(context)
+    with pytest.raises(Refused, match="which is the most"):
+        await services.resume(context, rollout_id=paused, asked_by="ben")
+
+
+async def test_a_paused_one_is_cancelled_after_a_week_and_deleted_a_month_later(context):
+    rollout_id = await begin(context)
+    await services.pause(context, rollout_id=rollout_id, asked_by="ben")
+    await context.database.query("UPDATE rollouts SET changed_at = changed_at - interval '8 days'")
+    await step(context)
+    await step(context)
+    await RetentionController(context.database).reconcile()
+    assert (await read(context, rollout_id)).state == "cancelled"
+    await context.database.query("UPDATE rollouts SET ended_at = ended_at - interval '31 days'")
+    await RetentionController(context.database).reconcile()
+    assert await states(context, rollout_id) == {}
