@@ -22,6 +22,7 @@ from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerContext
 from bettercompute.daemon.identity.join import JoinSettings, join
 from bettercompute.daemon.identity.store import IdentityStore
+from bettercompute.daemon.inventory.capabilities import RebootSettings
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.node import CurrentConfig, NodeParts
 from bettercompute.daemon.status.systemd import SystemdNotifier
@@ -61,6 +62,7 @@ class Node:
     root: Path
     refreshes: Counted = field(default_factory=lambda: Counted("inventory.refresh", messages.InventoryRefreshResult()))
     resets: Counted = field(default_factory=lambda: Counted("gpu.reset", messages.GpuResetResult()))
+    reboots: Counted = field(default_factory=lambda: Counted("node.reboot", messages.NodeRebootResult()))
     running: tuple[Agent, asyncio.Task[None]] | None = None
 
     def start(self) -> None:
@@ -71,7 +73,7 @@ class Node:
             identities=IdentityStore(self.config.state_dir),
             notifier=SystemdNotifier({}),
             root=lambda: replace(HostRoot.live(), folder=self.root),
-            handlers={handler.kind: handler for handler in (self.refreshes, self.resets)},
+            handlers={handler.kind: handler for handler in (self.refreshes, self.resets, self.reboots)},
         )
         agent = Agent(parts, config_path=self.root / "config.toml")
         self.running = agent, asyncio.create_task(agent.run())
@@ -146,7 +148,9 @@ class Site:
         for name, content in files.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(content)
-        node = Node(node_id, DaemonConfig(state_dir=home / "state", host_root=root), root)
+        # It can reboot wherever the tests run, also in a container. A reboot is only counted.
+        reboot = RebootSettings(command=("/bin/false",), boot_id_file=Path("/proc/sys/kernel/random/boot_id"))
+        node = Node(node_id, DaemonConfig(state_dir=home / "state", host_root=root, reboot=reboot), root)
         settings = JoinSettings(token=token, daemon_version="0.1.0")
         await join(IdentityStore(node.config.state_dir), settings, world=WORLD)
         node.start()

@@ -14,10 +14,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from bettercompute.cli import better_compute
 from bettercompute.cli.client import ApiClient
 from bettercompute.errors import BetterComputeError
 from bettercompute.store import embedded
-from tests.e2e.conftest import BCD, BETTER_COMPUTE, READY_S, Stack, until
+from tests.e2e.conftest import BCD, BETTER_COMPUTE, READY_S, Stack, run_here, until
 
 FACT = """#!/bin/sh
 echo run >> {runs}
@@ -205,12 +206,9 @@ class ControlPlane(Killable):
         return False
 
     def provision(self, node_id: str, out: Path) -> None:
-        subprocess.run(
-            [*BETTER_COMPUTE, "nodes", "provision", node_id, "--out", str(out)],
-            env={**os.environ, "BETTER_COMPUTE_API": self.api_url, "BETTER_COMPUTE_TOKEN": self.token},
-            check=True,
-            capture_output=True,
-        )
+        environment = {"BETTER_COMPUTE_API": self.api_url, "BETTER_COMPUTE_TOKEN": self.token}
+        arguments = ("nodes", "provision", node_id, "--out", str(out))
+        run_here(better_compute.main, "better-compute", *arguments, environment=environment)
 
 
 @pytest.fixture(scope="module")
@@ -250,6 +248,43 @@ def held(control: ControlPlane, tmp_path: Path, request: pytest.FixtureRequest) 
         until(lambda: state_of(client, node_id) == "connected", what="the node's session")
         command_id = start_command(client, node_id)
         yield Held(control, client, node, command_id, node.wait_held())
+
+
+def test_kill_of_the_command_line_and_then_the_control_plane_in_a_rollout(
+    control: ControlPlane, tmp_path: Path
+) -> None:
+    with contextlib.ExitStack() as stack:
+        client = ApiClient(address=control.api_url, token=control.token)
+        stack.callback(client.close)
+        environment = {**os.environ, "BETTER_COMPUTE_API": control.api_url, "BETTER_COMPUTE_TOKEN": control.token}
+        nodes = {}
+        for name in ("rolled-1", "rolled-2", "rolled-3"):
+            identity = tmp_path / name / "identity"
+            identity.parent.mkdir()
+            control.provision(name, identity)
+            nodes[name] = Node(identity.parent, identity=identity, gateway_url=control.gateway_url)
+            stack.callback(nodes[name].stop)
+        until(lambda: all(state_of(client, name) == "connected" for name in nodes), what="the sessions")
+        first, second, third = nodes.values()
+
+        run = ("run", "inventory.refresh", "--node", ",".join(nodes), "--max-concurrency", "1", "--timeout", "10m")
+        with subprocess.Popen([*BETTER_COMPUTE, *run], env=environment) as command_line:
+            try:
+                gate = first.wait_held()
+            finally:
+                command_line.kill()
+        first.let_go(gate)
+        gate = second.wait_held()
+        control.kill()
+        second.let_go(gate)
+        assert not third.runs.exists()
+        control.start()
+        control.until_ready()
+        third.let_go(third.wait_held())
+
+        [rollout] = until(lambda: [one for one in client.pages("/v1/rollouts") if one["ended_at"]], what="its end")
+        assert rollout["state"] == "succeeded"
+        assert [node.run_count() for node in nodes.values()] == [1, 1, 1]
 
 
 def test_kill_of_the_gateway(held: Held) -> None:

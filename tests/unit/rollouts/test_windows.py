@@ -1,6 +1,7 @@
 """Windows against plain wall time, minute by minute, also on the days on which clocks change."""
 
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -108,3 +109,17 @@ def test_a_skipped_hour_does_not_open_and_a_repeated_one_opens_twice():
     first = opens_at(window, before_autumn)
     assert closes_at(window, first) == first + 120 * MINUTE_MS
     assert len(DAYS) == 7
+
+
+@pytest.mark.parametrize("start", STARTS[:2], ids=["spring", "autumn"])
+@given(opens=st.integers(-120, 240), length=st.integers(1, 300))
+@settings(max_examples=25)
+def test_every_opening_in_a_night_in_which_clocks_change(start, opens, length):
+    end = (opens + length) % 1440 or 1440
+    window = Window(days=frozenset({5, 6}), start=opens % 1440, end=end, zone="Europe/Berlin")
+    is_open = [wall_time_says_open(window, start + timedelta(minutes=minute)) for minute in range(720)]
+    start_ms = int(start.timestamp() * 1000)
+    changes = [minute for minute in range(1, 720) if is_open[minute] != is_open[minute - 1]]
+    for before, minute in pairwise([0, *changes]):
+        next_change = opens_at if is_open[minute] else closes_at
+        assert next_change(window, start_ms + before * MINUTE_MS) == start_ms + minute * MINUTE_MS
