@@ -48,7 +48,7 @@ async def check_node(plane: Plane, node: Node, asked: list[Asked]) -> None:
             assert stored == promised, f"{story}: the journal promised {promised}, stored is {stored}"
         program = ONCE.get(one.kind)
         if program is not None:
-            argument = f"--gpu-reset --id={one.name}" if program == "nvidia-smi" else one.command_id
+            argument = {"nvidia-smi": f"--gpu-reset --id={one.name}", "reboot": one.command_id}.get(program, one.name)
             begun = runs[program, argument, "begin"]
             assert begun <= 1, f"{story}: ran {begun} times"
             assert begun == 1 or row["state"] != CommandState.SUCCEEDED, f"{story}: succeeded without having run"

@@ -135,8 +135,8 @@ class Plane:
             "logs.collect": {"units": [name], "upload_url": self.put_url},
             "inventory.refresh": {"sections": ["facts", "system"]},
             "daemon.upgrade": {"target_version": "9.9.9"},
-            "script.run": {"argv": [str(node.folder / "programs/script-run")]},
-            "script.root": {"argv": [str(node.folder / "programs/script-root")]},
+            "script.run": {"argv": [str(node.folder / "programs/script-run"), name]},
+            "script.root": {"argv": [str(node.folder / "programs/script-root"), name]},
             "driver.invoke": {"driver": "absent", "method": "cycle"},
             "driver.invoke.destructive": {"driver": "absent", "method": "cycle"},
         }
