@@ -13,6 +13,7 @@ SCRIPTS = Path(sysconfig.get_path("scripts"))
 CONSOLE = ROOT / "src/bettercompute/console"
 DENO, CONFIG = str(SCRIPTS / "deno"), ("--config", str(CONSOLE / "deno.json"))
 MODULES = [str(path) for path in sorted((CONSOLE / "web").glob("*.js"))]
+MODULE_TESTS = "tests/unit/console/modules_test.js"
 
 COMMANDS = {
     "ruff check": [str(SCRIPTS / "ruff"), "check", "--no-cache", "."],
@@ -21,7 +22,8 @@ COMMANDS = {
     "import contracts": [str(SCRIPTS / "lint-imports"), "--no-cache"],
     "deno check": [DENO, "check", *CONFIG, *MODULES],
     "deno lint": [DENO, "lint", *CONFIG, *MODULES],
-    "deno fmt": [DENO, "fmt", "--check", *CONFIG, *MODULES],
+    "deno fmt": [DENO, "fmt", "--check", *CONFIG, *MODULES, MODULE_TESTS],
+    "deno test": [DENO, "test", "--no-check", *CONFIG, MODULE_TESTS],
 }
 
 

@@ -1,6 +1,8 @@
 """The fleet in one answer, followed by its tags."""
 
+import json
 import random
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +11,7 @@ from bettercompute.api.app import create_app
 from bettercompute.store import nodes
 from bettercompute.store.nodes import JoinedNode
 
+SELECTORS = Path(__file__).parents[2] / "vectors/selectors.json"
 SITES = ("ams1", "fra2")
 RACKS = ("7", "8", "<b>")
 
@@ -74,6 +77,39 @@ async def test_who_follows_the_tags_holds_the_fleet(clients, context, database, 
         viewer._transport.app = dice.choice((own, own, other))
         held = dict(await follower.read(viewer))
         assert held == await Follower().read(viewer)
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_scoped_follower_never_hears_of_another_node(clients, context, database, seed):
+    dice = random.Random(seed)
+    scope = {"rack": dice.choice(RACKS[:2])}
+    token = (await clients["admin"].post("/v1/api-tokens", json={"name": "scoped", "labels": scope})).json()["token"]
+    scoped, follower, sizes = clients["nobody"], Follower(), set()
+    scoped.headers["authorization"] = f"Bearer {token}"
+    for app in [scoped._transport.app, create_app(context)] * 15:
+        for _ in range(dice.randrange(8)):
+            await change(database, dice)
+        scoped._transport.app = app
+        everything = await Follower().read(clients["admin"])
+        within = {node_id: node for node_id, node in everything.items() if scope.items() <= node[-1].items()}
+        # A follower fails if `gone` names a node that it does not hold.
+        assert await follower.read(scoped) == within
+        sizes.add(len(within))
+    assert len(sizes) > 1
+
+
+async def test_the_server_passes_the_cases_of_the_consoles_selector(clients, database):
+    vectors = json.loads(SELECTORS.read_text())
+    async with database.transaction() as transaction:
+        for one in vectors["nodes"]:
+            node = JoinedNode(
+                node_id=one["id"], site=one["site"], role="node", tenant_controlled=False, attestor="test"
+            )
+            await nodes.insert_joined(transaction, node)
+            await nodes.change_labels(transaction, node_id=one["id"], source="operator", wanted=one["labels"])
+    for selector, node_ids in vectors["cases"].items():
+        found = (await clients["viewer"].get("/v1/nodes", params={"selector": selector})).json()["items"]
+        assert [node["node_id"] for node in found] == node_ids, selector
 
 
 async def test_a_label_scope_bounds_the_fleet(clients, context, database, two_nodes):

@@ -1,21 +1,24 @@
 // @ts-check
 /** The way to the API: a session that this browser keeps, and what the views have read last. */
 
-/** @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null}} Me */
+/** @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null, node_link: string}} Me */
 
-const KEPT = "better-compute.session";
-const TIMEOUT_MS = 10_000;
+export const SESSION_KEY = "better-compute.session";
+const READ_TIMEOUT_MS = 10_000;
+// A rollout over 20,000 nodes takes a while to begin.
+const WRITE_TIMEOUT_MS = 60_000;
+const RETRY_MS = 2_000;
 
 /** Dispatches `change` when an answer came, and `ended` when the session is not valid. */
 export const news = new EventTarget();
 
 export const session = {
   get token() {
-    return localStorage.getItem(KEPT) ?? "";
+    return localStorage.getItem(SESSION_KEY) ?? "";
   },
   set token(token) {
-    if (token) localStorage.setItem(KEPT, token);
-    else localStorage.removeItem(KEPT);
+    if (token) localStorage.setItem(SESSION_KEY, token);
+    else localStorage.removeItem(SESSION_KEY);
   },
 };
 
@@ -39,14 +42,17 @@ export async function ask(path, { method = "GET", body, token = session.token, k
       method,
       headers,
       body: body === undefined ? undefined : JSON.stringify(body),
-      signal: AbortSignal.timeout(TIMEOUT_MS),
+      signal: AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
     });
   } catch {
     throw new Failure("The control plane did not answer. Try again.", 0);
   }
   if (answer.ok) return answer.status === 204 ? null : await answer.json();
   const problem = await answer.json().catch(() => ({}));
-  if (answer.status === 401 && token === session.token) news.dispatchEvent(new Event("ended"));
+  if (answer.status === 401 && token === session.token) {
+    session.token = "";
+    news.dispatchEvent(new Event("ended"));
+  }
   throw new Failure(problem.detail ?? `The control plane answered with HTTP ${answer.status}.`, answer.status);
 }
 
@@ -67,7 +73,8 @@ export function read(path, every_ms = 4_000) {
     readings.set(path, reading);
   }
   reading.used_ms = now;
-  if (!reading.asking && now - reading.asked_ms >= every_ms) refresh(path, reading);
+  const isDue = now - reading.asked_ms >= (reading.failure ? RETRY_MS : every_ms);
+  if (isDue && !reading.asking && session.token && !document.hidden) refresh(path, reading);
   return reading;
 }
 
@@ -80,6 +87,8 @@ async function refresh(path, reading) {
     reading.failure = null;
   } catch (failure) {
     reading.failure = /** @type {Failure} */ (failure);
+    // What is gone, or no longer within the token's scope, must not stay on the page.
+    if ([403, 404].includes(reading.failure.status)) reading.value = undefined;
   }
   reading.asking = false;
   news.dispatchEvent(new Event("change"));

@@ -4,12 +4,12 @@
 /** @typedef {{tag: string, props: Record<string, any>, children: any[]}} Wanted */
 
 /** `h("a", { href: "/", onclick: f }, "text")`. Properties with a meaning of their own:
- * `key`: another key makes another element; `own`: its children belong to somebody else; `mounted`: called once, with
+ * `key`: the element stays the same one wherever it stands; `style`: an object, as the policy refuses the attribute;
+ * `own`: its children belong to somebody else; `mounted`: called once, with
  * the element in its place.
  * @param {string} tag @param {Record<string, any> | null} props @param {...any} children @returns {Wanted} */
 export const h = (tag, props, ...children) => ({ tag, props: props ?? {}, children });
 
-const HTML = "http://www.w3.org/1999/xhtml";
 const MEANT = new Set(["key", "own", "mounted", "value", "checked", "indeterminate"]);
 /** The properties that an element was given last. @type {WeakMap<Node, Record<string, any>>} */
 const given = new WeakMap();
@@ -17,16 +17,31 @@ const given = new WeakMap();
 /** Make the children of `place` what is wanted. Only differences are touched, so focus, selection and scroll stay.
  * @param {Element} place @param {...any} wanted */
 export function render(place, ...wanted) {
-  const list = wanted.flat(9).filter((one) => one !== null && one !== undefined && one !== false && one !== "");
+  // What is left out keeps its place as an empty text, so that its siblings do not shift when it appears.
+  const list = wanted.flat(9).map((one) => one === false ? "" : one ?? "");
+  const keys = new Set(list.map((one) => one.props?.key)), keyed = new Map();
+  for (const child of [...place.children].filter(hasKey)) {
+    const key = given.get(child)?.key;
+    if (keys.has(key)) keyed.set(key, child);
+    else child.remove();
+  }
+  const children = place.childNodes;
   list.forEach((one, index) => {
-    const old = place.childNodes[index];
+    const key = one.props?.key, kept = keyed.get(key);
+    keyed.delete(key);
+    // Moving an element would lose its focus and scroll, so what stands in its way goes.
+    while (kept && !hasKey(children[index])) children[index].remove();
+    const old = key === undefined && !hasKey(children[index]) ? children[index] : kept;
     const made = typeof one === "object" ? element(one, old) : text(String(one), old);
-    if (!old) place.append(made);
-    else if (old !== made) old.replaceWith(made);
-    if (old !== made && one.props?.mounted) one.props.mounted(made);
+    if (old !== made) old?.remove();
+    if (children[index] !== made) place.insertBefore(made, children[index] ?? null);
+    if (old !== made) one.props?.mounted?.(made);
   });
-  while (place.childNodes.length > list.length) place.lastChild?.remove();
+  while (children.length > list.length) place.lastChild?.remove();
 }
+
+/** @param {Node} node */
+const hasKey = (node) => given.get(node)?.key !== undefined;
 
 /** @param {string} value @param {ChildNode | undefined} old */
 function text(value, old) {
@@ -37,13 +52,13 @@ function text(value, old) {
 
 /** @param {Wanted} wanted @param {any} old */
 function element({ tag, props, children }, old) {
-  const same = old?.localName === tag && given.get(old)?.key === props.key;
-  const made = same ? old : document.createElementNS(HTML, tag);
+  const made = old?.localName === tag ? old : document.createElement(tag);
   const before = given.get(made) ?? {};
   for (const name of new Set([...Object.keys(before), ...Object.keys(props)])) {
     const value = props[name];
     if (MEANT.has(name) || value === before[name]) continue;
     if (name.startsWith("on")) made[name] = value ?? null;
+    else if (name === "style") Object.assign(made.style, value);
     else if (value === undefined || value === null || value === false) made.removeAttribute(name);
     else made.setAttribute(name, value === true ? "" : value);
   }

@@ -9,6 +9,11 @@ const STALE_MS = 8_000;
 export const LOCKED = 1, REVOKED = 2, QUARANTINED = 4;
 export const AWAY = new Set(["disconnected", "unreachable"]);
 
+/** @param {FleetNode} node */
+export const flagged = ({ flags }) =>
+  [flags & LOCKED && ", locked", flags & REVOKED && ", revoked", flags & QUARANTINED && ", quarantined"].filter(Boolean)
+    .join("");
+
 export const fleet = new class extends EventTarget {
   /** @type {Map<string, FleetNode>} */
   nodes = new Map();
@@ -50,13 +55,6 @@ export const fleet = new class extends EventTarget {
     }
     this.#reading = false;
     this.dispatchEvent(new Event("change"));
-  }
-
-  /** Forget what another token was shown. */
-  clear() {
-    this.nodes.clear();
-    this.version++;
-    [this.#tag, this.#heard_ms, this.#shown_ms] = ["", 0, Date.now()];
   }
 
   get isRead() {

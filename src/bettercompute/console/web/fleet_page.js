@@ -2,22 +2,21 @@
 /** The fleet: how it stands in one sentence, what went away together, the map, and a table of every node. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { AWAY, fleet, LOCKED, QUARANTINED, REVOKED } from "./fleet.js";
+import { AWAY, fleet } from "./fleet.js";
+import { fleetTable } from "./fleet_table.js";
 import { act, asked, draw, go, want } from "./frame.js";
-import { lockDialog, unlockDialog } from "./locks.js";
+import { eventLog } from "./history_pages.js";
+import { mark, quiet, section, top } from "./lists.js";
 import { at, group, layout, paint } from "./map.js";
 import { meets, parse } from "./selector.js";
 import { clock, counted, number, utc } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
 
-const ROW_PX = 32, ROWS_DRAWN = 60, MAP_FROM = 41, MAP_SHARE = 0.4, LAST_TEXTS = 10;
+const MAP_FROM = 41, MAP_SHARE = 0.4, LAST_TEXTS = 10;
 const KEPT_TEXTS = "better-compute.texts";
 
-/** @type {Set<string>} */ const picked = new Set();
-/** @type {{key: string, falling: boolean} | null} */ let sorted = null;
-/** The ids in the table. They keep their order while somebody works in it. @type {string[]} */ let order = [];
-let ordered_for = "", current = "", pointed = "";
+let pointed = "";
 
 /** What is found by the text, counted once for each change.
  * @type {{key: string, found: FleetNode[], away: FleetNode[], together: ReturnType<typeof together>}} */
@@ -32,7 +31,6 @@ function look(text) {
   const wanted = parse(text), all = [...fleet.nodes.values()];
   const found = text.trim() ? all.filter((node) => meets(node, wanted)) : all;
   const away = found.filter((node) => AWAY.has(node.state)).sort((a, b) => b.since_ms - a.since_ms);
-  for (const id of picked) if (!fleet.nodes.has(id)) picked.delete(id);
   return view = { key, found, away, together: together(away, found) };
 }
 
@@ -52,26 +50,20 @@ export function fleetPage() {
   const text = asked("find"), { found, away, together: groups } = look(text);
   if (!fleet.isRead) return h("h1", null, "…");
   const hasMap = fleet.nodes.size >= MAP_FROM;
-  arrange(text, found);
   return [
-    h("section", { class: "top" }, h("h1", null, headline(text, found, away)), box(text)),
+    top(
+      headline(text, found, away),
+      box(text),
+      act("Add a node", { needs: "operator", whole: true }, () => go("/console/join")),
+    ),
     away.length ? h("ul", { class: "trouble" }, groups.map(groupLine), restLine(text, away, groups)) : null,
     hasMap ? mapView(text) : null,
-    fleet.nodes.size ? table(found) : emptyFleet(),
+    fleet.nodes.size
+      ? fleetTable(text, found)
+      : quiet("“Add a node” gives you a line to paste on a machine. It then appears here by itself."),
     !hasMap && fleet.nodes.size ? latest() : null,
   ];
 }
-
-const emptyFleet = () =>
-  h(
-    "p",
-    null,
-    "Make a token with ",
-    h("code", null, "better-compute token create"),
-    ", and give it to ",
-    h("code", null, "bcd join"),
-    " on a machine. It appears here by itself.",
-  );
 
 /** @param {string} text @param {FleetNode[]} found @param {FleetNode[]} away */
 function headline(text, found, away) {
@@ -84,7 +76,9 @@ function headline(text, found, away) {
       ` of ${counted(found.length, "node")} ${away.length === 1 ? "is" : "are"} away`,
     ];
   }
-  if (connected < found.length) return `${number(connected)} of ${counted(found.length, "node")} are connected`;
+  if (connected < found.length) {
+    return `${number(connected)} of ${counted(found.length, "node")} ${connected === 1 ? "is" : "are"} connected`;
+  }
   if (text.trim()) return `${total} of ${counted(fleet.nodes.size, "node")}, all connected`;
   return found.length === 1 ? "1 node is connected" : `All ${total} nodes are connected`;
 }
@@ -94,7 +88,7 @@ function box(text) {
   return [
     h("input", {
       id: "find",
-      type: "text",
+      role: "textbox",
       "aria-label": "find",
       placeholder: "Name, address, or gpu=h100,site!=ams1",
       list: "texts",
@@ -124,7 +118,7 @@ function groupLine({ text, nodes, size }) {
   return h(
     "li",
     null,
-    h("i", { class: nodes[0].state }),
+    mark(nodes[0].state),
     h("a", { href: `/console/?find=${encodeURIComponent(text)}` }, text.replaceAll(/[^,=]+=/g, "").replace(",", " · ")),
     nodes.length === size ? ` all ${size} nodes` : ` ${nodes.length} of ${size} nodes`,
     h("span", { title: utc(since) }, `since ${clock(since)}`),
@@ -142,7 +136,7 @@ function restLine(text, away, groups) {
   return h(
     "li",
     null,
-    h("i", { class: others[0].state }),
+    mark(others[0].state),
     h("a", { href: `/console/?find=${encodeURIComponent(find)}` }, name),
     h("span", { title: utc(others[0].since_ms) }, `the latest since ${clock(others[0].since_ms)}`),
   );
@@ -161,7 +155,7 @@ function mapView(text) {
   };
   return h(
     "div",
-    { class: "map" },
+    { key: "map", class: "map" },
     h("canvas", {
       own: true,
       role: "img",
@@ -194,233 +188,7 @@ function paintMap(text) {
   paint(canvas, drawn, text.trim() ? (node) => meets(node, wanted) : null);
 }
 
-/** Order the table, unless somebody works in it. @param {string} text @param {FleetNode[]} found */
-function arrange(text, found) {
-  const key = `${text} ${fleet.nodes.size} ${sorted?.key} ${sorted?.falling}`;
-  const isUsed = picked.size > 0 || document.querySelector(".table:hover, .table:focus-within") !== null;
-  if (key === ordered_for && (isUsed || view.key === ordered_view)) return;
-  [ordered_for, ordered_view] = [key, view.key];
-  const away = (/** @type {FleetNode} */ node) => Number(AWAY.has(node.state));
-  const byName = (/** @type {FleetNode} */ a, /** @type {FleetNode} */ b) => a.id < b.id ? -1 : 1;
-  let rows;
-  if (sorted) {
-    const { key: column, falling } = sorted, compare = new Intl.Collator("en", { numeric: true }).compare;
-    const keyed = found.map((node) => /** @type {[string, FleetNode]} */ ([sortText(node, column), node]));
-    rows = keyed.sort((a, b) => (falling ? -1 : 1) * compare(a[0], b[0]) || byName(a[1], b[1])).map((one) => one[1]);
-  } else {
-    rows = found.toSorted((a, b) => away(b) - away(a) || away(a) && b.since_ms - a.since_ms || byName(a, b));
-  }
-  order = rows.map((node) => node.id);
-}
-let ordered_view = "";
-
-/** The columns after the state: fixed ones, and the labels that most nodes have, or those of the address. */
-function columns() {
-  const named = asked("columns").split(",").map((one) => one.trim()).filter(Boolean);
-  if (named.length) return named;
-  /** @type {Map<Record<string, string>, number>} */ const sets = new Map();
-  for (const { labels } of fleet.nodes.values()) sets.set(labels, (sets.get(labels) ?? 0) + 1);
-  /** @type {Map<string, number>} */ const counts = new Map();
-  for (const [labels, nodes] of sets) {
-    for (const key in labels) if (!key.startsWith("bc.dev/")) counts.set(key, (counts.get(key) ?? 0) + nodes);
-  }
-  const labels = [...counts].sort((a, b) => b[1] - a[1] || (a[0] < b[0] ? -1 : 1)).slice(0, 3).map(([key]) => key);
-  return ["site", "hardware", "system", ...labels];
-}
-
-/** @param {FleetNode} node @param {string} column */
-function cell(node, column) {
-  const own = (/** @type {string} */ name) => node.labels[`bc.dev/${name}`];
-  if (column === "hardware") {
-    return [
-      own("cpus") && counted(Number(own("cpus")), "CPU"),
-      own("memory-gib") && `${number(Number(own("memory-gib")))} GiB`,
-      own("gpus") && counted(Number(own("gpus")), "GPU"),
-    ].filter(Boolean).join(", ");
-  }
-  if (column === "system") return own("os") ?? "";
-  return column === "site" || column === "role" || column === "address" ? node[column] : node.labels[column] ?? "";
-}
-
-/** @param {FleetNode} node @param {string} column */
-const sortText = (node, column) =>
-  column === "node"
-    ? node.id
-    : column === "state"
-    ? node.state
-    : column === "since"
-    ? String(node.since_ms)
-    : cell(node, column);
-
-/** @param {FleetNode[]} found */
-function table(found) {
-  const place = document.querySelector(".table"), names = columns();
-  const first = Math.max(0, Math.min(Math.floor((place?.scrollTop ?? 0) / ROW_PX) - 10, order.length - ROWS_DRAWN));
-  const rows = order.slice(first, first + ROWS_DRAWN).map((id) => fleet.nodes.get(id)).filter((node) =>
-    node !== undefined
-  );
-  const all = found.length > 0 && found.every((node) => picked.has(node.id));
-  const heads = ["node", "state", "since", ...names];
-  return h(
-    "div",
-    { class: "table", onscroll: draw },
-    h(
-      "table",
-      { role: "grid", "aria-label": "nodes", "aria-rowcount": order.length + 1 },
-      h(
-        "thead",
-        null,
-        h(
-          "tr",
-          null,
-          h(
-            "th",
-            { class: "pick" },
-            h("input", {
-              type: "checkbox",
-              "aria-label": "select all that were found",
-              checked: all,
-              indeterminate: picked.size > 0 && !all,
-              onclick: () => {
-                if (all) picked.clear();
-                else for (const node of found) picked.add(node.id);
-                draw();
-              },
-            }),
-          ),
-          picked.size
-            ? h("th", { key: "acts", colspan: heads.length }, acts())
-            : heads.map((name) => h("th", { key: name, "aria-sort": direction(name) }, head(name))),
-        ),
-      ),
-      h(
-        "tbody",
-        null,
-        h("tr", { key: "before", class: "space", "aria-hidden": "true" }, h("td", { height: first * ROW_PX })),
-        rows.map((node, index) => row(node, first + index + 2, names)),
-        h(
-          "tr",
-          { key: "after", class: "space", "aria-hidden": "true" },
-          h("td", { height: Math.max(0, order.length - first - ROWS_DRAWN) * ROW_PX }),
-        ),
-      ),
-    ),
-  );
-}
-
-/** @param {string} name */
-const direction = (name) => sorted?.key !== name ? null : sorted.falling ? "descending" : "ascending";
-
-/** @param {string} name */
-function head(name) {
-  const onclick = () => {
-    if (sorted?.key !== name) sorted = { key: name, falling: false };
-    else sorted = sorted.falling ? null : { key: name, falling: true };
-    draw();
-  };
-  const arrow = sorted?.key !== name ? "" : sorted.falling ? " ↓" : " ↑";
-  return h("button", { type: "button", class: "head", onclick }, name + arrow);
-}
-
-function acts() {
-  const ids = [...picked], locked = ids.filter((id) => (fleet.nodes.get(id)?.flags ?? 0) & LOCKED);
-  return h(
-    "span",
-    { class: "acts" },
-    h("b", null, `${number(ids.length)} selected`),
-    act("Lock…", { needs: "operator", onclick: () => lockDialog(ids) }),
-    locked.length ? act("Unlock…", { needs: "operator", onclick: () => unlockDialog(locked) }) : null,
-    h("button", {
-      type: "button",
-      onclick: () => {
-        picked.clear();
-        draw();
-      },
-    }, "Clear"),
-  );
-}
-
-/** @param {FleetNode} node */
-export const marks = ({ flags }) =>
-  [flags & LOCKED && "locked", flags & REVOKED && "revoked", flags & QUARANTINED && "quarantined"].filter(Boolean).join(
-    ", ",
-  );
-
-/** @param {FleetNode} node @param {number} index @param {string[]} names */
-function row(node, index, names) {
-  const isAway = AWAY.has(node.state), mark = marks(node);
-  return h(
-    "tr",
-    { "aria-rowindex": index, class: picked.has(node.id) ? "picked" : null },
-    h(
-      "td",
-      { class: "pick" },
-      h("input", {
-        type: "checkbox",
-        "aria-label": `select ${node.id}`,
-        checked: picked.has(node.id),
-        onclick: () => pick(node.id),
-      }),
-    ),
-    h("td", null, h("a", { href: `/console/nodes/${node.id}` }, node.id)),
-    h(
-      "td",
-      { class: isAway ? null : "quiet" },
-      isAway ? h("i", { class: node.state }) : null,
-      node.state,
-      mark && `, ${mark}`,
-    ),
-    h("td", { class: "quiet", title: utc(node.since_ms) }, clock(node.since_ms)),
-    names.map((name) => h("td", { class: "quiet" }, cell(node, name))),
-  );
-}
-
-/** @param {string} id */
-function pick(id) {
-  if (!picked.delete(id)) picked.add(id);
-  draw();
-}
-
-/** Arrows move, Enter opens, x selects. @param {KeyboardEvent} event */
-export function tableKeys(event) {
-  const place = document.querySelector(".table");
-  if (!place || !order.length) return;
-  const page = Math.max(1, Math.floor(place.clientHeight / ROW_PX) - 2);
-  const moves = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity };
-  const by = /** @type {Record<string, number>} */ (moves)[event.key];
-  current = document.activeElement?.closest("tr")?.querySelector("a")?.textContent ?? current;
-  if (event.key === "x" && order.includes(current)) pick(current);
-  if (by === undefined) return;
-  event.preventDefault();
-  const index = Math.max(0, Math.min(order.length - 1, order.indexOf(current) + by));
-  current = order[index];
-  // The head covers the first row of what is scrolled.
-  const top = index * ROW_PX, bottom = top + 2 * ROW_PX + 4;
-  if (top < place.scrollTop) place.scrollTop = top;
-  else if (bottom > place.scrollTop + place.clientHeight) place.scrollTop = bottom - place.clientHeight;
-  draw();
-  // After the rows are there.
-  queueMicrotask(() => {
-    for (const link of place.querySelectorAll("a")) {
-      if (link.textContent === current) link.focus({ preventScroll: true });
-    }
-  });
-}
-
 function latest() {
-  const items = read("/v1/events?newest_first=true&limit=12").value?.items ?? [];
-  return items.length
-    ? h(
-      "section",
-      { class: "latest" },
-      h("h2", null, "Latest events"),
-      h(
-        "ol",
-        null,
-        items.map((/** @type {any} */ one) =>
-          h("li", null, h("time", { title: utc(one.at) }, clock(one.at)), one.text)
-        ),
-      ),
-    )
-    : null;
+  const events = read("/v1/events?newest_first=true&limit=12").value?.items ?? [];
+  return events.length > 0 && section("Latest events", eventLog(events));
 }

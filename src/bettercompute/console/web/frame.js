@@ -1,15 +1,15 @@
 // @ts-check
-/** What every view needs: who looks, where they are, buttons that know who may press them, and one dialog. */
-import { ask, news, reread } from "./api.js";
+/** What every view needs: who looks, where they are, and buttons that know who may press them. */
+import { news } from "./api.js";
 import { h } from "./dom.js";
 
 /** @typedef {import("./api.js").Me} Me */
 
-const ROLES = ["viewer", "operator", "admin"];
+export const ROLES = ["viewer", "operator", "admin"];
+export const LOGINS = ["none", "user", "root"];
 
 export const frame = {
   /** @type {Me | null} */ me: null,
-  /** @type {{title: string, content: () => any, error: string, busy: boolean} | null} */ dialog: null,
 };
 
 export const draw = () => news.dispatchEvent(new Event("change"));
@@ -40,115 +40,22 @@ export function want(wanted) {
   draw();
 }
 
-/** Why the token may not do this, or "". @param {string} role */
-export function refusal(role) {
-  const own = ROLES.indexOf(frame.me?.role ?? "");
-  return own >= ROLES.indexOf(role) ? "" : `This needs the role ${role}. Your token is ${frame.me?.role}.`;
-}
+/** `needs`: a role. `login`: as whom programs run. `whole`: closed to a token with a label scope.
+ * @typedef {{needs?: string, login?: string, whole?: boolean}} Right */
 
-/** A button for a change. Without the role for it, it is disabled and says why.
- * @param {string} name @param {{needs: string, onclick: () => void, disabled?: boolean}} act */
-export function act(name, { needs, onclick, disabled = false }) {
-  const why = refusal(needs);
-  return h("button", { type: "button", onclick, disabled: disabled || why !== "", title: why || null }, name);
-}
-
-/** @param {string} title @param {() => any} content what is in it; it is drawn again after each change */
-export function openDialog(title, content) {
-  frame.dialog = { title, content, error: "", busy: false };
-  draw();
-}
-
-export function closeDialog() {
-  frame.dialog = null;
-  draw();
-}
-
-/** Do what the dialog is for. It closes if that succeeds, and says why if not.
- * @param {() => Promise<unknown>} work */
-export async function settle(work) {
-  const dialog = frame.dialog;
-  if (!dialog || dialog.busy) return;
-  [dialog.busy, dialog.error] = [true, ""];
-  draw();
-  try {
-    await work();
-    if (frame.dialog === dialog) frame.dialog = null;
-  } catch (error) {
-    dialog.error = /** @type {Error} */ (error).message;
+/** Why the token may not do this, or "". @param {Right} right */
+export function refusal({ needs = "viewer", login = "none", whole = false }) {
+  const me = /** @type {Me} */ (frame.me);
+  if (ROLES.indexOf(me.role) < ROLES.indexOf(needs)) return `This needs the role ${needs}. Your token is ${me.role}.`;
+  if (LOGINS.indexOf(me.login) < LOGINS.indexOf(login)) {
+    return `This needs the login ${login}. Your token has ${me.login}.`;
   }
-  dialog.busy = false;
-  reread();
+  return whole && me.labels ? "This needs a token for all nodes. Yours has a label scope." : "";
 }
 
-export function dialogView() {
-  const dialog = frame.dialog;
-  if (!dialog) return null;
-  return h(
-    "dialog",
-    {
-      "aria-label": dialog.title,
-      mounted: (/** @type {HTMLDialogElement} */ element) => element.showModal(),
-      onclose: () => frame.dialog === dialog && closeDialog(),
-    },
-    h("h2", null, dialog.title),
-    dialog.content(),
-    dialog.error ? h("p", { role: "alert" }, dialog.error) : null,
-  );
+/** A button for a change. Without the right to it, it is disabled and says why.
+ * @param {string} name @param {Right} right @param {() => unknown} onclick */
+export function act(name, right, onclick) {
+  const why = refusal(right);
+  return h("button", { type: "button", onclick, disabled: why !== "", title: why || null }, name);
 }
-
-/** The last row of a dialog. @param {string} name of what it does @param {boolean} [disabled] */
-export function dialogButtons(name, disabled = false) {
-  const busy = frame.dialog?.busy ?? false;
-  return h(
-    "div",
-    { class: "buttons" },
-    h("button", { type: "button", onclick: closeDialog }, "Cancel"),
-    h("button", { class: "main", disabled: disabled || busy }, busy ? "…" : name),
-  );
-}
-
-const AT_ONCE = 8;
-
-/** Ask the same of many nodes, a few at a time. Throws one error that names those that failed.
- * @param {string[]} ids @param {(id: string) => [string, {method: string, body?: any}]} request */
-export async function each(ids, request) {
-  const left = [...ids];
-  /** @type {string[]} */ const failed = [];
-  await Promise.all(Array.from({ length: AT_ONCE }, async () => {
-    for (let id = left.shift(); id !== undefined; id = left.shift()) {
-      try {
-        await ask(...request(id));
-      } catch (error) {
-        failed.push(`${id}: ${/** @type {Error} */ (error).message}`);
-      }
-    }
-  }));
-  if (failed.length) {
-    const more = failed.length > 3 ? `, and ${failed.length - 3} more` : "";
-    throw new Error(`${ids.length - failed.length} of ${ids.length} done. ${failed.slice(0, 3).join("; ")}${more}`);
-  }
-}
-
-/** Copy a text. Browsers allow it only over HTTPS and on loopback; elsewhere the text is selected for the keyboard.
- * @param {string} text @param {Element | null} shown the element that shows it */
-export async function copy(text, shown) {
-  try {
-    await navigator.clipboard.writeText(text);
-  } catch {
-    if (shown) getSelection()?.selectAllChildren(shown);
-  }
-}
-
-/** A box for a text of `held`. @param {any} held @param {string} name @param {Record<string, any>} [props] */
-export const field = (held, name, props = {}) =>
-  h("input", {
-    value: held[name],
-    oninput: (/** @type {any} */ event) => {
-      held[name] = event.target.value;
-      draw();
-    },
-    spellcheck: "false",
-    autocomplete: "off",
-    ...props,
-  });

@@ -1,45 +1,159 @@
 // @ts-check
-/** Lists that views share: pages, the newest first, and entries that open on a click. */
+/** The parts that views share: headlines, tabs, tables, pages of lists, and entries that open on a click. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked, draw } from "./frame.js";
+import { clock, number, utc } from "./words.js";
 
-/** @param {string} path @param {(item: any) => any} line @param {string} empty what to say if there is nothing */
-export function pages(path, line, empty) {
-  const after = asked("after"), mark = path.includes("?") ? "&" : "?";
-  const { value, failure } = read(after ? `${path}${mark}after=${encodeURIComponent(after)}` : path);
-  if (!value) return h("p", { class: "quiet" }, failure?.message ?? "…");
+const NAMES_MAX = 20;
+
+/** @param {any} headline @param {...any} controls */
+export const top = (headline, ...controls) =>
+  h("section", { key: "top", class: "top" }, h("h1", null, headline), controls);
+
+/** @param {string} title @param {...any} content */
+export const section = (title, ...content) =>
+  h("section", { key: title, class: "part" }, h("h2", null, title), content);
+
+/** @param {...any} words */
+export const quiet = (...words) => h("p", { class: "quiet" }, words);
+
+/** What stands in for an answer that has not come. @param {import("./api.js").Reading} reading */
+export const missing = ({ failure }) =>
+  failure ? quiet(failure.message) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
+
+/** @param {number | string | null} moment */
+export const time = (moment) => moment ? h("time", { title: utc(moment) }, clock(moment)) : null;
+
+/** @param {string} text */
+export const pre = (text) => h("pre", { tabindex: 0 }, text);
+
+/** @param {any} value */
+export const json = (value) => pre(JSON.stringify(value, null, 2));
+
+/** @type {Record<string, string>} */
+const MARKS = {
+  failed: "red",
+  halted: "red",
+  rejected: "red",
+  unreachable: "red",
+  lost: "red",
+  disconnected: "amber",
+  draining: "amber",
+  expired: "amber",
+  paused: "amber",
+  warning: "amber",
+};
+
+/** The mark of a state that needs attention. @param {string} state */
+export const mark = (state) => MARKS[state] ? h("i", { class: MARKS[state] }) : null;
+
+/** @param {string} state */
+export const marked = (state) => h("span", { class: "state" }, mark(state), state);
+
+/** @param {string} id */
+export const nodeLink = (id) => h("a", { class: "link", href: `/console/nodes/${id}` }, id);
+
+/** @param {string[]} ids */
+export const nodeLinks = (ids) => [
+  ids.slice(0, NAMES_MAX).map((id, index) => [index > 0 && ", ", nodeLink(id)]),
+  ids.length > NAMES_MAX && ` and ${number(ids.length - NAMES_MAX)} more`,
+];
+
+/** Names with their values; empty ones are left out. @param {Record<string, any>} values */
+export const facts = (values) =>
+  h(
+    "dl",
+    null,
+    Object.entries(values).filter(([, value]) => value).map((
+      [name, value],
+    ) => [h("dt", null, name), h("dd", null, value)]),
+  );
+
+/** Tabs, of which the address names one. @param {Record<string, () => any>} contents by title */
+export function tabs(contents, first = Object.keys(contents)[0]) {
+  const slug = (/** @type {string} */ title) => title.toLowerCase().replace(" ", "-");
+  const titles = Object.keys(contents), current = titles.find((title) => slug(title) === asked("tab")) ?? first;
   return [
-    value.items.length ? h("ol", { class: "list" }, value.items.map(line)) : h("p", { class: "quiet" }, empty),
     h(
-      "p",
-      { class: "pages" },
-      after ? h("a", { href: address({ after: "" }) }, "Newest") : null,
-      value.next ? h("a", { href: address({ after: value.next }) }, "Older") : null,
+      "nav",
+      { key: "tabs", class: "tabs", "aria-label": "tabs" },
+      titles.map((title) =>
+        h("a", { href: address({ tab: slug(title), after: "" }), "aria-current": title === current && "true" }, title)
+      ),
     ),
+    h("div", { key: current, class: "part" }, contents[current]()),
   ];
 }
+
+/** A column named "" holds buttons. A row is known by its field `key`, so that a focused button stays with its item.
+ * @param {any[]} items @param {string} key @param {Record<string, (item: any) => any>} columns */
+export const table = (items, key, columns) =>
+  h(
+    "table",
+    { class: "plain" },
+    h("thead", null, h("tr", null, Object.keys(columns).map((name) => h("th", null, name)))),
+    h(
+      "tbody",
+      null,
+      items.map((item) =>
+        h(
+          "tr",
+          { key: item[key] },
+          Object.entries(columns).map(([name, cell]) => h("td", { class: !name && "end" }, cell(item))),
+        )
+      ),
+    ),
+  );
+
+/** Things that happened. @param {any[]} items @param {(item: any) => {key: any, at: string, line: any}} entry */
+export const log = (items, entry) =>
+  h("ol", null, items.map(entry).map(({ key, at, line }) => h("li", { key }, time(at), line)));
+
+/** A path with a query; empty values are left out. @param {string} path @param {Record<string, string>} values */
+export function query(path, values) {
+  const text = new URLSearchParams(Object.entries(values).filter(([, value]) => value)).toString();
+  return text ? `${path}${path.includes("?") ? "&" : "?"}${text}` : path;
+}
+
+const PAGE_ROWS = 100;
+
+/** The page of a list that the address names. Lists that the API answers whole are cut here.
+ * @param {string} path @param {any} empty what to say if there is nothing @param {(items: any[]) => any} view */
+export function pages(path, empty, view, { whole = false } = {}) {
+  const after = asked("after"), reading = read(whole ? path : query(path, { after })), { value } = reading;
+  if (!value) return missing(reading);
+  const end = Number(after) + PAGE_ROWS;
+  const { items, next } = whole ? { items: value.slice(Number(after), end), next: value.length > end && end } : value;
+  return [items.length ? view(items) : quiet(next ? "Nothing on this page." : empty), pageLinks(next)];
+}
+
+/** @param {string | number | null | false} next */
+export const pageLinks = (next) =>
+  (asked("after") || next) &&
+  h(
+    "p",
+    { class: "pages" },
+    asked("after") && h("a", { class: "button", href: address({ after: "" }) }, "First page"),
+    next && h("a", { class: "button", href: address({ after: next }) }, "Next page"),
+  );
 
 /** @type {Set<string>} */
 const open = new Set();
 
 /** A sentence with more behind it, which is made only while it is shown.
  * @param {string} key @param {any} sentence @param {() => any} content */
-export const opened = (key, sentence, content) =>
-  h(
+export function opened(key, sentence, content) {
+  /** @param {Event} event */
+  const onclick = (event) => {
+    event.preventDefault();
+    if (!open.delete(key)) open.add(key);
+    draw();
+  };
+  return h(
     "details",
-    {
-      open: open.has(key),
-      ontoggle: (/** @type {any} */ event) => {
-        if (event.target.open === open.has(key)) return;
-        if (event.target.open) open.add(key);
-        else open.delete(key);
-        draw();
-      },
-    },
-    h("summary", null, sentence),
-    open.has(key) ? content() : null,
+    { open: open.has(key) },
+    h("summary", { onclick }, sentence),
+    open.has(key) && h("div", { class: "part" }, content()),
   );
-
-/** @param {any} value */
-export const json = (value) => h("pre", null, JSON.stringify(value, null, 2));
+}

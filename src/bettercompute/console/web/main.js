@@ -1,73 +1,91 @@
 // @ts-check
 /** The frame around the views: where we are, whether the connection is good, and who is signed in. */
-import { ask, news, session } from "./api.js";
+import { ask, news, reread, session, SESSION_KEY } from "./api.js";
+import { approvalsPage } from "./approvals_page.js";
+import { closeDialog, dialogView, openDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { fleet } from "./fleet.js";
-import { fleetPage, tableKeys } from "./fleet_page.js";
-import { dialogView, draw, frame, go, openDialog } from "./frame.js";
+import { fleetPage } from "./fleet_page.js";
+import { tableKeys } from "./fleet_table.js";
+import { draw, frame, go, refusal } from "./frame.js";
+import { healthPage } from "./health_page.js";
+import { auditPage, eventsPage } from "./history_pages.js";
+import { joinPage } from "./join_page.js";
+import { facts, quiet, top } from "./lists.js";
 import { nodePage } from "./node_page.js";
+import { runPage } from "./run_page.js";
+import { runsPage } from "./runs_page.js";
+import { settingsPage } from "./settings_page.js";
 import { signIn, signInView, signOut, takeTokenFromAddress } from "./sign_in.js";
-import { clock } from "./words.js";
+import { clock, labelled } from "./words.js";
 
-/** By the first part of the address below /console/. `scoped`: a token with a label scope may see it.
- * @type {Record<string, {name: string, scoped: boolean, page: () => any}>} */
-const VIEWS = {
-  "": { name: "Fleet", scoped: true, page: fleetPage },
+/** `whole`: closed to a token with a label scope. `below`: it is not in the bar, but belongs to this view.
+ * @typedef {{name: string, page: (id: string) => any, whole?: boolean, below?: string}} View */
+
+/** By the address below /console/. @type {Map<string, View>} */
+const VIEWS = new Map(Object.entries({
+  "": { name: "Fleet", page: fleetPage },
+  "nodes/ID": { name: "", page: nodePage, below: "" },
+  join: { name: "Add a node", page: joinPage, whole: true, below: "" },
+  runs: { name: "Runs", page: runsPage },
+  "runs/ID": { name: "Run", page: runPage, below: "runs" },
+  approvals: { name: "Approvals", page: approvalsPage, whole: true },
+  events: { name: "Events", page: eventsPage },
+  health: { name: "Health", page: healthPage, whole: true },
+  audit: { name: "Audit", page: auditPage, whole: true },
+  settings: { name: "Settings", page: settingsPage, whole: true },
+}));
+/** @type {View} */
+const UNKNOWN = { name: "Not found", page: () => top("There is no such page") };
+
+const KEYS = {
+  "/": "go to the box; Enter goes on to the first node",
+  "↑ ↓ Page Home End": "move in the table",
+  Enter: "open the node",
+  x: "select the node",
+  Esc: "leave the box, or close a dialog",
 };
-
-const KEYS = [
-  ["/", "find a node; Enter goes to the first"],
-  ["↑ ↓ Page Home End", "move in the table"],
-  ["Enter", "open the node"],
-  ["x", "select the node"],
-  ["Esc", "leave the box"],
-];
 const WARN_MS = 600_000;
 
-let hasEnded = false, isDrawing = false, first_release = "";
+let hasEnded = false, isDrawing = false, firstRelease = "", firstName = "";
 
 function paint() {
   isDrawing = false;
-  const [, , here, name] = location.pathname.split("/").map(decodeURIComponent);
-  const { me } = frame, isNode = here === "nodes" && name, view = VIEWS[here ?? ""];
-  first_release ||= fleet.release;
-  document.title = `${isNode ? name : view?.name ?? "Fleet"} · better-compute`;
+  const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
+  const { me } = frame, view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
+  firstRelease ||= fleet.release;
+  document.title = `${view.name || id} · better-compute`;
   render(
     document.body,
     h(
       "header",
       null,
       h("a", { class: "brand", href: "/console/" }, "better-compute"),
-      h(
-        "nav",
-        { "aria-label": "views" },
-        me &&
-          Object.entries(VIEWS).filter(([, { scoped }]) => scoped || !me.labels).map(([path, { name }]) =>
-            h("a", { href: `/console/${path}`, "aria-current": (isNode ? "" : here) === path ? "page" : null }, name)
-          ),
-      ),
-      isSecureContext ? null : h("span", { class: "alarm" }, "not encrypted"),
-      fleet.release !== first_release
-        ? h("button", { type: "button", onclick: () => location.reload() }, `Reload for version ${fleet.release}`)
-        : null,
-      me ? [connection(), ending(me), who(me)] : null,
+      h("nav", { "aria-label": "views" }, me && links(view.below ?? here)),
+      !isSecureContext && h("span", { class: "alarm" }, "not encrypted"),
+      fleet.release !== firstRelease &&
+        h("button", { onclick: () => location.reload() }, `Reload for version ${fleet.release}`),
+      me && [connection(), ending(me), who(me)],
     ),
     h(
       "main",
-      { key: `${here}/${name}`, class: fleet.age_s && !hasEnded ? "old" : null, inert: hasEnded },
-      !me ? signInView(start) : isNode ? nodePage(name) : view ? view.page() : h("h1", null, "There is no such page"),
+      { key: `${here}/${id}`, class: me && fleet.age_s > 0 && "old", inert: hasEnded },
+      !me ? signInView(start) : refusal(view) ? [top(view.name), quiet(refusal(view))] : view.page(id),
     ),
-    hasEnded && me ? h("div", { class: "over" }, signInView(start)) : dialogView(),
+    hasEnded ? h("div", { class: "over" }, signInView(start)) : dialogView(),
   );
 }
 
+/** @param {string} current */
+const links = (current) =>
+  [...VIEWS].filter(([, view]) => view.below === undefined && !refusal(view)).map(([path, { name }]) =>
+    h("a", { href: `/console/${path}`, "aria-current": path === current && "page" }, name)
+  );
+
 function connection() {
   const { age_s } = fleet;
-  return h(
-    "span",
-    { role: "status", class: age_s ? "alarm" : "quiet" },
-    age_s ? `no connection: this is ${age_s} s old` : fleet.isRead ? "live" : "…",
-  );
+  const trouble = hasEnded ? "signed out" : age_s && `no connection: this is ${age_s} s old`;
+  return h("span", { role: "status", class: trouble ? "alarm" : "quiet" }, trouble || (fleet.isRead ? "live" : "…"));
 }
 
 /** @param {import("./api.js").Me} me */
@@ -80,7 +98,7 @@ function ending(me) {
 
 /** @param {import("./api.js").Me} me */
 function who(me) {
-  const scope = me.labels ? `, nodes with ${Object.entries(me.labels).map((one) => one.join("=")).join(",")}` : "";
+  const scope = me.labels ? `, nodes with ${labelled(me.labels)}` : "";
   return [
     h("span", { class: "quiet", title: `${me.role}${scope}` }, me.name),
     h("button", { type: "button", class: "head", onclick: signOut }, "Sign out"),
@@ -95,10 +113,18 @@ function drawSoon() {
 }
 
 /** Begin, or go on, with a session. */
-function start() {
+async function start() {
+  firstName ||= frame.me?.name ?? "";
+  // Nothing that one token was shown may stay for another.
+  if (frame.me && frame.me.name !== firstName) return location.reload();
+  await fleet.read();
   hasEnded = false;
-  fleet.clear();
-  fleet.read();
+  reread();
+}
+
+function end() {
+  hasEnded = frame.me !== null;
+  draw();
 }
 
 document.addEventListener("click", (event) => {
@@ -110,24 +136,31 @@ document.addEventListener("click", (event) => {
 });
 document.addEventListener("keydown", (event) => {
   const element = /** @type {HTMLElement} */ (event.target);
-  if (event.ctrlKey || event.metaKey || event.altKey || frame.dialog) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || element.closest("dialog")) return;
   if (event.key === "Escape") element.blur();
   if (element.matches("input:not([type=checkbox]), textarea, select")) {
-    if (element.id === "find" && event.key === "Enter") tableKeys(new KeyboardEvent("keydown", { key: "Home" }));
+    if (element.id !== "find" || event.key !== "Enter") return;
+    event.preventDefault();
+    tableKeys(new KeyboardEvent("keydown", { key: "Home" }));
   } else if (event.key === "/") {
     event.preventDefault();
-    document.getElementById("find")?.focus();
+    /** @type {HTMLElement | null} */ (document.querySelector(".top input"))?.focus();
   } else if (event.key === "?") {
-    openDialog("Keys", () => h("dl", null, KEYS.map(([key, does]) => [h("dt", null, key), h("dd", null, does)])));
+    openDialog("Keys", () => facts(KEYS));
   } else tableKeys(event);
 });
-addEventListener("popstate", draw);
+addEventListener("popstate", closeDialog);
 addEventListener("resize", draw);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
 news.addEventListener("change", drawSoon);
-news.addEventListener("ended", () => {
-  hasEnded = frame.me !== null;
-  draw();
+news.addEventListener("ended", end);
+// Tabs share the session, so signing in or out in one does it in all.
+addEventListener("storage", async ({ key, newValue }) => {
+  if (key !== SESSION_KEY) return;
+  const me = newValue && await ask("/v1/me").catch(() => null);
+  if (!me) return end();
+  frame.me = me;
+  start();
 });
 fleet.addEventListener("change", drawSoon);
 // Ages grow without any news.
@@ -136,5 +169,6 @@ setInterval(() => document.hidden || draw(), 1_000);
 const given = takeTokenFromAddress();
 if (session.token) frame.me = await ask("/v1/me").catch(() => null);
 if (!frame.me && given) await signIn(given);
+firstName = frame.me?.name ?? "";
 draw();
 await fleet.follow(() => frame.me !== null && !hasEnded);

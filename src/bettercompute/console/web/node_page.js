@@ -1,62 +1,66 @@
 // @ts-check
 /** One node: what it is, what is wrong with it, and what happened to it. */
 import { read } from "./api.js";
+import { commandLog } from "./commands.js";
 import { h } from "./dom.js";
-import { AWAY, fleet, LOCKED } from "./fleet.js";
-import { marks } from "./fleet_page.js";
-import { act, asked, want } from "./frame.js";
-import { json, opened, pages } from "./lists.js";
-import { lockDialog, unlockDialog } from "./locks.js";
-import { clock, counted, number, size, utc } from "./words.js";
+import { flagged, fleet } from "./fleet.js";
+import { act, frame } from "./frame.js";
+import { facts, json, log, mark, missing, opened, pages, quiet, table, tabs, time, top } from "./lists.js";
+import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
+import { runDialog } from "./run_dialog.js";
+import { specEditor } from "./spec_editor.js";
+import { clock, counted, number, size } from "./words.js";
 
-const TABS = ["timeline", "commands", "inventory", "spec"];
+/** For the conditions whose message has no cure; docs/daemon.md lists them. */
+const CURES = new Map(Object.entries({
+  JournalFull: "Free space on its disk.",
+  JournalDiskFull: "Free space on its disk.",
+  JournalReplaced: "Check its disk.",
+  StateInMemory: "Move its state folder to a disk, or set volatile_state = true.",
+  HostClockOff: "Set its clock.",
+  ClockUnconfirmed: "Set its clock, or run bcd clock reset.",
+  NeedsRejoin: "Run bcd rejoin with a new token.",
+  IdentityRevoked: "Run bcd rejoin with a new token.",
+}));
 
 /** @param {string} id */
 export function nodePage(id) {
-  const node = fleet.nodes.get(id), { value: detail, failure } = read(`/v1/nodes/${encodeURIComponent(id)}`);
-  if (!node) {
-    const why = !fleet.isRead ? "…" : failure?.status === 403 ? failure.message : `There is no node ${id}`;
-    return h("h1", null, why);
-  }
-  const mark = marks(node), tab = TABS.includes(asked("tab")) ? asked("tab") : TABS[0];
+  const node = fleet.nodes.get(id), reading = read(`/v1/nodes/${id}`), detail = reading.value;
+  if (!node || !detail) return [top(h("b", null, id)), missing(reading)];
   return [
-    h(
-      "section",
-      { class: "top" },
-      h(
-        "h1",
-        null,
-        AWAY.has(node.state) ? h("i", { class: node.state }) : null,
-        h("b", null, id),
-        ` ${node.state} since ${clock(node.since_ms)}${mark && `, ${mark}`}`,
-      ),
-      node.flags & LOCKED
-        ? act("Unlock…", { needs: "operator", onclick: () => unlockDialog([id]) })
-        : act("Lock…", { needs: "operator", onclick: () => lockDialog([id]) }),
+    top(
+      [mark(node.state), h("b", null, id), ` ${node.state} since ${clock(node.since_ms)}${flagged(node)}`],
+      acts(node, detail),
     ),
-    detail ? [notes(detail), facts(detail)] : null,
-    h(
-      "nav",
-      { class: "tabs", "aria-label": "about this node" },
-      TABS.map((name) =>
-        h("button", {
-          type: "button",
-          class: "head",
-          "aria-current": name === tab ? "true" : null,
-          onclick: () => want({ tab: name === TABS[0] ? "" : name }),
-        }, name[0].toUpperCase() + name.slice(1))
-      ),
-    ),
+    notes(detail),
+    overview(detail),
+    tabs({
+      Timeline: () => timeline(id),
+      Commands: () => commands(id),
+      Inventory: () => inventory(detail),
+      Spec: () => specEditor(id),
+      Certificates: () => certificates(id),
+    }),
+  ];
+}
+
+/** @param {import("./fleet.js").FleetNode} node @param {any} detail */
+function acts(node, detail) {
+  const { id } = node, operator = { needs: "operator" }, dashboard = frame.me?.node_link.replaceAll("{node}", id);
+  return [
+    dashboard && h("a", { class: "button", href: dashboard, target: "_blank" }, "Dashboard"),
+    terminalLink(node, "Terminal"),
+    terminalLink(node, "Logs"),
+    act("Run…", operator, () => runDialog([id])),
+    act("Reboot…", operator, () => runDialog([id], { kind: "node.reboot" })),
+    detail.lock ? act("Unlock…", operator, () => unlockDialog([id])) : act("Lock…", operator, () => lockDialog([id])),
+    h("button", { popovertarget: "more" }, "More"),
     h(
       "div",
-      { key: `${id} ${tab}`, class: "scroll" },
-      tab === "timeline"
-        ? timeline(id)
-        : tab === "commands"
-        ? commands(id)
-        : tab === "inventory"
-        ? inventory(detail)
-        : spec(id),
+      { id: "more", popover: true },
+      act("Label…", { ...operator, whole: true }, () => labelDialog([id])),
+      act("Revoke…", { needs: "admin" }, () => revokeDialog(id)),
+      act("Forget…", { needs: "admin" }, () => forgetDialog(id)),
     ),
   ];
 }
@@ -71,7 +75,9 @@ function notes(detail) {
     detail.revoked && `Revoked by ${detail.revoked.by ?? "the control plane"}${because(detail.revoked)}`,
     detail.quarantined && `Quarantined${because(detail.quarantined)}`,
     ...detail.conditions.filter((/** @type {any} */ one) => one.status === "true")
-      .map((/** @type {any} */ one) => `${one.type}${one.message ? `: ${one.message}` : because(one)}`),
+      .map((
+        /** @type {any} */ one,
+      ) => [one.type, because({ reason: one.message || one.reason }), quiet(CURES.get(one.type))]),
   ].filter(Boolean);
   return lines.length ? h("ul", { class: "notes" }, lines.map((line) => h("li", null, line))) : null;
 }
@@ -79,82 +85,65 @@ function notes(detail) {
 const because = (/** @type {{reason: string}} */ { reason }) => reason ? `: ${reason}` : "";
 
 /** @param {any} detail */
-function facts(detail) {
-  const { host, session, load, inventory } = detail;
-  const gpus = inventory.gpus?.gpus ?? [];
-  /** @type {[string, any][]} */ const rows = [
-    ["host", host && [host.hostname, host.address].filter(Boolean).join(", ")],
-    ["system", host && [host.os_name, host.kernel].filter(Boolean).join(", ")],
-    [
-      "processor",
-      inventory.cpu &&
-      [inventory.cpu.sockets?.[0]?.model_name, counted(inventory.cpu.online ?? 0, "CPU")].filter(Boolean).join(", "),
-    ],
-    ["memory", inventory.memory && size(Number(inventory.memory.total_bytes ?? 0))],
-    ["GPUs", gpus.length > 0 && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`],
-    ["load", load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} free`],
-    ["site, role", `${detail.site}, ${detail.role}`],
-    [
-      "labels",
-      detail.labels.filter((/** @type {any} */ one) => one.source === "operator").map((/** @type {any} */ one) =>
-        `${one.key}=${one.value}`
-      ).join(", "),
-    ],
-    ["daemon", session.daemon_version && `${session.daemon_version}, at ${session.gateway_id ?? "no gateway"}`],
-    ["last seen", session.last_seen_at && h("span", { title: utc(session.last_seen_at) }, clock(session.last_seen_at))],
-  ];
+function overview({ host, session, load, inventory, site, role, labels }) {
+  const { cpu, memory } = inventory, gpus = inventory.gpus?.gpus ?? [];
+  const joined = (/** @type {string[]} */ ...parts) => parts.filter(Boolean).join(", ");
+  const own = /** @type {any[]} */ (labels).filter(({ source }) => source === "operator").map(({ key, value }) =>
+    `${key}=${value}`
+  );
   return h(
-    "dl",
-    null,
-    rows.filter(([, value]) => value).map(([name, value]) => [h("dt", null, name), h("dd", null, value)]),
+    "div",
+    { class: "halves" },
+    facts({
+      "site, role": `${site}, ${role}`,
+      labels: own.length &&
+        own.map((
+          text,
+          index,
+        ) => [index > 0 && ", ", h("a", { class: "link", href: `/console/?find=${encodeURIComponent(text)}` }, text)]),
+      host: host && joined(host.hostname, host.address),
+      daemon: session.daemon_version && `${session.daemon_version}, at ${session.gateway_id ?? "no gateway"}`,
+      "last seen": time(session.last_seen_at),
+    }),
+    facts({
+      system: host && joined(host.os_name, host.kernel),
+      processor: cpu && joined(cpu.sockets?.[0]?.model_name, counted(cpu.online ?? 0, "CPU")),
+      memory: memory && size(Number(memory.total_bytes ?? 0)),
+      GPUs: gpus.length && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`,
+      load: load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} free`,
+    }),
   );
 }
 
 /** @param {string} id */
 const timeline = (id) =>
   pages(
-    `/v1/nodes/${id}/timeline`,
-    (one) =>
-      h(
-        "li",
-        null,
-        h("time", { title: utc(one.at) }, clock(one.at)),
-        event(`${one.at} ${one.text}`, one.text, one.details),
-      ),
+    `/v1/nodes/${id}/timeline?limit=100`,
     "Nothing has happened yet.",
+    (entries) =>
+      log(entries, ({ at, source, type, text, details }) => {
+        const key = `${at} ${source} ${type}`;
+        return { key, at, line: opened(key, text, () => json({ type, ...details })) };
+      }),
   );
-
-/** @param {string} key @param {string} text @param {any} details */
-export const event = (key, text, details) =>
-  details && Object.keys(details).length ? opened(key, text, () => json(details)) : h("span", null, text);
 
 /** @param {string} id */
 const commands = (id) =>
-  pages(`/v1/commands?node_id=${id}`, (one) => {
-    const why = one.reason && one.reason !== one.state ? ` (${one.reason})` : "";
-    const sentence = [`${one.kind} by ${one.created_by}: `, h("b", null, one.state), why];
-    return h(
-      "li",
-      null,
-      h("time", { title: utc(one.created_at) }, clock(one.created_at)),
-      opened(one.id, sentence, () => output(one)),
-    );
-  }, "No command has been run on it.");
+  pages(
+    `/v1/commands?node_id=${id}`,
+    "No command has been run on it.",
+    (all) => commandLog(all, ({ kind, created_by }) => `${kind} by ${created_by}`),
+  );
 
-/** @param {any} command */
-function output(command) {
-  if (command.withheld) {
-    return h("p", { class: "quiet" }, "Your token may not run this, so it does not see what it ran and wrote.");
-  }
-  const { value } = read(`/v1/commands/${command.id}/output`);
-  const text = (value?.items ?? []).map((/** @type {any} */ piece) => atob(piece.data_base64)).join("");
-  const written = new TextDecoder().decode(Uint8Array.from(text, (one) => one.charCodeAt(0)));
-  return [
-    command.message ? h("p", null, command.message) : null,
-    written ? h("pre", null, written) : null,
-    json({ id: command.id, payload: command.payload, result: command.result }),
-  ];
-}
+/** @param {string} id */
+const certificates = (id) =>
+  pages(`/v1/nodes/${id}/certificates`, "It has no certificate.", (all) =>
+    table(all, "serial", {
+      serial: ({ serial }) => h("code", null, serial),
+      state: ({ state, reason }) => state + because({ reason }),
+      issued: ({ issued_at }) => time(issued_at),
+      ends: ({ not_after }) => time(not_after),
+    }));
 
 /** @param {any} detail */
 function inventory(detail) {
@@ -162,9 +151,9 @@ function inventory(detail) {
   if (!sections.length) return h("p", { class: "quiet" }, "The node has not sent its inventory yet.");
   return h(
     "ol",
-    { class: "list" },
+    null,
     sections.map(([name, value]) =>
-      h("li", null, h("span", null, name), opened(`inventory ${name}`, summary(value), () => json(value)))
+      h("li", null, h("span", { class: "quiet" }, name), opened(`inventory ${name}`, summary(value), () => json(value)))
     ),
   );
 }
@@ -176,34 +165,4 @@ function summary(section) {
     [, value],
   ) => value);
   return names.length ? names.join(", ") : `${number(/** @type {any[]} */ (list ?? []).length)} entries`;
-}
-
-/** @param {string} id */
-function spec(id) {
-  const { value } = read(`/v1/nodes/${id}/spec`);
-  if (!value) return h("p", { class: "quiet" }, "…");
-  if (!value.generation) {
-    return h(
-      "p",
-      { class: "quiet" },
-      "Nothing is desired of this node. ",
-      h("code", null, `better-compute spec set ${id}`),
-      " sets its spec.",
-    );
-  }
-  return [
-    h(
-      "p",
-      null,
-      `Generation ${value.generation} by ${value.issued_by}, ${value.state}${value.why ? `: ${value.why}` : ""}`,
-    ),
-    h(
-      "ul",
-      null,
-      value.sections.map((/** @type {any} */ one) =>
-        h("li", null, `${one.section} ${one.convergence}${one.message ? `: ${one.message}` : ""}`)
-      ),
-    ),
-    json(value.spec),
-  ];
 }

@@ -33,7 +33,10 @@ export function parse(text) {
 }
 
 /** @param {FleetNode} node @param {string} key @returns {string | undefined} */
-export const held = (node, key) => FIELDS.includes(key) ? /** @type {any} */ (node)[key] : node.labels[key];
+export function held(node, key) {
+  if (FIELDS.includes(key)) return /** @type {any} */ (node)[key];
+  return Object.hasOwn(node.labels, key) ? node.labels[key] : undefined;
+}
 
 /** @param {FleetNode} node @param {ReturnType<typeof parse>} wanted */
 export function meets(node, { requirements, words }) {
@@ -42,6 +45,6 @@ export function meets(node, { requirements, words }) {
     return (value !== undefined && (values === null || values.includes(value))) !== negated;
   }) && words.every((word) =>
     node.id.includes(word) || node.site.includes(word) || node.address.startsWith(word) ||
-    Object.entries(node.labels).some(([key, value]) => key === word || value.toLowerCase().includes(word))
+    Object.entries(node.labels).some(([key, value]) => key.toLowerCase() === word || value.toLowerCase().includes(word))
   );
 }

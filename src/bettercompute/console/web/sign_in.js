@@ -49,7 +49,12 @@ export const signInView = (done) =>
       },
     },
     h("h1", null, frame.me ? "Your session has ended" : "Sign in"),
-    h("label", null, "API token", h("input", { id: "token", type: "password", autocomplete: "current-password" })),
+    h(
+      "label",
+      null,
+      "API token",
+      h("input", { id: "token", type: "password", autocomplete: "current-password", required: true, autofocus: true }),
+    ),
     state.error ? h("p", { role: "alert" }, state.error) : null,
     h("button", { class: "main", disabled: state.busy }, "Sign in"),
     h(

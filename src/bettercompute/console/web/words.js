@@ -1,31 +1,44 @@
 // @ts-check
 /** Numbers, times and states in words. */
 
+const DAY_MS = 86_400_000;
+const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+
 /** @param {number} count */
 export const number = (count) => count.toLocaleString("en");
 
 /** @param {number} count @param {string} thing */
 export const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
 
-/** The local time of today, or the day. @param {number | string} moment */
+/** "1 is", "2 runs are". @param {number} count @param {string} [thing] */
+export const are = (count, thing) => `${thing ? counted(count, thing) : number(count)} ${count === 1 ? "is" : "are"}`;
+
+/** One node by its name, several by their number. @param {string[]} ids */
+export const named = (ids) => ids.length === 1 ? ids[0] : counted(ids.length, "node");
+
+/** @param {string[]} names */
+export const listed = (names, most = 4) =>
+  names.slice(0, most).join(", ") + (names.length > most ? ` and ${number(names.length - most)} more` : "");
+
+/** @param {Record<string, string> | null} labels */
+export const labelled = (labels) => Object.entries(labels ?? {}).map((pair) => pair.join("=")).join(", ");
+
+/** The local time, with the day unless it is today. Far off, only the date. @param {number | string} moment */
 export function clock(moment) {
-  const at = new Date(moment);
-  return at.toDateString() === new Date().toDateString()
-    ? at.toTimeString().slice(0, 5)
-    : at.toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+  const at = new Date(moment), now = new Date(), time = at.toTimeString().slice(0, 5);
+  if (at.toDateString() === now.toDateString()) return time;
+  const isFar = at.getFullYear() !== now.getFullYear() && Math.abs(at.getTime() - now.getTime()) > 31 * DAY_MS;
+  return `${DAY.format(at)} ${isFar ? at.getFullYear() : time}`;
 }
 
 /** For pointing at a local time. @param {number | string} moment */
 export const utc = (moment) => new Date(moment).toISOString().slice(0, 19).replace("T", " ") + " UTC";
 
-const DURATION = /^\s*(\d+)\s*(s|m|h|d|w)\s*$/;
-const UNITS_MS = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
-
-/** `90s`, `10m`, `8h`, `7d` in milliseconds; null for an empty text; NaN for another. @param {string} text */
-export function duration_ms(text) {
-  if (!text.trim()) return null;
-  const found = DURATION.exec(text);
-  return found ? Number(found[1]) * UNITS_MS[/** @type {keyof typeof UNITS_MS} */ (found[2])] : NaN;
+/** A duration in the largest unit that keeps it whole, as the command line takes it. @param {number} ms */
+export function lasting(ms) {
+  const [unit, each] = Object.entries({ d: DAY_MS, h: 3_600_000, m: 60_000 }).find(([, each]) => ms % each === 0) ??
+    ["s", 1_000];
+  return `${ms / each}${unit}`;
 }
 
 const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"];

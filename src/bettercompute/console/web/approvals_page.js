@@ -1,0 +1,96 @@
+// @ts-check
+/** Runs that wait for approvers. They sign on the command line, so their keys stay on their own machines. */
+import { ask, read } from "./api.js";
+import { firstCommand, payloadView } from "./commands.js";
+import { copyable } from "./copy.js";
+import { field, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { act } from "./frame.js";
+import { facts, missing, nodeLinks, pages, quiet, section, time, top } from "./lists.js";
+import { are, counted, number } from "./words.js";
+
+export function approvalsPage() {
+  const waiting = read("/v1/approvals").value;
+  return [
+    top(
+      !waiting
+        ? "Approvals"
+        : waiting.length
+        ? `${are(waiting.length, "run")} waiting for approval`
+        : "Nothing waits for approval",
+    ),
+    pages("/v1/approvals", "A run that needs approvers appears here.", (all) => all.map(approval), { whole: true }),
+    section("Approvers", approvers()),
+  ];
+}
+
+/** @param {any} batch */
+function approval(batch) {
+  const { batch_id: id, kind, scope_size, approved_by } = batch;
+  /** @type {any[]} */ const commands = read(`/v1/commands?batch_id=${id}&limit=20`, 60_000).value?.items ?? [];
+  const more = scope_size - commands.length;
+  return h(
+    "section",
+    { key: id, class: "part narrow" },
+    h(
+      "div",
+      { class: "apart" },
+      h(
+        "h2",
+        null,
+        `${batch.asked_by} asks for `,
+        h("a", { class: "link", href: `/console/runs/${id}` }, `${kind} on ${counted(scope_size, "node")}`),
+      ),
+      act("Refuse…", { needs: "operator" }, () => refuseDialog(batch)),
+    ),
+    facts({
+      nodes: commands.length &&
+        [nodeLinks(commands.map(({ node_id }) => node_id).sort()), more > 0 && ` and ${number(more)} more`],
+      signed: `${approved_by.length} of ${batch.approvals_required}${
+        approved_by.length ? `: ${approved_by.join(", ")}` : ""
+      }`,
+      why: batch.why,
+      asked: time(batch.asked_at),
+      expires: time(batch.not_after),
+    }),
+    payloadView(firstCommand(id)),
+    copyable(`better-compute approve ${id}`),
+  );
+}
+
+/** @param {any} batch */
+function refuseDialog({ batch_id, kind }) {
+  const body = { reason: "" };
+  formDialog(`Refuse ${kind}`, {
+    button: "Refuse",
+    content:
+      () => [h("p", null, "None of its commands will run."), field("Reason", body, "reason", { required: true })],
+    submit: () => ask(`/v1/approvals/${batch_id}/refusal`, { method: "POST", body }),
+  });
+}
+
+function approvers() {
+  const reading = read("/v1/approvers");
+  if (!reading.value) return missing(reading);
+  const { current, proposed } = reading.value;
+  if (!current && !proposed) {
+    return quiet(
+      "None are set, so one operator can run destructive commands. ",
+      h("code", null, "better-compute pki approvers propose"),
+      " names them.",
+    );
+  }
+  return [
+    facts({
+      "in force": current && quorum(current),
+      proposed: proposed &&
+        `${quorum(proposed)}, by ${proposed.proposed_by}; it lacks ${
+          counted(proposed.signatures_missing, "signature")
+        }`,
+    }),
+    proposed && copyable("better-compute pki approvers sign"),
+  ];
+}
+
+/** @param {{threshold: number, approvers: {name: string}[]}} set */
+const quorum = ({ threshold, approvers }) => `${threshold} of ${approvers.map(({ name }) => name).join(", ")}`;

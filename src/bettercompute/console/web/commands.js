@@ -1,0 +1,99 @@
+// @ts-check
+/** Commands as nodes, runs and approvals show them: what they ask, why they wait, and what they wrote. */
+import { ask, read } from "./api.js";
+import { field, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { act } from "./frame.js";
+import { json, log, marked, missing, opened, pre, quiet } from "./lists.js";
+import { shellLine } from "./run_request.js";
+import { nodeState } from "./runs.js";
+import { size } from "./words.js";
+
+const RARELY_MS = 60_000;
+const WITHHELD = "Your token may not run this, so it does not see what it ran and wrote.";
+
+/** A command of a batch with its whole payload, which lists cut short. @param {string} batch_id */
+export function firstCommand(batch_id) {
+  const path = `/v1/commands?batch_id=${batch_id}&limit=1`;
+  const listed = read(path, Infinity).value?.items[0] ?? read(path, 2_000).value?.items[0];
+  return listed && read(`/v1/commands/${listed.id}`, RARELY_MS).value;
+}
+
+/** @param {any} command */
+export function payloadView(command) {
+  if (!command) return null;
+  if (command.withheld) return quiet(WITHHELD);
+  const { script, argv, ...rest } = command.payload;
+  const text = [script, argv && shellLine(argv), Object.keys(rest).length && JSON.stringify(rest, null, 2)].filter(
+    Boolean,
+  ).join("\n");
+  return text && pre(text);
+}
+
+/** Text from pieces in base64, with a line where bytes were dropped. @param {[string | undefined, number][]} pieces */
+function decoded(pieces) {
+  const bytes = pieces.map(([data = "", dropped]) =>
+    (dropped > 0 ? `\n[${size(dropped)} left out]\n` : "") + atob(data)
+  ).join("");
+  return new TextDecoder().decode(Uint8Array.from(bytes, (one) => one.charCodeAt(0)));
+}
+
+/** What a script that has ended wrote, or "". @param {any} command */
+export const scriptOutput = ({ result }) =>
+  decoded([result?.stdout, result?.stderr].map((stream) => [stream?.data, Number(stream?.dropped_bytes)]));
+
+/** @param {any[]} commands @param {(command: any) => string} name */
+export const commandLog = (commands, name) =>
+  log(commands, (command) => {
+    const { id, state, reason, created_at } = command;
+    const sentence = [`${name(command)}: `, marked(state), reason && reason !== state && ` (${reason})`];
+    return { key: id, at: created_at, line: opened(id, sentence, () => details(id)) };
+  });
+
+/** @param {string} id */
+function details(id) {
+  const path = `/v1/commands/${id}`, reading = read(path), command = reading.value;
+  if (!command) return missing(reading);
+  const state = nodeState(command.state), isOpen = state === "waiting" || state === "running";
+  /** @type {any[]} */ const reasons = isOpen && read(`${path}/why`).value?.reasons || [];
+  /** @type {any[]} */ const pieces = !command.withheld && read(`${path}/output`).value?.items || [];
+  const written = scriptOutput(command) || decoded(pieces.map((piece) => [piece.data_base64, piece.dropped_bytes]));
+  return [
+    h(
+      "ul",
+      null,
+      [command.message, ...reasons.map(({ sentence }) => sentence)].map((line) => line && h("li", null, line)),
+    ),
+    payloadView(command),
+    written && pre(written),
+    command.result && json({ ...command.result, stdout: undefined, stderr: undefined }),
+    h(
+      "p",
+      { class: "acts" },
+      h("code", { class: "quiet" }, id),
+      command.batch_id && h("a", { class: "button", href: `/console/runs/${command.batch_id}` }, "Its run"),
+      isOpen &&
+        act(
+          "Cancel…",
+          { needs: "operator" },
+          () => endDialog(command, "Cancel", "If it has begun, the node is asked to stop it."),
+        ),
+      state === "running" &&
+        act(
+          "Abandon…",
+          { needs: "admin", whole: true },
+          () => endDialog(command, "Abandon", "The control plane stops waiting for it. The node may still run it."),
+        ),
+    ),
+  ];
+}
+
+/** @param {any} command @param {"Cancel" | "Abandon"} verb @param {string} effect */
+function endDialog({ id, kind, node_id }, verb, effect) {
+  const body = { reason: "" };
+  formDialog(`${verb} ${kind} on ${node_id}`, {
+    button: `${verb} the command`,
+    content: () => [h("p", null, effect), field("Reason", body, "reason")],
+    submit: () => ask(`/v1/commands/${id}/${verb.toLowerCase()}`, { method: "POST", body }),
+  });
+}

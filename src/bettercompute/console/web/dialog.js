@@ -1,0 +1,141 @@
+// @ts-check
+/** The one dialog of the page, and the fields of forms. */
+import { reread } from "./api.js";
+import { h } from "./dom.js";
+import { draw } from "./frame.js";
+
+/** @type {{title: string, content: () => any, opener: any} | null} */
+let shown = null;
+
+/** @param {string} title @param {() => any} content it is drawn again after each change */
+export function openDialog(title, content) {
+  shown = { title, content, opener: shown?.opener ?? document.activeElement };
+  draw();
+}
+
+export function closeDialog() {
+  const opener = shown?.opener;
+  shown = null;
+  draw();
+  // After the drawing: behind a dialog nothing takes the focus.
+  queueMicrotask(() => opener?.focus());
+}
+
+export const dialogView = () =>
+  shown && h(
+    "dialog",
+    {
+      key: shown,
+      "aria-label": shown.title,
+      mounted: (/** @type {HTMLDialogElement} */ element) => element.showModal(),
+      onclose: closeDialog,
+    },
+    h("h2", null, shown.title),
+    shown.content(),
+  );
+
+export const closeButton = () => h("button", { type: "button", onclick: closeDialog }, "Close");
+
+/** A dialog that changes something. It closes when `submit` succeeds, and says why if it throws.
+ * @param {string} title
+ * @param {{button: string, content: () => any, submit: () => Promise<unknown>, isReady?: () => boolean, beside?: () => any}} form */
+export function formDialog(title, { button, content, submit, isReady = () => true, beside }) {
+  let error = "", isBusy = false;
+  /** @param {Event} event */
+  async function onsubmit(event) {
+    event.preventDefault();
+    if (isBusy) return;
+    const own = shown;
+    [isBusy, error] = [true, ""];
+    draw();
+    try {
+      await submit();
+      if (shown === own) closeDialog();
+    } catch (failure) {
+      error = /** @type {Error} */ (failure).message;
+    }
+    isBusy = false;
+    reread();
+  }
+  openDialog(
+    title,
+    () =>
+      h(
+        "form",
+        { onsubmit },
+        content(),
+        error && h("p", { role: "alert" }, error),
+        h(
+          "div",
+          { key: "buttons", class: "buttons" },
+          beside?.(),
+          closeButton(),
+          h("button", { class: "main", disabled: !isReady(), "aria-busy": String(isBusy) }, button),
+        ),
+      ),
+  );
+}
+
+/** Do something that needs no question. A dialog says so if it fails. @param {() => Promise<unknown>} work */
+export async function attempt(work) {
+  try {
+    await work();
+  } catch (failure) {
+    openDialog("That did not work", () => [
+      h("p", { role: "alert" }, /** @type {Error} */ (failure).message),
+      h("div", { class: "buttons" }, closeButton()),
+    ]);
+  }
+  reread();
+}
+
+/** @typedef {Record<string, any>} Values */
+
+/** The properties that tie a control to `values[name]`. @param {Values} values @param {string} name */
+const bound = (values, name, property = "value") => ({
+  [property]: values[name] ?? "",
+  oninput: (/** @type {any} */ event) => {
+    values[name] = event.target[property];
+    draw();
+  },
+});
+
+/** A box for a text; with `rows`, for several lines.
+ * @param {string} label @param {Values} values @param {string} name @param {Values} [props] */
+export const field = (label, values, name, props = {}) =>
+  h(
+    "label",
+    null,
+    label,
+    h(props.rows ? "textarea" : "input", {
+      ...bound(values, name),
+      spellcheck: "false",
+      autocomplete: "off",
+      ...props,
+    }),
+  );
+
+/** @param {string} label @param {Values} values @param {string} name */
+export const checkbox = (label, values, name) =>
+  h("label", { class: "check" }, h("input", { type: "checkbox", ...bound(values, name, "checked") }), label);
+
+/** @param {string} label @param {Values} values @param {string} name
+ * @param {(string | {value: string, text: string, disabled?: boolean})[]} options */
+export const choice = (label, values, name, options) =>
+  h(
+    "label",
+    null,
+    label,
+    h(
+      "select",
+      bound(values, name),
+      options.map((one) =>
+        typeof one === "string"
+          ? h("option", null, one)
+          : h("option", { value: one.value, disabled: one.disabled }, one.text)
+      ),
+    ),
+  );
+
+/** Fields side by side. @param {...any} children */
+export const fields = (...children) => h("div", { class: "fields" }, children);

@@ -1,0 +1,70 @@
+// @ts-check
+/** Events and the audit log: the newest first, with their filters in the address. */
+import { h } from "./dom.js";
+import { address, asked, want } from "./frame.js";
+import { json, log, mark, nodeLink, opened, pages, query, table, time, top } from "./lists.js";
+
+/** @param {string} name @param {string} placeholder */
+const filter = (name, placeholder) =>
+  h("input", {
+    class: "filter",
+    "aria-label": name,
+    placeholder,
+    spellcheck: "false",
+    value: asked(name),
+    oninput: (/** @type {any} */ event) => want({ [name]: event.target.value }),
+  });
+
+/** @param {any[]} events */
+export const eventLog = (events) =>
+  log(events, ({ id, at, type, text, node_id, payload }) => ({
+    key: id,
+    at,
+    line: opened(id, text, () => [h("p", null, type, node_id && [" of ", nodeLink(node_id)]), json(payload)]),
+  }));
+
+export function eventsPage() {
+  const node_id = asked("node").trim().toLowerCase();
+  const empty = node_id
+    ? `No event is about ${node_id}. Write the node's whole name.`
+    : "Nothing has happened yet. Events begin when a node joins.";
+  return [
+    top("Events", filter("node", "Node")),
+    pages(query("/v1/events", { newest_first: "true", node_id }), empty, eventLog),
+  ];
+}
+
+export function auditPage() {
+  const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, asked(name).trim()]));
+  const narrowing = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
+    h("a", { href: address({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
+  return [
+    top(
+      "Audit",
+      filter("actor", "Actor"),
+      filter("action", "Action, as node.lock"),
+      filter("target", "Target, as node/web-7"),
+    ),
+    pages(
+      query("/v1/audit", filters),
+      "No act is found. A filter takes the whole name.",
+      (entries) =>
+        table(entries, "id", {
+          time: ({ at }) => time(at),
+          actor: narrowing("actor"),
+          action: narrowing("action"),
+          target: narrowing("target"),
+          outcome: ({ id, outcome, why, details }) =>
+            h(
+              "div",
+              { class: "outcome" },
+              opened(
+                id,
+                [outcome !== "done" && mark("failed"), outcome, why && `: ${why}`],
+                () => json({ id, ...details }),
+              ),
+            ),
+        }),
+    ),
+  ];
+}

@@ -1,0 +1,38 @@
+// @ts-check
+/** Values from what people type. Each reader throws an error that says how to write it. */
+
+/** @type {Record<string, number>} */
+const UNITS_MS = { s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
+const PART = /(\d+(?:\.\d+)?)\s*(min|[smhdw])\s*/g;
+
+/** `90s`, `1h30m` or `7d` in milliseconds; undefined for an empty text. @param {string} [text] */
+export function duration_ms(text = "") {
+  const plain = text.trim().toLowerCase();
+  if (!plain) return undefined;
+  if (plain.replace(PART, "")) throw new Error(`"${text}" is no duration: write it as 90s, 10m, 8h or 7d.`);
+  return Math.round(
+    [...plain.matchAll(PART)].reduce((sum, [, count, unit]) => sum + Number(count) * UNITS_MS[unit], 0),
+  );
+}
+
+/** Entries with commas or spaces between them. @param {string} [text] */
+export const entries = (text = "") => text.split(/[,\s]+/).filter(Boolean);
+
+/** `rack=7, gpu=h100`. @param {string} [text] @returns {Record<string, string>} */
+export const labels = (text = "") =>
+  Object.fromEntries(
+    entries(text.replaceAll(/\s*=\s*/g, "=")).map((entry) => {
+      const pair = entry.split("=");
+      if (pair.length !== 2) throw new Error(`"${entry}" is no label: write it as rack=7.`);
+      return pair;
+    }),
+  );
+
+/** @param {string} name what it is, for the error @param {string} [text] */
+export function parsed(name, text = "") {
+  try {
+    return JSON.parse(text.trim());
+  } catch (error) {
+    throw new Error(`${name} is not JSON: ${/** @type {Error} */ (error).message}.`);
+  }
+}

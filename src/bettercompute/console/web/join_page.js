@@ -1,0 +1,82 @@
+// @ts-check
+/** Add a node: make a join token, show the line to paste, and wait for the machine. */
+import { ask, read } from "./api.js";
+import { copyable } from "./copy.js";
+import { attempt, field, fields } from "./dialog.js";
+import { h } from "./dom.js";
+import { fleet } from "./fleet.js";
+import { draw, refusal } from "./frame.js";
+import { labels } from "./inputs.js";
+import { nodeLink, quiet, time, top } from "./lists.js";
+import { counted } from "./words.js";
+
+const values = { name: "", site: "", labels: "", uses: "1" };
+/** The token with its secret, which the API shows once. @type {any} */
+let made = null;
+let isBusy = false;
+
+export function joinPage() {
+  const why = refusal({ needs: "operator" });
+  return [top("Add a node"), why ? quiet(why) : made ? waiting() : form()];
+}
+
+/** @param {Event} event */
+async function onsubmit(event) {
+  event.preventDefault();
+  if (isBusy) return;
+  isBusy = true;
+  await attempt(async () => {
+    const body = {
+      node_id: values.name.trim() || null,
+      site: values.site.trim() || null,
+      labels: labels(values.labels),
+      uses: Number(values.uses),
+    };
+    made = await ask("/v1/tokens", { method: "POST", body });
+  });
+  isBusy = false;
+}
+
+const form = () =>
+  h(
+    "form",
+    { class: "narrow", onsubmit },
+    h("p", null, "You get one line to paste on the machine. Every field can stay as it is."),
+    fields(
+      field("Name", values, "name", { placeholder: "its host name" }),
+      field("Site", values, "site", { placeholder: "the control plane's" }),
+      field("Labels", values, "labels", { placeholder: "rack=7, gpu=h100" }),
+      field("Machines", values, "uses", { type: "number", min: 1, required: true }),
+    ),
+    h("p", null, h("button", { class: "main" }, "Make a join token")),
+  );
+
+function waiting() {
+  /** @type {any[]} */ const tokens = read("/v1/tokens", 2_000).value?.items ?? [];
+  const onclick = () => {
+    [made, values.name] = [null, ""];
+    draw();
+  };
+  return h(
+    "div",
+    { class: "part narrow" },
+    h("p", null, "On a machine that has ", h("code", null, "bcd"), " installed, paste this as root:"),
+    // `printf` is part of the shell, so the token is in no process's arguments.
+    copyable(`bcd install-unit && printf %s ${made.token} | bcd join && systemctl enable --now bcd`),
+    quiet(`The token is a secret, good for ${counted(made.uses, "machine")} until `, time(made.expires_at), "."),
+    h("h2", { "aria-live": "polite" }, progress(tokens.find(({ token_id }) => token_id === made.token_id) ?? made)),
+    h("p", null, h("button", { onclick }, "Add another")),
+  );
+}
+
+/** @param {any} token */
+function progress({ state, uses, uses_left, used_node_id: id }) {
+  if (state === "unused") return "waiting for the machine…";
+  if (uses > 1) return `${uses - uses_left} of ${uses} have joined`;
+  if (!id) return `the token is ${state}`;
+  return [
+    "joined as ",
+    nodeLink(id),
+    fleet.nodes.get(id)?.state === "connected" ? ", connected" : ", waiting for bcd to start…",
+  ];
+}

@@ -1,0 +1,227 @@
+// @ts-check
+/** `Run…`: begin a rollout of a command, a script, sections of the spec, or a version of bcd. It sends the ids of the
+ * nodes and no selector, so the nodes that it counts are the nodes that are asked. */
+import { ask } from "./api.js";
+import { copy, copyable } from "./copy.js";
+import { attempt, checkbox, choice, field, fields, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { fleet, LOCKED } from "./fleet.js";
+import { draw, go, refusal } from "./frame.js";
+import { parsed } from "./inputs.js";
+import { quiet } from "./lists.js";
+import { commandLine, paceOf, payloadOf, typedOf } from "./run_request.js";
+import { are, counted, listed, named } from "./words.js";
+
+/** @typedef {import("./run_request.js").Kind} Kind */
+/** @typedef {import("./run_request.js").Values} Values */
+
+const CONFIRMED_ABOVE = 100;
+const FIELDS_SHOWN_MAX = 4;
+// As on the command line: a script should not surprise a node that comes back hours later.
+const SCRIPT_WAITS_MS = 10_000;
+
+/** @param {string[]} ids @param {{kind?: string, payload?: Values}} [preset] */
+export const runDialog = (ids, { kind = "inventory.refresh", payload = {} } = {}) =>
+  attempt(async () => {
+    const [kinds, releases] = await Promise.all([ask("/v1/kinds"), ask("/v1/releases")]);
+    const form = new RunForm(ids, kinds, releases.items);
+    form.values.what = kind;
+    form.payloads[kind] = typedOf(payload);
+    // One key for the dialog: a second click, or one after a lost answer, starts nothing twice.
+    const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
+    formDialog(`Run on ${named(ids)}`, {
+      button: "Run",
+      content: () => form.view(),
+      beside: () =>
+        h("button", { type: "button", class: "aside", onclick: () => form.copyCommand() }, "Copy as command"),
+      isReady: () => form.isReady,
+      submit: async () => {
+        const { rollout_id } = await ask("/v1/rollouts", { method: "POST", body: form.body(), key });
+        go(`/console/runs/${rollout_id}`);
+      },
+    });
+  });
+
+class RunForm {
+  /** What was typed for each kind. @type {Record<string, Values>} */
+  payloads = {};
+  /** How many approvers must sign each kind, once the API has said it. @type {Record<string, number>} */
+  #approvers = {};
+  #previewed = "";
+  #isPreviewing = false;
+  #showsCommand = false;
+
+  /** @param {string[]} ids @param {Kind[]} kinds @param {{version: string}[]} releases */
+  constructor(ids, kinds, releases) {
+    this.ids = ids;
+    this.kinds = kinds.toSorted((a, b) => a.kind.localeCompare(b.kind));
+    this.versions = [...new Set(releases.map(({ version }) => version))];
+    const pace = ids.length > 1 ? { max_concurrency: "10%", max_failures: "0", canary: "1" } : {};
+    /** @type {Values} */ this.values = { ...pace, version: this.versions[0], count: "" };
+  }
+
+  /** Undefined for a spec and for an upgrade. */
+  get kind() {
+    return this.kinds.find(({ kind }) => kind === this.values.what);
+  }
+
+  get #typed() {
+    return this.payloads[this.values.what] ??= {};
+  }
+
+  get #approversNeeded() {
+    return this.values.unbatched ? 0 : this.#approvers[this.values.what] ?? 0;
+  }
+
+  get #needsCount() {
+    return this.kind?.destructive || this.ids.length > CONFIRMED_ABOVE;
+  }
+
+  get #leavesOutAway() {
+    const { what, not_after, not_before, window } = this.values;
+    return what.startsWith("script.") && !(not_after || not_before || window || this.#approversNeeded);
+  }
+
+  get isReady() {
+    return !this.#isPreviewing && (!this.#needsCount || Number(this.values.count.replace(",", "")) === this.ids.length);
+  }
+
+  /** Throws if a field cannot be read. */
+  body() {
+    const { kind, values } = this, common = { nodes: this.ids, why: values.why, ...paceOf(values) };
+    if (values.what === "upgrade") return { ...common, version: values.version };
+    if (!kind) {
+      return {
+        ...common,
+        timeout_ms: undefined,
+        not_before_ms: undefined,
+        sections: parsed("The spec", values.sections),
+      };
+    }
+    return {
+      ...common,
+      kind: kind.kind,
+      payload: payloadOf(kind, this.#typed),
+      unbatched: this.#approvers[kind.kind] > 0 && values.unbatched,
+      ...(this.#leavesOutAway && { not_after_ms: SCRIPT_WAITS_MS }),
+    };
+  }
+
+  copyCommand() {
+    this.#showsCommand = true;
+    draw();
+    queueMicrotask(() => document.querySelectorAll("dialog .copyable code").forEach(copy));
+  }
+
+  view() {
+    const { ids, values } = this;
+    this.#preview();
+    return [
+      ids.length > 1 && quiet(listed(ids)),
+      choice("What", values, "what", this.#options()),
+      h("div", { key: values.what, class: "part" }, this.#work()),
+      ids.length > 1 && fields(
+        field("At once", values, "max_concurrency", { required: true, placeholder: "5 or 10%" }),
+        field("Failures allowed", values, "max_failures", { placeholder: "0" }),
+        field("Canaries first", values, "canary", { placeholder: "1, 5% or ring=0" }),
+        field("Then wait", values, "soak", { placeholder: "e.g. 10m" }),
+      ),
+      h("details", null, h("summary", null, "Schedule and reason"), this.#schedule()),
+      this.#notes(),
+      this.#approvers[values.what] > 0 &&
+      checkbox("Use one of the few an hour that need no approval", values, "unbatched"),
+      this.#needsCount && field(`Type ${ids.length} to go on`, values, "count", { inputmode: "numeric" }),
+      this.#showsCommand && this.#command(),
+    ];
+  }
+
+  #options() {
+    const hasRelease = this.versions.length > 0;
+    return [
+      ...this.kinds.map(({ kind, login }) => {
+        const disabled = refusal({ login }) !== "";
+        return { value: kind, text: disabled ? `${kind} (needs the login ${login})` : kind, disabled };
+      }),
+      { value: "spec", text: "set sections of the spec" },
+      {
+        value: "upgrade",
+        text: hasRelease ? "upgrade bcd" : "upgrade bcd (no release was added)",
+        disabled: !hasRelease,
+      },
+    ];
+  }
+
+  #work() {
+    const { kind, values } = this, typed = this.#typed;
+    if (values.what === "upgrade") return choice("Version", values, "version", this.versions);
+    if (!kind) {
+      return field("Sections", values, "sections", { rows: 6, placeholder: '{"daemon": {"log_level": "debug"}}' });
+    }
+    const others = kind.fields.filter(({ name }) => name !== "script"), hasScript = others.length < kind.fields.length;
+    const controls = fields(others.map(({ name, type, takes, choices }) => {
+      if (type === "boolean") return checkbox(name, typed, name);
+      if (choices.length) return choice(name, typed, name, ["", ...choices]);
+      return field(name, typed, name, { title: takes, placeholder: { list: "a, b", json: "JSON" }[type] });
+    }));
+    if (!hasScript && others.length <= FIELDS_SHOWN_MAX) return controls;
+    // A preset must not hide in a closed fold.
+    const mounted = (/** @type {HTMLDetailsElement} */ fold) => fold.open = others.some(({ name }) => typed[name]);
+    return [
+      hasScript && field("Script", typed, "script", { rows: 5, placeholder: "uptime" }),
+      h("details", { mounted }, h("summary", null, "Options"), controls),
+    ];
+  }
+
+  #schedule() {
+    const { values } = this, isSpec = values.what === "spec";
+    return h(
+      "div",
+      { class: "part" },
+      fields(
+        !isSpec && field("Not before", values, "not_before", { placeholder: "from now, e.g. 8h" }),
+        field("Not after", values, "not_after", { placeholder: "from now, e.g. 24h" }),
+        !isSpec && field("Timeout on a node", values, "timeout", { placeholder: "e.g. 10m" }),
+      ),
+      fields(
+        field("Window", values, "window", { placeholder: "Mon-Fri 22:00-05:00 Europe/Berlin" }),
+        field("Why", values, "why"),
+      ),
+    );
+  }
+
+  #notes() {
+    const nodes = this.ids.flatMap((id) => fleet.nodes.get(id) ?? []);
+    const locked = nodes.filter(({ flags }) => flags & LOCKED).length;
+    const away = nodes.filter(({ flags, state }) => !(flags & LOCKED) && state !== "connected").length;
+    const fate = this.#leavesOutAway ? "will be left out" : "will wait";
+    const text = [
+      locked && `${are(locked)} locked and ${fate}.`,
+      away && `${are(away)} away and ${fate}.`,
+      this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
+    ].filter(Boolean).join(" ");
+    return text && h("p", null, h("b", null, text));
+  }
+
+  #command() {
+    try {
+      return copyable(commandLine(this.body()));
+    } catch (error) {
+      return quiet(/** @type {Error} */ (error).message);
+    }
+  }
+
+  /** Ask how many approvers the kind needs. The API says it only for a valid payload, so try again as that changes. */
+  async #preview() {
+    const { kind } = this, form = JSON.stringify([kind?.kind, this.#typed]);
+    if (!kind || kind.kind in this.#approvers || this.#isPreviewing || form === this.#previewed) return;
+    [this.#isPreviewing, this.#previewed] = [true, form];
+    try {
+      const body = { kind: kind.kind, payload: payloadOf(kind, this.#typed), nodes: this.ids };
+      this.#approvers[kind.kind] = (await ask("/v1/commands/preview", { method: "POST", body })).approvals_required;
+    } catch {
+      // The form may be half filled. `Run` reports what is wrong with it then.
+    }
+    this.#isPreviewing = false;
+    draw();
+  }
+}

@@ -1,0 +1,65 @@
+// @ts-check
+/** What the form of a run means: the body for `/v1/rollouts`, and the command line that does the same. */
+import { duration_ms, parsed } from "./inputs.js";
+import { lasting } from "./words.js";
+
+/** @typedef {{name: string, type: string, takes: string, choices: string[]}} Field */
+/** @typedef {{kind: string, destructive: boolean, login: string, fields: Field[]}} Kind */
+/** @typedef {Record<string, any>} Values */
+
+const TEXTS = ["max_concurrency", "max_failures", "canary", "window"];
+const DURATIONS = ["soak", "timeout", "not_before", "not_after"];
+// Linux takes 128 KiB in one argument.
+const NODES_PER_ARGUMENT = 400;
+
+/** The payload from the fields that were filled in. @param {Kind} kind @param {Values} typed */
+export const payloadOf = (kind, typed) =>
+  Object.fromEntries(
+    kind.fields.filter(({ name }) => typed[name]).map((one) => [one.name, valueOf(one, typed[one.name])]),
+  );
+
+/** @param {Field} field @param {string} text */
+function valueOf({ name, type }, text) {
+  if (type === "json" || type === "list" && text.trim().startsWith("[")) return parsed(name, text);
+  if (type === "list") return text.split(",").map((entry) => entry.trim()).filter(Boolean);
+  return type === "number" && Number.isSafeInteger(Number(text)) ? Number(text) : text;
+}
+
+/** The reverse of `payloadOf`. @param {Values} payload */
+export const typedOf = (payload) =>
+  Object.fromEntries(
+    Object.entries(payload).map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : value]),
+  );
+
+/** The limits of a rollout from the fields that were filled in. @param {Values} typed @returns {Values} */
+export const paceOf = (typed) =>
+  Object.fromEntries([
+    ...TEXTS.map((name) => [name, typed[name]?.trim().replace(/\s+%$/, "%")]),
+    ...DURATIONS.map((name) => [`${name}_ms`, duration_ms(typed[name])]),
+  ].filter(([, value]) => value));
+
+/** Words as a shell reads them. @param {string[]} words */
+export const shellLine = (words) =>
+  words.map((word) => /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`).join(" ");
+
+/** @param {Values} body for `POST /v1/rollouts` */
+export function commandLine(body) {
+  const { kind, payload = {}, nodes } = body, given = Object.keys(payload);
+  const isScript = given.join() === "script", words = ["better-compute"];
+  if (isScript) words.push("script", "--file", "-", ...(kind === "script.root" ? ["--root"] : []));
+  else if (kind) words.push("run", kind, ...(given.length ? ["--payload", JSON.stringify(payload)] : []));
+  else {
+    words.push("rollouts", ...(body.sections ? ["spec", JSON.stringify(body.sections)] : ["upgrade", body.version]));
+    // These two have a canary unless told otherwise, and only they take a reason.
+    if (!body.canary) words.push("--canary", "0");
+    if (body.why) words.push("--why", body.why);
+  }
+  const option = (/** @type {string} */ name) => `--${name.replace("_", "-")}`;
+  for (const name of TEXTS) if (body[name]) words.push(option(name), body[name]);
+  for (const name of DURATIONS) if (body[`${name}_ms`]) words.push(option(name), lasting(body[`${name}_ms`]));
+  if (body.unbatched) words.push("--unbatched");
+  for (let first = 0; first < nodes.length; first += NODES_PER_ARGUMENT) {
+    words.push("--node", nodes.slice(first, first + NODES_PER_ARGUMENT).join());
+  }
+  return (isScript ? `${shellLine(["printf", "%s", payload.script])} | ` : "") + shellLine(words);
+}

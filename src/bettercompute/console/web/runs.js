@@ -1,0 +1,63 @@
+// @ts-check
+/** Rollouts and plain batches of commands in one shape, which the list and the page of a run show. */
+import { h } from "./dom.js";
+import { number } from "./words.js";
+
+/** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>}} Run */
+
+export const OPEN = new Set(["running", "paused", "halted"]);
+/** The states of a node in a run, in the order of the bar. @type {Record<string, string>} */
+export const STATES = {
+  succeeded: "succeeded",
+  skipped: "skipped",
+  running: "at work",
+  failed: "failed",
+  cancelled: "cancelled",
+  waiting: "to come",
+};
+/** @type {Record<string, string>} */
+const OF_COMMANDS = {
+  pending: "waiting",
+  dispatched: "running",
+  acked: "running",
+  expired: "failed",
+  rejected: "failed",
+};
+
+/** One of `STATES`. @param {string} state of a command */
+export const nodeState = (state) => OF_COMMANDS[state] ?? state;
+
+/** @param {any} rollout @returns {Run} */
+export function ofRollout({ rollout_id, type, kind, sections, version, created_by, created_at, state, nodes }) {
+  const title = type === "upgrade"
+    ? `upgrade to ${version}`
+    : type === "spec"
+    ? `spec of ${sections.join(", ")}`
+    : kind;
+  return { id: rollout_id, title, by: created_by, at: created_at, state, counts: nodes };
+}
+
+/** @param {any} batch @returns {Run} */
+export function ofBatch(batch) {
+  const counts = Object.fromEntries(Object.keys(STATES).map((state) => [state, 0]));
+  for (const [state, count] of Object.entries(batch.counts)) counts[nodeState(state)] += count;
+  const state = counts.waiting
+    ? "running"
+    : ["running", "failed", "cancelled"].find((one) => counts[one]) ?? "succeeded";
+  return { id: batch.batch_id, title: batch.kind, by: batch.created_by, at: batch.created_at, state, counts };
+}
+
+/** @param {Run} run */
+export const tally = ({ counts }) =>
+  Object.entries(STATES).filter(([state]) => counts[state]).map(([state, words]) => `${number(counts[state])} ${words}`)
+    .join(" · ");
+
+/** @param {Run} run */
+export const bar = ({ counts }) =>
+  h(
+    "div",
+    { class: "bar" },
+    Object.keys(STATES).map((state) =>
+      counts[state] > 0 && h("span", { class: state, style: { flexGrow: counts[state] } })
+    ),
+  );

@@ -1,0 +1,44 @@
+// @ts-check
+/** Runs: open rollouts first, then the newest. */
+import { read } from "./api.js";
+import { h } from "./dom.js";
+import { asked, frame } from "./frame.js";
+import { marked, missing, pageLinks, query, quiet, table, time, top } from "./lists.js";
+import { bar, ofBatch, ofRollout, OPEN, tally } from "./runs.js";
+import { are } from "./words.js";
+
+/** @typedef {import("./runs.js").Run} Run */
+
+// The largest page of `/v1/batches`.
+const ROWS = 50;
+
+export function runsPage() {
+  const after = asked("after"), page = { after, limit: String(ROWS) };
+  const rollouts = read(query("/v1/rollouts", page));
+  // Batches are closed to a token with a label scope.
+  const batches = frame.me?.labels ? null : read(query("/v1/batches", page));
+  for (const reading of [rollouts, batches]) if (reading && !reading.value) return [top("Runs"), missing(reading)];
+  /** @type {Run[]} */ const both = [
+    ...(batches?.value.items ?? []).map(ofBatch),
+    ...rollouts.value.items.map(ofRollout),
+  ];
+  // Ids sort by time, and a rollout replaces the batch of its id. The page ends where the first of the two lists does.
+  const next = [rollouts.value.next ?? "", batches?.value.next ?? ""].sort()[1];
+  const all = [...new Map(both.map((run) => [run.id, run])).values()].sort((a, b) => a.id < b.id ? 1 : -1);
+  const open = all.filter(({ state }) => OPEN.has(state));
+  const runs = [...open, ...all.filter(({ id, state }) => !OPEN.has(state) && id >= next)];
+  return [
+    top(after ? "Earlier runs" : open.length ? `${are(open.length, "run")} open` : "Nothing is running"),
+    runs.length
+      ? table(runs, "id", {
+        run: ({ id, title }) => h("a", { class: "link", href: `/console/runs/${id}` }, title),
+        state: ({ state }) => marked(state),
+        progress: bar,
+        nodes: tally,
+        by: ({ by }) => by,
+        begun: ({ at }) => time(at),
+      })
+      : quiet("Select nodes in the ", h("a", { class: "link", href: "/console/" }, "fleet"), " and press Run…"),
+    pageLinks(next),
+  ];
+}

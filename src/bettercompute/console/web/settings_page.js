@@ -1,0 +1,213 @@
+// @ts-check
+/** Who and what has access: tokens, sessions, open tunnels, secrets, and releases of bcd. */
+import { ask } from "./api.js";
+import { copyable } from "./copy.js";
+import { choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { act, frame, go, LOGINS, refusal, ROLES } from "./frame.js";
+import { duration_ms, labels } from "./inputs.js";
+import { nodeLink, pages, quiet, table, tabs, time, top } from "./lists.js";
+import { labelled, size } from "./words.js";
+
+const ADMIN = { needs: "admin" }, OPERATOR = { needs: "operator" };
+
+export const settingsPage = () => [
+  top("Settings"),
+  tabs({
+    "API tokens": only(ADMIN, apiTokens),
+    Sessions: sessions,
+    "Join tokens": only(OPERATOR, joinTokens),
+    Tunnels: only({ ...OPERATOR, login: "user" }, tunnels),
+    Secrets: only(OPERATOR, secrets),
+    Releases: releases,
+  }, refusal(ADMIN) ? "Sessions" : "API tokens"),
+];
+
+/** @param {import("./frame.js").Right} right @param {() => any} view */
+const only = (right, view) => () => refusal(right) ? quiet(refusal(right)) : view();
+
+/** @param {any} words @param {any} [button] */
+const about = (words, button) => h("div", { class: "apart" }, quiet(words), button);
+
+/** A button that deletes `path` after a question.
+ * @param {string} verb @param {import("./frame.js").Right} right @param {{name: string, path: string, effect: string}} what */
+const removal = (verb, right, { name, path, effect }) =>
+  act(
+    `${verb}…`,
+    right,
+    () =>
+      formDialog(`${verb} ${name}`, {
+        button: verb,
+        content: () => h("p", null, effect),
+        submit: () => ask(path, { method: "DELETE" }),
+      }),
+  );
+
+const apiTokens = () => [
+  about(
+    "For people and programs that use the API, the command line or this page.",
+    act("New token…", ADMIN, tokenDialog),
+  ),
+  pages("/v1/api-tokens", "There is no API token.", (tokens) =>
+    table(tokens, "name", {
+      name: ({ name }) => name,
+      role: ({ role }) => role,
+      login: ({ login }) => login,
+      nodes: (token) => labelled(token.labels) || "all",
+      made: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
+      ends: ({ revoked_at, expires_at }) => revoked_at ? ["revoked ", time(revoked_at)] : time(expires_at) ?? "never",
+      "": ({ name, revoked_at }) =>
+        !revoked_at && removal("Revoke", ADMIN, {
+          name,
+          path: `/v1/api-tokens/${encodeURIComponent(name)}`,
+          effect: `${
+            name === frame.me?.name ? "You are signed in with it. " : ""
+          }Its sessions and terminals end, and its rollouts pause.`,
+        }),
+    }), { whole: true }),
+];
+
+function tokenDialog() {
+  const values = { name: "", role: "viewer", login: "", labels: "", lasts: "" };
+  formDialog("New API token", {
+    button: "Create",
+    content: () => [
+      field("Name", values, "name", { required: true }),
+      fields(
+        choice("Role", values, "role", ROLES),
+        choice("Login on nodes", values, "login", [{ value: "", text: "the default" }, ...LOGINS]),
+      ),
+      fields(
+        field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: all" }),
+        field("For how long", values, "lasts", { placeholder: "90d; empty: until it is revoked" }),
+      ),
+    ],
+    submit: async () => {
+      const { name, role, login, lasts } = values;
+      const body = {
+        name: name.trim(),
+        role,
+        login: login || null,
+        labels: labels(values.labels),
+        ttl_ms: duration_ms(lasts),
+      };
+      const { token } = await ask("/v1/api-tokens", { method: "POST", body });
+      openDialog(
+        `The token of ${body.name}`,
+        () => [h("p", null, "It is shown only now."), copyable(token), h("div", { class: "buttons" }, closeButton())],
+      );
+    },
+  });
+}
+
+const sessions = () => [
+  about("Browsers that are signed in. An admin sees those of every token."),
+  pages("/v1/sessions", "Nobody is signed in.", (all) =>
+    table(all, "session_id", {
+      token: ({ name, session_id }) => session_id === frame.me?.session_id ? `${name} (this browser)` : name,
+      begun: ({ created_at }) => time(created_at),
+      ends: ({ expires_at }) => time(expires_at),
+      "": ({ name, session_id }) =>
+        removal("End", {}, {
+          name: `a session of ${name}`,
+          path: `/v1/sessions/${session_id}`,
+          effect: "Its browser must sign in again.",
+        }),
+    }), { whole: true }),
+];
+
+const joinTokens = () => [
+  about("A machine becomes a node with one of these.", act("Add a node", OPERATOR, () => go("/console/join"))),
+  pages("/v1/tokens", "There is no join token.", (tokens) =>
+    table(tokens, "token_id", {
+      node: ({ used_node_id, node_id }) => used_node_id ? nodeLink(used_node_id) : node_id ?? "any",
+      state: ({ state, uses, uses_left }) => uses > 1 ? `${state}, ${uses_left} of ${uses} left` : state,
+      "site, role": ({ site, role }) => `${site}, ${role}`,
+      labels: (token) => labelled(token.labels),
+      made: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
+      ends: ({ expires_at }) => time(expires_at),
+      "": ({ token_id, state }) =>
+        ["unused", "partly-used"].includes(state) &&
+        removal("Revoke", OPERATOR, {
+          name: "this join token",
+          path: `/v1/tokens/${token_id}`,
+          effect: "No further machine joins with it.",
+        }),
+    })),
+];
+
+const tunnels = () => [
+  about("Terminals, copies and forwarded ports that are open now."),
+  pages("/v1/tunnels?open=true", "No tunnel is open.", (all) =>
+    table(all, "tunnel_id", {
+      node: ({ node_id }) => nodeLink(node_id),
+      what: ({ op, root }) => root ? `${op} as root` : op,
+      opened: ({ started_at, opened_by }) => [time(started_at), ` by ${opened_by}`],
+      why: ({ why }) => why,
+      "": ({ tunnel_id, node_id, opened_by }) =>
+        removal("End", OPERATOR, {
+          name: `the tunnel into ${node_id}`,
+          path: `/v1/tunnels/${tunnel_id}`,
+          effect: `${opened_by} loses the connection.`,
+        }),
+    })),
+];
+
+const secrets = () => [
+  about(
+    "Commands name them as secret://NAME. Their values are never shown.",
+    act("Set a secret…", ADMIN, secretDialog),
+  ),
+  pages("/v1/secrets", "There is no secret.", (all) =>
+    table(all, "name", {
+      name: ({ name }) => name,
+      nodes: (secret) => labelled(secret.labels) || "all",
+      set: ({ updated_at, updated_by }) => [time(updated_at), ` by ${updated_by}`],
+      "": ({ name }) =>
+        removal("Delete", ADMIN, {
+          name,
+          path: `/v1/secrets/${encodeURIComponent(name)}`,
+          effect: "Commands that name it will fail.",
+        }),
+    })),
+];
+
+function secretDialog() {
+  const values = { name: "", value: "", labels: "" };
+  formDialog("Set a secret", {
+    button: "Save",
+    content: () => [
+      field("Name", values, "name", { required: true }),
+      field("Value", values, "value", { rows: 3, required: true }),
+      field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: as before, and for a new one all" }),
+    ],
+    submit: () => {
+      const value = btoa(
+        Array.from(new TextEncoder().encode(values.value), (byte) => String.fromCharCode(byte)).join(""),
+      );
+      const body = { value, labels: values.labels.trim() ? labels(values.labels) : null };
+      return ask(`/v1/secrets/${encodeURIComponent(values.name.trim())}`, { method: "PUT", body });
+    },
+  });
+}
+
+const releases = () => [
+  about([
+    "Versions of bcd that Run… can upgrade to. ",
+    h("code", null, "better-compute releases add"),
+    " signs and adds one.",
+  ]),
+  pages("/v1/releases", "There is no release.", (all) =>
+    table(all, "sha256", {
+      version: ({ version }) => version,
+      platform: ({ platform }) => platform,
+      size: ({ size_bytes }) => size(size_bytes),
+      added: ({ added_at, added_by }) => [time(added_at), ` by ${added_by}`],
+      "": ({ version }) =>
+        removal("Remove", ADMIN, {
+          name: version,
+          path: `/v1/releases/${encodeURIComponent(version)}`,
+          effect: "It goes for every platform, and its rollouts halt.",
+        }),
+    })),
+];

@@ -1,0 +1,117 @@
+// @ts-check
+/** A node's spec as JSON beside its diff. It is saved with the generation that was read, so nobody overwrites another. */
+import { ask, read } from "./api.js";
+import { attempt, field, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { act, draw, refusal } from "./frame.js";
+import { parsed } from "./inputs.js";
+import { facts, missing, quiet, section, table, time } from "./lists.js";
+
+/** @typedef {{text: string, generation: number, spec: any}} Draft the text, and the generation that it began from */
+
+const OPERATOR = { needs: "operator" };
+/** By node. A draft outlives a look at other views. @type {Map<string, Draft>} */
+const drafts = new Map();
+
+/** @param {any} spec */
+const written = (spec) => JSON.stringify(spec, null, 2);
+
+/** @param {string} id */
+export function specEditor(id) {
+  const reading = read(`/v1/nodes/${id}/spec`), current = reading.value;
+  if (!current) return missing(reading);
+  const { generation, spec } = current, kept = drafts.get(id);
+  const isEdited = kept !== undefined && kept.text !== written(kept.spec);
+  const draft = kept && (isEdited || kept.generation >= generation) ? kept : { text: written(spec), generation, spec };
+  drafts.set(id, draft);
+  const { lines, problem } = changes(draft);
+  const discard = () => {
+    drafts.delete(id);
+    draw();
+  };
+  return [
+    generation
+      ? standing(current)
+      : quiet('Nothing is desired of this node yet. An example: {"daemon": {"log_level": "debug"}}'),
+    draft.generation < generation &&
+    h(
+      "p",
+      { role: "alert" },
+      `${current.issued_by} has saved generation ${generation} meanwhile. Copy your changes and discard them.`,
+    ),
+    h(
+      "div",
+      { class: "halves" },
+      field("Spec as JSON", draft, "text", { rows: 12, readonly: refusal(OPERATOR) !== "" }),
+      h("div", null, "Changes", lines.length ? diffView(lines) : quiet(problem || "None.")),
+    ),
+    h(
+      "p",
+      { class: "pages" },
+      lines.length
+        ? act("Save…", OPERATOR, () => saveDialog(id, draft))
+        : h("button", { disabled: true, title: refusal(OPERATOR) }, "Save…"),
+      h("button", { disabled: !isEdited, onclick: discard }, "Discard"),
+    ),
+    generation > 0 && section("History", generations(id, draft)),
+  ];
+}
+
+/** @param {{generation: number, state: string, sections: any[]}} current */
+const standing = ({ generation, state, sections }) =>
+  facts({
+    [`generation ${generation}`]: state,
+    ...Object.fromEntries(
+      sections.map((one) => [one.section, [one.convergence, one.message].filter(Boolean).join(": ")]),
+    ),
+  });
+
+/** One line for each value, as `daemon.log_level = "debug"`. @param {any} value @returns {string[]} */
+function leaves(value, path = "") {
+  const isBranch = value instanceof Object && !Array.isArray(value) && (!path || Object.keys(value).length);
+  if (!isBranch) return [`${path} = ${JSON.stringify(value)}`];
+  return Object.entries(value).flatMap(([name, inner]) => leaves(inner, path ? `${path}.${name}` : name));
+}
+
+/** @param {Draft} draft */
+function changes({ text, spec }) {
+  try {
+    const before = new Set(leaves(spec)), after = new Set(leaves(parsed("This", text)));
+    const removed = [...before].filter((line) => !after.has(line)),
+      added = [...after].filter((line) => !before.has(line));
+    return { lines: [...removed.map((line) => `- ${line}`), ...added.map((line) => `+ ${line}`)], problem: "" };
+  } catch (error) {
+    return { lines: [], problem: /** @type {Error} */ (error).message };
+  }
+}
+
+/** @param {string[]} lines */
+const diffView = (lines) =>
+  h("pre", { tabindex: 0 }, lines.map((line) => h(line[0] === "-" ? "del" : "ins", null, line)));
+
+/** @param {string} id @param {Draft} draft */
+function saveDialog(id, draft) {
+  const body = { spec: parsed("This", draft.text), expected_generation: draft.generation, why: "" };
+  formDialog(`Save the spec of ${id}`, {
+    button: "Save",
+    content: () => [diffView(changes(draft).lines), field("Why", body, "why", { autofocus: true })],
+    submit: async () => {
+      const { generation, spec } = await ask(`/v1/nodes/${id}/spec`, { method: "PUT", body });
+      drafts.set(id, { text: written(spec), generation, spec });
+    },
+  });
+}
+
+/** @param {string} id @param {Draft} draft */
+const generations = (id, draft) =>
+  table(read(`/v1/nodes/${id}/spec/history`).value?.items ?? [], "generation", {
+    generation: ({ generation }) => generation,
+    saved: ({ issued_at, issued_by }) => [time(issued_at), ` by ${issued_by}`],
+    changed: ({ changed }) => changed.join(", "),
+    why: ({ why }) => why,
+    "": ({ generation }) =>
+      generation !== draft.generation && act("Open in the editor", {}, () =>
+        attempt(async () =>
+          draft.text = written((await ask(`/v1/nodes/${id}/spec?generation=${generation}`)).spec)
+        )),
+  });

@@ -1,0 +1,54 @@
+"""What people do on the console's pages. Elements are found by role and name, as a screen reader has them."""
+
+from __future__ import annotations
+
+from playwright.sync_api import Locator, Page, expect
+
+BAR = ("Runs", "Approvals", "Events", "Health", "Audit", "Settings", "Fleet")
+TAB_STOPS_MAX = 200
+
+
+def button(within: Page | Locator, name: str) -> Locator:
+    return within.get_by_role("button", name=name, exact=True)
+
+
+def link(within: Page | Locator, name: str) -> Locator:
+    return within.get_by_role("link", name=name, exact=True).first
+
+
+def headline(page: Page) -> Locator:
+    return page.get_by_role("heading", level=1)
+
+
+def show(page: Page, view: str) -> None:
+    """Go to a view as the browser's history does, without loading the page again, and wait for its data."""
+    page.evaluate(
+        "(to) => { history.pushState(null, '', to); dispatchEvent(new Event('popstate')) }", f"/console/{view}"
+    )
+    expect(page.locator("[aria-busy=true]")).to_have_count(0)
+
+
+def submit(page: Page, name: str, fields: dict[str, str] | None = None) -> None:
+    """Fill in the dialog, press its button, and wait until it has succeeded."""
+    dialog = page.get_by_role("dialog")
+    for label, text in (fields or {}).items():
+        dialog.get_by_role("textbox", name=label, exact=True).fill(text)
+    button(dialog, name).click()
+    expect(button(dialog, name)).to_have_count(0)
+
+
+def enter(target: Locator, *, key: str = "Tab") -> None:
+    """Reach an element with the keyboard alone, and press Enter on it."""
+    element = target.element_handle()
+    for _ in range(TAB_STOPS_MAX):
+        if element.evaluate("(element) => element === document.activeElement"):
+            target.page.keyboard.press("Enter")
+            return
+        target.page.keyboard.press(key)
+    raise AssertionError(f"{key} does not reach {target}")
+
+
+def type_token(page: Page, token: str) -> None:
+    page.get_by_label("API token").fill(token)
+    button(page, "Sign in").click()
+    expect(page.get_by_role("status")).to_have_text("live")
