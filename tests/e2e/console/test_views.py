@@ -16,11 +16,13 @@ from dataclasses import replace
 
 import asyncpg
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 from playwright.sync_api import expect
 
 from tests.e2e.conftest import BETTER_COMPUTE, dev_stack, until
 from tests.e2e.console.conftest import PLAIN_HOST, assert_accessible, sign_in
 from tests.e2e.console.steps import BAR, button, enter, headline, link, show, submit, type_token
+from tests.e2e.releases import make_release
 
 pytestmark = pytest.mark.foreign
 
@@ -40,8 +42,9 @@ def stack(folder):
     with dev_stack("--nodes", "2", "--dir", str(folder)) as running:
         execute(
             running,
-            "INSERT INTO nodes (node_id, site, role, attestor) "
-            "SELECT 'spare-' || number, 'lab', 'node', 'join-token' FROM generate_series(10, 69) AS number",
+            "WITH made AS (INSERT INTO nodes (node_id, site, role, attestor) "
+            "SELECT 'spare-' || number, 'lab', 'node', 'join-token' FROM generate_series(10, 69) AS number "
+            "RETURNING node_id) INSERT INTO node_sessions (node_id) SELECT node_id FROM made",
         )
         yield running
 
@@ -123,8 +126,10 @@ def test_every_view_is_accessible_and_shows_markup_as_text(stack, views, signed_
         route.fulfill(json=route.fetch().json() | {"inventory": {"cpu": {"sockets": [{"model_name": MARKUP}]}}})
 
     page.route("**/v1/nodes/spare-11", with_markup, times=1)
+    show(page, "nodes/spare-11?tab=inventory")
+    expect(page.get_by_role("cell")).to_have_text(MARKUP)
     [script] = [view for view, says in views.items() if says == "1 succeeded"]
-    for view in ("nodes/spare-11?tab=inventory", "events?node=spare-10", script):
+    for view in ("events?node=spare-10", script):
         show(page, view)
         page.locator("summary").first.click()
         expect(page.locator("details")).to_contain_text([MARKUP])
@@ -142,7 +147,7 @@ def test_a_viewer_sees_every_view_and_has_no_button_that_is_refused(stack, views
     expect(button(page, "Run…")).to_have_attribute("title", "This needs the role operator. Your token is viewer.")
     closed = {f"settings?tab={tab}": "This needs" for tab in ("api-tokens", "join-tokens", "tunnels", "secrets")}
     for view in tour(page, views | closed, with_axe=with_axe):
-        assert set(page.locator("main button:enabled").all_text_contents()) <= NO_CHANGE, view
+        assert set(page.locator("main button:enabled:visible").all_text_contents()) <= NO_CHANGE, view
     assert refused == []
 
 
@@ -183,6 +188,7 @@ def test_the_keyboard_reaches_every_view_and_locks_a_node(stack, signed_in):
 
 def test_a_rollout_starts_once_outlives_its_browser_and_obeys_another_operator(stack, signed_in, new_page):
     page, before = signed_in, len(stack.client.get("/v1/rollouts")["items"])
+    page.get_by_label("select node-1").check()  # the filter hides it, so it is not asked
     open_run(page, "spare-3", "inventory.refresh")
     expect(page.get_by_text("10 are away and will wait.")).to_be_visible()
     assert_accessible(page)
@@ -195,6 +201,7 @@ def test_a_rollout_starts_once_outlives_its_browser_and_obeys_another_operator(s
     expect(page.get_by_role("alert")).to_contain_text("did not answer")
     submit(page, "Run")
     assert page.url.endswith(f"/runs/{rollout}")
+    assert stack.client.get(f"/v1/rollouts/{rollout}")["nodes"]["total"] == 10
     assert len(stack.client.get("/v1/rollouts")["items"]) == before + 1
     page.context.close()
 
@@ -312,6 +319,22 @@ def test_the_rarer_acts(stack, signed_in):
     type_token(page, stack.ready["operator_token"])
     show(page, "")
     expect(page.get_by_label("select node-1")).to_be_checked()
+
+
+@pytest.mark.long
+def test_an_upgrade(stack, folder, page):
+    archive = folder / "bcd.tar.gz"
+    archive.write_bytes(make_release("9.0.0", ec.generate_private_key(ec.SECP256R1())).data)
+    stack.run("releases", "add", str(archive), "--key", str(folder / "release.key"))
+    open_run(sign_in(page, stack), "node-2", "upgrade")
+    submit(page, "Run")
+    expect(headline(page)).to_contain_text("upgrade to 9.0.0 by operator, succeeded")
+    show(page, "nodes/node-2")
+    expect(page.get_by_text("9.0.0, at dev-")).to_be_visible()
+    show(page, "settings?tab=releases")
+    button(page, "Remove…").click()
+    submit(page, "Remove")
+    expect(page.get_by_text("There is no release.")).to_be_visible()
 
 
 @contextlib.contextmanager

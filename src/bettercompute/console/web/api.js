@@ -69,7 +69,7 @@ export function read(path, every_ms = 4_000) {
   let reading = readings.get(path);
   if (!reading) {
     for (const [other, { used_ms }] of readings) if (now - used_ms > UNUSED_MS) readings.delete(other);
-    reading = { value: undefined, failure: null, asked_ms: 0, used_ms: now, asking: false };
+    reading = { value: undefined, failure: null, asked_ms: -Infinity, used_ms: now, asking: false };
     readings.set(path, reading);
   }
   reading.used_ms = now;
@@ -96,6 +96,6 @@ async function refresh(path, reading) {
 
 /** Read everything again at once, after an act. */
 export function reread() {
-  for (const reading of readings.values()) reading.asked_ms = 0;
+  for (const reading of readings.values()) reading.asked_ms = -Infinity;
   news.dispatchEvent(new Event("change"));
 }

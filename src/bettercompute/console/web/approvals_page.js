@@ -49,7 +49,7 @@ function approval(batch) {
       signed: `${approved_by.length} of ${batch.approvals_required}${
         approved_by.length ? `: ${approved_by.join(", ")}` : ""
       }`,
-      why: batch.why,
+      why: batch.stepwise && read(`/v1/rollouts/${id}`, 60_000).value?.why,
       asked: time(batch.asked_at),
       expires: time(batch.not_after),
     }),

@@ -4,7 +4,8 @@ import { ask, read } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { json, log, marked, missing, opened, pre, quiet } from "./lists.js";
+import { log, marked, missing, opened, pre, quiet } from "./lists.js";
+import { recordView } from "./records.js";
 import { shellLine } from "./run_request.js";
 import { nodeState } from "./runs.js";
 import { size } from "./words.js";
@@ -66,7 +67,7 @@ function details(id) {
     ),
     payloadView(command),
     written && pre(written),
-    command.result && json({ ...command.result, stdout: undefined, stderr: undefined }),
+    command.result && recordView({ ...command.result, stdout: undefined, stderr: undefined }),
     h(
       "p",
       { class: "acts" },

@@ -119,10 +119,9 @@ export function fleetTable(text, found) {
                 draw();
               },
             }),
+            picked.size > 0 && acts(found),
           ),
-          picked.size
-            ? h("th", { key: "acts", colspan: heads.length }, acts(found))
-            : heads.map((name) => h("th", { key: name, "aria-sort": direction(name) }, head(name))),
+          heads.map((name) => h("th", { "aria-sort": direction(name) }, head(name))),
           h("th", null),
         ),
       ),
@@ -155,17 +154,21 @@ function head(name) {
   return h("button", { type: "button", class: "head", onclick }, name + arrow);
 }
 
-/** @param {FleetNode[]} found */
+/** No act reaches a node that the box hides. @param {FleetNode[]} found */
 function acts(found) {
-  const ids = [...picked], locked = ids.filter((id) => (fleet.nodes.get(id)?.flags ?? 0) & LOCKED);
-  const hidden = ids.length - found.filter(({ id }) => picked.has(id)).length;
+  const ids = found.map(({ id }) => id).filter((id) => picked.has(id));
+  const locked = ids.filter((id) => (fleet.nodes.get(id)?.flags ?? 0) & LOCKED);
+  const hidden = picked.size - ids.length;
   return h(
     "span",
     { class: "acts" },
-    h("b", null, `${number(ids.length)} selected`, hidden > 0 && `, ${number(hidden)} of them outside the filter`),
-    act("Run…", { needs: "operator" }, () => runDialog(ids)),
-    act("Label…", { needs: "operator", whole: true }, () => labelDialog(ids)),
-    act("Lock…", { needs: "operator" }, () => lockDialog(ids)),
+    h("b", null, `${number(ids.length)} selected`),
+    ids.length > 0 &&
+      [
+        act("Run…", { needs: "operator" }, () => runDialog(ids)),
+        act("Label…", { needs: "operator", whole: true }, () => labelDialog(ids)),
+        act("Lock…", { needs: "operator" }, () => lockDialog(ids)),
+      ],
     locked.length > 0 && act("Unlock…", { needs: "operator" }, () => unlockDialog(locked)),
     h("button", {
       type: "button",
@@ -174,6 +177,7 @@ function acts(found) {
         draw();
       },
     }, "Clear"),
+    hidden > 0 && h("span", { class: "quiet" }, `without ${number(hidden)} that the filter does not find`),
   );
 }
 

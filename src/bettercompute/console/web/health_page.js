@@ -4,7 +4,7 @@ import { ask, read, reread } from "./api.js";
 import { attempt, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { facts, marked, missing, nodeLink, opened, pages, section, table, time, top } from "./lists.js";
+import { facts, marked, missing, nodeLink, opened, pages, section, table, time, top, withCode } from "./lists.js";
 import { counted, number } from "./words.js";
 
 // The doctor reads the whole fleet, for one caller at a time.
@@ -30,9 +30,6 @@ export function healthPage() {
     section("Passed", facts(Object.fromEntries(ok.map(({ name, sentence }) => [name, withCode(sentence)])))),
   ];
 }
-
-/** The doctor writes commands between backticks. @param {string} text */
-const withCode = (text) => text.split("`").map((part, index) => index % 2 ? h("code", null, part) : part);
 
 /** @param {{name: string, level: string, sentence: string, cure: string, nodes: any[]}} check */
 const finding = ({ name, level, sentence, cure, nodes }) =>

@@ -2,12 +2,11 @@
 /** Events and the audit log: the newest first, with their filters in the address. */
 import { h } from "./dom.js";
 import { address, asked, want } from "./frame.js";
-import { json, log, mark, nodeLink, opened, pages, query, table, time, top } from "./lists.js";
+import { json, log, mark, nodeLink, opened, pages, query, quiet, table, time, top } from "./lists.js";
 
 /** @param {string} name @param {string} placeholder */
 const filter = (name, placeholder) =>
   h("input", {
-    class: "filter",
     "aria-label": name,
     placeholder,
     spellcheck: "false",
@@ -28,9 +27,11 @@ export function eventsPage() {
   const empty = node_id
     ? `No event is about ${node_id}. Write the node's whole name.`
     : "Nothing has happened yet. Events begin when a node joins.";
+  // In a large fleet, new events would push the open one off the page within seconds.
+  const held = document.querySelector("main details[open]") !== null;
   return [
-    top("Events", filter("node", "Node")),
-    pages(query("/v1/events", { newest_first: "true", node_id }), empty, eventLog),
+    top("Events", held && quiet("paused while an event is open"), filter("node", "Node")),
+    pages(query("/v1/events", { newest_first: "true", node_id }), empty, eventLog, { held }),
   ];
 }
 

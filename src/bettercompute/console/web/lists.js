@@ -18,6 +18,9 @@ export const section = (title, ...content) =>
 /** @param {...any} words */
 export const quiet = (...words) => h("p", { class: "quiet" }, words);
 
+/** The API writes commands between backticks. @param {string} text */
+export const withCode = (text) => text.split("`").map((part, index) => index % 2 ? h("code", null, part) : part);
+
 /** What stands in for an answer that has not come. @param {import("./api.js").Reading} reading */
 export const missing = ({ failure }) =>
   failure ? quiet(failure.message) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
@@ -118,10 +121,13 @@ export function query(path, values) {
 
 const PAGE_ROWS = 100;
 
-/** The page of a list that the address names. Lists that the API answers whole are cut here.
+/** The page of a list that the address names. `whole`: the API answers the whole list, which is cut here.
+ * `held`: it is not read again.
  * @param {string} path @param {any} empty what to say if there is nothing @param {(items: any[]) => any} view */
-export function pages(path, empty, view, { whole = false } = {}) {
-  const after = asked("after"), reading = read(whole ? path : query(path, { after })), { value } = reading;
+export function pages(path, empty, view, { whole = false, held = false } = {}) {
+  const after = asked("after"),
+    reading = read(whole ? path : query(path, { after }), held ? Infinity : undefined),
+    { value } = reading;
   if (!value) return missing(reading);
   const end = Number(after) + PAGE_ROWS;
   const { items, next } = whole ? { items: value.slice(Number(after), end), next: value.length > end && end } : value;

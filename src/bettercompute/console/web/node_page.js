@@ -5,11 +5,12 @@ import { commandLog } from "./commands.js";
 import { h } from "./dom.js";
 import { flagged, fleet } from "./fleet.js";
 import { act, frame } from "./frame.js";
-import { facts, json, log, mark, missing, opened, pages, quiet, table, tabs, time, top } from "./lists.js";
+import { facts, json, log, mark, missing, opened, pages, quiet, section, table, tabs, time, top } from "./lists.js";
 import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
+import { recordView } from "./records.js";
 import { runDialog } from "./run_dialog.js";
 import { specEditor } from "./spec_editor.js";
-import { clock, counted, number, size } from "./words.js";
+import { clock, counted, size } from "./words.js";
 
 /** For the conditions whose message has no cure; docs/daemon.md lists them. */
 const CURES = new Map(Object.entries({
@@ -147,22 +148,6 @@ const certificates = (id) =>
 
 /** @param {any} detail */
 function inventory(detail) {
-  const sections = Object.entries(detail?.inventory ?? {});
-  if (!sections.length) return h("p", { class: "quiet" }, "The node has not sent its inventory yet.");
-  return h(
-    "ol",
-    null,
-    sections.map(([name, value]) =>
-      h("li", null, h("span", { class: "quiet" }, name), opened(`inventory ${name}`, summary(value), () => json(value)))
-    ),
-  );
-}
-
-/** @param {any} section */
-function summary(section) {
-  const list = Object.values(section).find((one) => Array.isArray(one) && one.length);
-  const names = Object.entries(section).filter(([, value]) => typeof value === "string" && value).slice(0, 3).map((
-    [, value],
-  ) => value);
-  return names.length ? names.join(", ") : `${number(/** @type {any[]} */ (list ?? []).length)} entries`;
+  const parts = Object.entries(detail.inventory).map(([name, part]) => section(name, recordView(part)));
+  return parts.length ? parts : quiet("The node has not sent its inventory yet.");
 }

@@ -129,7 +129,7 @@ class RunForm {
       h("details", null, h("summary", null, "Schedule and reason"), this.#schedule()),
       this.#notes(),
       this.#approvers[values.what] > 0 &&
-      checkbox("Use one of the few an hour that need no approval", values, "unbatched"),
+      checkbox("Skip approval, if the hourly allowance covers it", values, "unbatched"),
       this.#needsCount && field(`Type ${ids.length} to go on`, values, "count", { inputmode: "numeric" }),
       this.#showsCommand && this.#command(),
     ];

@@ -5,7 +5,21 @@ import { commandLog, firstCommand, payloadView, scriptOutput } from "./commands.
 import { attempt, checkbox, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { facts, mark, missing, nodeLinks, pages, pre, query, quiet, section, table, time, top } from "./lists.js";
+import {
+  facts,
+  mark,
+  missing,
+  nodeLinks,
+  pages,
+  pre,
+  query,
+  quiet,
+  section,
+  table,
+  time,
+  top,
+  withCode,
+} from "./lists.js";
 import { runDialog } from "./run_dialog.js";
 import { paceOf } from "./run_request.js";
 import { bar, nodeState, ofBatch, ofRollout, OPEN, STATES, tally } from "./runs.js";
@@ -42,11 +56,12 @@ function rolloutView(rollout) {
       isOpen && cancelButton(path, "No further node is asked, for good. What is at work goes on."),
       againButton(run, command, () => failedNodes(path)),
     ),
-    progress(run, run.state === "running" ? ["next step: ", nextStep(rollout, nodes)] : rollout.message),
+    progress(run, run.state === "running" ? ["next step: ", nextStep(rollout, nodes)] : withCode(rollout.message)),
     facts({
       pace: run.counts.total > 1 && pace(rollout),
       window: rollout.window,
       why: rollout.why,
+      "waits until": isOpen && run.counts.away && time(rollout.not_after),
       id: h("code", null, run.id),
     }),
     payloadView(command),
@@ -117,11 +132,16 @@ function nextStep({ waits_for, waits_until, approvals_required }, nodes) {
   return waits_for === "nodes" ? "when a waiting node can be asked" : "in a moment";
 }
 
+/** @param {RunNode} node */
+function why({ state, reason, message }) {
+  // The message has the length of each absence, which would make a group of every node.
+  if (state === "waiting" && reason === "away") return "away: its turn comes when it connects";
+  return [reason, message].filter((part) => part && part !== state).join(": ");
+}
+
 /** The nodes, grouped by state and reason. @param {Run} run @param {RunNode[]} nodes */
 function reasons({ counts }, nodes) {
   const rows = BY_URGENCY.flatMap((state) => {
-    const why = (/** @type {RunNode} */ { reason, message }) =>
-      [reason, message].filter((part) => part && part !== state).join(": ");
     const groups = [...Map.groupBy(nodes.filter((node) => node.state === state), why)]
       .map(([reason, group]) => ({
         key: state + reason,
@@ -139,7 +159,7 @@ function reasons({ counts }, nodes) {
   return table(rows, "key", {
     state: ({ state }) => h("span", { class: "state" }, mark(state), STATES[state]),
     count: ({ count }) => number(count),
-    reason: ({ reason }) => reason,
+    reason: ({ reason }) => h("div", { class: "outcome" }, reason),
     nodes: ({ ids }) => nodeLinks(ids),
   });
 }

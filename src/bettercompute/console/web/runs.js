@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { number } from "./words.js";
 
-/** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>}} Run */
+/** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>, why?: string, waits_for?: string}} Run */
 
 export const OPEN = new Set(["running", "paused", "halted"]);
 /** The states of a node in a run, in the order of the bar. @type {Record<string, string>} */
@@ -28,13 +28,15 @@ const OF_COMMANDS = {
 export const nodeState = (state) => OF_COMMANDS[state] ?? state;
 
 /** @param {any} rollout @returns {Run} */
-export function ofRollout({ rollout_id, type, kind, sections, version, created_by, created_at, state, nodes }) {
+export function ofRollout(
+  { rollout_id, type, kind, sections, version, created_by, created_at, state, nodes, why, waits_for },
+) {
   const title = type === "upgrade"
     ? `upgrade to ${version}`
     : type === "spec"
     ? `spec of ${sections.join(", ")}`
     : kind;
-  return { id: rollout_id, title, by: created_by, at: created_at, state, counts: nodes };
+  return { id: rollout_id, title, by: created_by, at: created_at, state, counts: nodes, why, waits_for };
 }
 
 /** @param {any} batch @returns {Run} */

@@ -3,7 +3,7 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { asked, frame } from "./frame.js";
-import { marked, missing, pageLinks, query, quiet, table, time, top } from "./lists.js";
+import { mark, marked, missing, pageLinks, query, quiet, table, time, top } from "./lists.js";
 import { bar, ofBatch, ofRollout, OPEN, tally } from "./runs.js";
 import { are } from "./words.js";
 
@@ -32,11 +32,13 @@ export function runsPage() {
     runs.length
       ? table(runs, "id", {
         run: ({ id, title }) => h("a", { class: "link", href: `/console/runs/${id}` }, title),
-        state: ({ state }) => marked(state),
+        state: ({ state, waits_for }) =>
+          state === "running" && waits_for === "approval" ? [mark("paused"), "waits for approval"] : marked(state),
         progress: bar,
         nodes: tally,
         by: ({ by }) => by,
         begun: ({ at }) => time(at),
+        why: ({ why }) => why,
       })
       : quiet("Select nodes in the ", h("a", { class: "link", href: "/console/" }, "fleet"), " and press Run…"),
     pageLinks(next),

@@ -26,9 +26,6 @@ export function parse(text) {
       requirements.push({ key: listed[1], values, negated: listed[2] === "notin" });
     } else words.push(...part.toLowerCase().split(/\s+/));
   }
-  for (const one of requirements) {
-    if (FIELDS.includes(one.key)) one.values = one.values?.map((value) => value.toLowerCase()) ?? null;
-  }
   return { requirements, words };
 }
 

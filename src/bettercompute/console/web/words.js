@@ -45,5 +45,5 @@ const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"];
 /** @param {number} bytes */
 export function size(bytes) {
   const power = bytes > 0 ? Math.min(SIZES.length - 1, Math.floor(Math.log2(bytes) / 10)) : 0;
-  return `${number(Math.round(bytes / 1024 ** power))} ${SIZES[power]}`;
+  return `${number(Math.round(10 * bytes / 1024 ** power) / 10)} ${SIZES[power]}`;
 }
