@@ -1,1 +1,1 @@
-"""The gateway: the shell that owns the nodes' streams."""
+"""The gateway: the I/O layer that serves the nodes' streams."""

@@ -1,6 +1,6 @@
 """Decide which calls enter: sessions, joins and renewals share one handshake bucket.
 
-The rules are `session.gateway.admission`'s. The bucket belongs to the process: it outlives a lease. See
+The rules are in `session.gateway.admission`. The bucket belongs to the process: it outlives a lease. See
 docs/sessions.md, "Admission".
 """
 
@@ -46,7 +46,7 @@ class GatewayAdmission:
         self._first_held = asyncio.Lock()
 
     async def admit_session(self, call: ServerCall, certificate: CertificateFacts) -> GatewayIncarnation:
-        """Return the incarnation that serves the stream. Raises its refusal, or `CallEnded` when the node has left."""
+        """Return the incarnation that serves the stream. Raises the refusal, or `CallEnded` if the node disconnects."""
         attempt = parse_attempt(call.metadata.get(ATTEMPT_METADATA))
         if admission.may_be_held(self._bucket, self._condition(), attempt=attempt):
             await self._hold(call)
@@ -66,7 +66,7 @@ class GatewayAdmission:
         return incarnation
 
     async def _hold(self, call: ServerCall) -> None:
-        """Keep a stream that was refused before until it is its turn: first come, first served."""
+        """Queue a stream that was refused before until its turn comes: first come, first served."""
         self._held += 1
         try:
             async with self._first_held:
@@ -81,7 +81,7 @@ class GatewayAdmission:
         return admission.hold_ms(self._bucket, self._condition(), now_ms=self._world.clock.monotonic_ms())
 
     def admit_join(self, address: str) -> None:
-        """Raise the refusal of a join or a renewal from this address, if it has one."""
+        """Raise the refusal if a join or a renewal from this address cannot be admitted."""
         self._bucket, refused = admission.admit_join(
             self._bucket,
             self._condition(),

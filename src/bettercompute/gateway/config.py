@@ -16,7 +16,7 @@ class GatewayConfig:
     """One gateway."""
 
     name: str = "gateway"
-    """The first part of the gateway id; the rest is drawn at each start."""
+    """The first part of the gateway id; the rest is generated at each start."""
     host: str = "127.0.0.1"
     port: int = 0
     """0: any free one; `Gateway.port` returns it."""
@@ -35,6 +35,6 @@ class GatewayConfig:
     duplicate_hellos_max: int = 3
     duplicate_window_ms: int = 600_000
     rebalance_every_ms: int = LOOK_EVERY_MS
-    """How often it checks whether it holds more than its share."""
+    """How often it checks whether it holds more than its share of sessions."""
     lease_in_thread: bool = True
     """False only where there are no threads: on virtual time."""

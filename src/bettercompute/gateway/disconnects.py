@@ -29,7 +29,7 @@ FACTS_WAIT_S = 12.0
 
 
 class DisconnectWriter:
-    """Writes the ends of sessions, after the facts they had queued."""
+    """Records each session's disconnect after its queued facts are written."""
 
     def __init__(
         self, database: Database, *, lease: FencingToken, fence: LeaseFence, facts: FactWriter, world: World
@@ -47,7 +47,7 @@ class DisconnectWriter:
         self._writing = False
 
     def add(self, key: SessionKey, *, reason: str, lease_term: int) -> None:
-        """Write a session's end as soon as its facts are settled."""
+        """Record a session's disconnect as soon as its facts are written or have failed."""
         end = Disconnect(key=key, reason=reason, outbox_id=self._world.ids.uuid7())
         if self._facts.pending(key.node_id):
             task = asyncio.create_task(self._add_later(lease_term, end), name="disconnect-after-facts")
@@ -79,7 +79,7 @@ class DisconnectWriter:
         await self._progress.wait()
 
     async def run(self) -> None:
-        """Write until cancelled; ends that still wait for their facts are then given up."""
+        """Write until cancelled, then drop the disconnects that still wait for their facts."""
         try:
             while True:
                 await self._woken.wait()
@@ -99,7 +99,7 @@ class DisconnectWriter:
 
     async def _write(self) -> None:
         batch, self._ready = self._ready[:BATCH_MAX], self._ready[BATCH_MAX:]
-        # One node may end twice within a batch; only the newest epoch can match, and a statement takes a row once.
+        # A node may disconnect twice in one batch. Only its newest epoch can match, and a statement updates a row once.
         newest = {end.key.node_id: (term, end) for term, end in sorted(batch, key=lambda one: one[1].key.epoch)}
         while ends := [end for term, end in newest.values() if self._fence.holds(term)]:
             try:

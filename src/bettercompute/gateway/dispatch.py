@@ -1,9 +1,9 @@
 """Dispatch pending commands: mark them for the sessions that have credits, commit, then send.
 
-A notification or an effect of a session names a node, and only named nodes are asked what they can take. Two polls find
-what no notification named. Put-backs of BUSY commands go first. Cancels, newer specs and commands that fall due later
-have a notification of their own and are read a moment after it, for many nodes at once, so that a plain command costs
-one statement. See docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
+Only nodes named by a notification or by a session's effect are dispatched to. Two polls cover lost notifications.
+Commands refused as BUSY are requeued first. Cancels, newer specs and scheduled commands have their own notification.
+They are read shortly after it, for many nodes at once, so that a plain command costs one statement. See
+docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
 """
 
 from __future__ import annotations
@@ -51,12 +51,13 @@ NODES_MAX = 500
 POLL_S = 5.0
 # A command that is due within two polls gets its own timer, so that one failed poll does not delay it.
 AHEAD_MS = 10_000
-# Cancels and specs are not urgent by the millisecond; together they are one statement for many nodes.
+# Cancels and specs can wait a moment, so that one statement reads them for many nodes.
 CHECK_DELAY_S = 0.05
 SPEC_WINDOW_MS = 60_000
 RETRY_S = 0.5
-# After a dispatch of unknown outcome its marks are read again for so long: as long as the server lets a statement run
-# whose connection is gone, and a second. Closing the sessions would cost up to 500 reconnects at each database restart.
+# How long to keep looking for the marked commands of a dispatch whose outcome is unknown: the time for which the server
+# may run a statement after losing its connection, plus one second. Closing the sessions would cost up to 500 reconnects
+# at each database restart.
 UNSURE_MS = 6_000
 
 
@@ -90,7 +91,7 @@ class Dispatcher:
         self._poll_now = asyncio.Event()
 
     def poke(self, node_id: str) -> None:
-        """Ask the node's session in the next transaction."""
+        """Include the node's session in the next dispatch transaction."""
         if self._registry.get(node_id) is not None:
             self._named[node_id] = None
             self._woken.set()
@@ -101,7 +102,7 @@ class Dispatcher:
             self.poke(session.node_id)
 
     def enqueued(self, node_ids: Iterable[str] | None) -> None:
-        """Take a notification: these nodes have commands that may go at once, or (None) any node may."""
+        """Handle a notification that these nodes have commands to send now. None: any node may have some."""
         if node_ids is None:
             self._poll_now.set()
             return
@@ -109,7 +110,7 @@ class Dispatcher:
             self.poke(node_id)
 
     def notified(self, node_ids: Iterable[str] | None) -> None:
-        """Take a notification: these nodes have something to be sent, whatever it is, or (None) any node may."""
+        """Handle a notification that these nodes have any kind of work to send. None: any node may have some."""
         if node_ids is None:
             self._poll_now.set()
             return
@@ -126,7 +127,7 @@ class Dispatcher:
         self._check_woken.set()
 
     def put_back(self, session: LiveSession, effect: PutBack) -> None:
-        """Put a refused command back, and ask again once its back-off is over."""
+        """Requeue a refused command, and dispatch again after its back-off."""
         self._metrics.busy.inc()
         command = BusyCommand(
             key=session.key,
@@ -165,7 +166,7 @@ class Dispatcher:
             await self._dispatch()
 
     async def _put_back_all(self) -> None:
-        """Put back what is queued. A command that the store refuses ends only its own session."""
+        """Requeue the refused commands. A command that the store refuses ends only its own session."""
         busy, self._busy = self._busy, []
         parts = [busy]
         while parts:
@@ -190,7 +191,7 @@ class Dispatcher:
             lease=self._lease,
             event_type=telemetry.EVENT_COMMAND_FINISHED,
         )
-        # The back-off counts from the commit: a node that is asked before it is over waits for a poll.
+        # The back-off starts at the commit. An earlier dispatch would miss the command and leave it to a poll.
         loop = asyncio.get_running_loop()
         for session, command in busy:
             session.handle(PutBackCommitted(command.command_id))
@@ -214,7 +215,7 @@ class Dispatcher:
                     middle = len(part) // 2
                     parts += [part[middle:], part[:middle]]
                     continue
-                # The next poll names it again: the row may have been mended, or ended, by then.
+                # The next poll retries the node. The row may have been repaired or ended by then.
                 log.exception("commands of a node cannot be marked", node_id=part[0])
             except BaseException:
                 self._named = {**dict.fromkeys(chain.from_iterable(reversed(parts))), **self._named}
@@ -245,10 +246,10 @@ class Dispatcher:
             self._send(live[demand.node_id], demand, marked.get(demand.node_id, []))
 
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:
-        """Hand a session what was marked for it. If it ended meanwhile, the node's next Hello replays the marks."""
+        """Hand a session its marked commands. If it has ended, the node's next Hello replays them."""
         answer = state_machine.answered(demand, marked)
         taken = Counter(map(attrgetter("lane"), marked))
-        # More may be pending in a lane that took all it could, and in one without credits, which was not asked.
+        # More may be pending in a lane that used all its credits, or that had none and was not queried.
         session.nothing_pending = len(demand.lanes) == len(session.state.lanes) and all(
             taken[lane.lane] < lane.pending for lane in demand.lanes
         )
@@ -256,7 +257,7 @@ class Dispatcher:
             session.handle(answer)
 
     def _note_unsure(self, sessions: Iterable[LiveSession]) -> None:
-        """Search soon for marks of these sessions: the transaction may have been committed, or may be yet."""
+        """Schedule a search for these sessions' marked commands: the transaction may have committed, or still may."""
         until_ms = self._world.clock.monotonic_ms() + UNSURE_MS
         self._unsure_until_ms.update(dict.fromkeys(sessions, until_ms))
         asyncio.get_running_loop().call_later(RETRY_S, self._poll_now.set)
@@ -291,7 +292,7 @@ class Dispatcher:
                 await self._check_commands(list(names))
             await self._check_specs(names, requested)
         except BaseException:
-            # After any fault, also a conflict: a daemon asks for a spec only once.
+            # Retry after any error, even a conflict: a daemon asks for a spec only once.
             self._to_check = {**names, **self._to_check}
             self._requested_specs = {**requested, **self._requested_specs}
             self._check_woken.set()
@@ -322,7 +323,7 @@ class Dispatcher:
                 session.handle(SpecPublished(spec, requested=requested.get(node_id) is session))
 
     def _wait_until_due(self, node_id: str, due_in_ms: int) -> None:
-        """Ask the node's session when its next command falls due, and check for the one after it."""
+        """Dispatch to the node when its next command falls due, and check for the one after it."""
         loop = asyncio.get_running_loop()
         due_at_s = loop.time() + due_in_ms / 1000
         waiting = self._due.get(node_id)
@@ -356,7 +357,7 @@ class Dispatcher:
         self.notified(names)
 
     async def _survive(self, work: Coroutine[Any, Any, None]) -> bool:
-        """Await one turn and return whether it succeeded. The loop goes on after any error, even a bug."""
+        """Await one iteration and return whether it succeeded. The loop goes on after any error, even a bug."""
         try:
             await work
         except Conflict:

@@ -1,7 +1,8 @@
 """Merge the facts of all sessions into the rows of one group commit.
 
-Pure. The highest state of a command wins, so that acked, running and succeeded of one moment are one row write. The
-last status of a node wins. Events are ordered by seq and acked up to the first gap. See docs/gateway.md, "Batches".
+The functions are pure. The highest state of a command wins, so acked, running and succeeded in one batch cost one row
+write. The last status of a node wins. Events are ordered by seq and acked up to the first gap. See
+docs/gateway.md, "Batches".
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class FactBatch:
 
 
 def merge(facts: Iterable[tuple[str, Fact]], *, draw_id: Callable[[], str]) -> FactBatch:
-    """Return the batch of (node id, fact) pairs in the order in which they came; `draw_id` gives outbox ids."""
+    """Merge (node id, fact) pairs, given in arrival order, into a batch. `draw_id` generates outbox ids."""
     batch = FactBatch()
     for node_id, fact in facts:
         _add(batch, node_id, fact, draw_id)

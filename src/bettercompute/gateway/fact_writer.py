@@ -1,12 +1,12 @@
 """Group commit of the facts of all sessions: collected while the last batch is written, acked after its commit.
 
 One batch is written at a time. If a full batch waits, it is written in parallel. The two share no node, so the facts of
-a node are written in order. Each table has one statement, which is its own transaction: facts are true one by one, and
-writing one twice changes nothing. Locks are taken in one order.
+a node are written in order. Each table has one statement, which is its own transaction: each fact is valid on its own,
+and writing one twice changes nothing. Locks are taken in one order.
 
-While the database is away a batch is kept and tried again for a bounded time, and a session with much in the queue is
-not read. Then the sessions close UNAVAILABLE, and the daemons send everything again. A batch that PostgreSQL refuses
-for its values is halved until the faulty frame stands alone: only its session ends. See docs/gateway.md, "Batches".
+During a database outage a batch is retried for a bounded time, and sessions with a full queue are not read. Then the
+sessions close UNAVAILABLE, and the daemons send everything again. A batch that PostgreSQL refuses for its values is
+bisected until the faulty frame is isolated: only its session ends. See docs/gateway.md, "Batches".
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.fact_writer")
 
-# One statement's arrays: large enough that a batch costs what its rows cost, small enough for 5 s of statement timeout.
+# Large enough to amortize the cost of a statement, small enough for the statement timeout of 5 s.
 BATCH_ROWS_MAX = 2_000
 BATCH_BYTES_MAX = 8 * 1024 * 1024
-# What one session may have waiting before its stream is not read further, and all of them together.
+# Limits on queued bytes, per session and in total. Above them a session's stream is not read.
 SESSION_BYTES_MAX = 2 * 1024 * 1024
 TOTAL_BYTES_MAX = 64 * 1024 * 1024
 # Under load a short wait makes fewer, larger batches (-25 % CPU at 1,000/s); when idle it would only add latency.
 WINDOW_S = 0.002
 WINDOW_FROM_FACTS = 4
-# How long a batch is kept for a database that is away.
+# How long a batch is retried during a database outage.
 KEEP_MS = 10_000
 FIRST_RETRY_S = 0.05
 LAST_RETRY_S = 1.0
@@ -81,14 +81,14 @@ class FactWriter:
         self._metrics = metrics
         self._queue: deque[Offering] = deque()
         self._queued_rows = 0
-        # Nodes of the batches that are being written; and what the queue's front had of them when the other was taken.
+        # The nodes of the batches being written, and their further facts, which must wait for those writes.
         self._writing: set[str] = set()
         self._held: dict[str, list[Offering]] = {}
         self._bytes: dict[LiveSession, int] = {}
         self._total_bytes = 0
         self._by_node: dict[str, int] = {}
-        # Sessions of which facts were not written. Later facts of theirs must not overtake those: the sessions end, and
-        # the daemons send everything again.
+        # Sessions whose facts could not be written. Their later facts must not be written out of order, so the sessions
+        # end and the daemons send everything again.
         self._failed: set[LiveSession] = set()
         self._woken = asyncio.Event()
         self._crowded = asyncio.Event()
@@ -117,16 +117,16 @@ class FactWriter:
             self._crowded.clear()
 
     def pending(self, node_id: str) -> bool:
-        """Return whether facts of a node are not settled yet."""
+        """Return whether a node has facts that are queued or being written."""
         return node_id in self._by_node
 
     async def room(self, session: LiveSession) -> None:
-        """Wait until the session may bring more: its stream is not read meanwhile, which slows the daemon down."""
+        """Wait until the session may queue more facts. Its stream is not read meanwhile, which applies backpressure."""
         while self._bytes.get(session, 0) > SESSION_BYTES_MAX or self._total_bytes > TOTAL_BYTES_MAX:
             await self._next_progress()
 
     async def settled(self, node_id: str) -> None:
-        """Wait until every fact queued of a node has been written, or has failed. The caller bounds the wait."""
+        """Wait until every queued fact of a node has been written, or has failed. The caller bounds the wait."""
         while node_id in self._by_node:
             await self._next_progress()
 
@@ -151,7 +151,7 @@ class FactWriter:
             await self._settle(batch)
 
     async def _write_full_batches(self) -> None:
-        """Write beside the other loop: merging and acking take as long as PostgreSQL does."""
+        """Write in parallel with the other loop, because merging and acking take as long as the write itself."""
         while True:
             await self._crowded.wait()
             await self._settle(self._take())
@@ -244,7 +244,7 @@ class FactWriter:
             self._notifier.commands_ended(ended)
 
     async def _commit(self, batch: Sequence[Offering]) -> dict[tuple[str, str], int]:
-        """Write a batch, again after a conflict or while the database is away, for a bounded time."""
+        """Write a batch. Retry for a bounded time after a conflict or during a database outage."""
         merged = fact_batch.merge(
             [(offering.session.node_id, fact) for offering in batch for fact in offering.facts],
             draw_id=self._world.ids.uuid7,
@@ -277,7 +277,7 @@ class FactWriter:
         if merged.statuses:
             await delivery.store_statuses(self._database, list(merged.statuses.values()))
         if merged.output:
-            # Before the ends: a client that follows a command reads no further once it has ended.
+            # Store output before results: a client that follows a command stops reading once it has ended.
             await delivery.store_output(self._database, merged.output)
         if merged.commands:
             counts = await delivery.store_command_facts(
@@ -304,7 +304,7 @@ def _gapped(offering: Offering, acks: dict[tuple[str, str], int]) -> bool:
 
 
 def _committed(offering: Offering, acks: dict[tuple[str, str], int]) -> FactsCommitted:
-    """Return what the daemon of one offering may forget."""
+    """Return the committed facts of one frame, which the daemon may now forget."""
     command_ids: dict[str, None] = {}
     journal_id = ""
     acked_event_seq = 0

@@ -69,7 +69,7 @@ class LeaseFence:
         return self._admitting_term == self.lease_term and self.holds(self.lease_term)
 
     def tick(self) -> None:
-        """Say that the main loop is alive."""
+        """Record that the main loop is alive."""
         self._loop_ticked_ms = self._clock.monotonic_ms()
 
     def loop_silent_ms(self) -> int:

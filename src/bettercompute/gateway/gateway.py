@@ -1,4 +1,4 @@
-"""The gateway put together: one server, and behind it one gateway id after another.
+"""The assembled gateway: one server, which outlives its successive gateway ids.
 
 `Gateway(config, database=..., services=..., world=..., tls=...)`, then `start()` and `stop()`. When the lease of an id
 has been retired its incarnation is dropped, and the next one begins under a new id behind the same server. The
@@ -68,7 +68,7 @@ class Gateway:
         certificates: Callable[[], HeldCertificates | None] = lambda: None,
         requests: NodeRequests = NO_REQUESTS,
     ) -> None:
-        """Put a gateway together; nothing runs yet.
+        """Assemble a gateway without starting it.
 
         `database` is opened with `GATEWAY_LIMITS`. `tls` is asked for the context of each connection; None starts no
         listener: calls then come through `handler`, in memory. `internal_tls` is the same for the listener that
@@ -77,9 +77,9 @@ class Gateway:
         self.config = config
         self.metrics = metrics or GatewayMetrics()
         self.incarnation: GatewayIncarnation | None = None
-        """The present one; None between two."""
+        """The current incarnation; None between two incarnations."""
         self._ending: GatewayIncarnation | None = None
-        """The one before, until it has let everything go."""
+        """The previous incarnation, until it has finished stopping."""
         self.server_time = ServerTime(world.clock)
         self.revocations = RevocationFeed(database, server_time=self.server_time, world=world)
         self.trust = PublishedTrust(services)
@@ -159,7 +159,7 @@ class Gateway:
 
     @property
     def gateway_id(self) -> str:
-        """Return the present id, empty between two."""
+        """Return the current gateway id. It is empty between two incarnations."""
         return "" if self.incarnation is None else self.incarnation.lease.gateway_id
 
     @property
@@ -174,7 +174,7 @@ class Gateway:
         return 0 if self.incarnation is None else len(self.incarnation.registry)
 
     async def start(self) -> None:
-        """Listen, take up a lease, and serve. Returns once the listener is open; `until_ready` waits for the lease.
+        """Listen, acquire a lease, and serve. Returns once the listener is open; `until_ready` waits for the lease.
 
         Raises `Refused` if it cannot listen.
         """
@@ -225,7 +225,7 @@ class Gateway:
             ) from None
 
     async def _supervise(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run a loop that has no end, and start it again after a bug: it reads its state from the database.
+        """Run an endless loop and restart it after a bug. The loop reloads its state from the database.
 
         Without its feed of revocations the gateway would let revoked nodes in.
         """
@@ -243,13 +243,13 @@ class Gateway:
             await asyncio.sleep(READY_POLL_S)
 
     async def stop(self) -> None:
-        """End every session in order, with its disconnect written, let the lease go, and close the listener."""
+        """Close every session gracefully, record the disconnects, release the lease and close the listener."""
         if self._server is not None:
             self._server.announce_close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        # The task that ended the incarnation before may have been cancelled above in the middle of it.
+        # The cancellation above may have interrupted the shutdown of the previous incarnation.
         for incarnation in (self._ending, self.incarnation):
             if incarnation is not None:
                 await incarnation.stop()

@@ -1,8 +1,8 @@
 """Hand sessions over by Drain frames: all while the gateway drains, some while it holds more than its share.
 
 `session.gateway.handover` decides how many, and how fast. Here they are chosen at random and asked one after another. A
-daemon that is asked ends its stream in order within seconds, and its disconnect is written: the next gateway sees no
-duplicate. See docs/operations.md, "Restart gateways without losing sessions".
+daemon that is asked closes its stream gracefully within seconds, and its disconnect is written: the next gateway sees
+no duplicate. See docs/operations.md, "Restart gateways without losing sessions".
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Handover:
         return self._rebalance.giving
 
     def drain(self, wanted: bool) -> None:
-        """Begin to drain, or end it: sessions that have been asked to leave go nevertheless."""
+        """Start or stop draining. Sessions that were already asked to leave still do."""
         if wanted != self.draining:
             self.draining = wanted
             log.info("drain begins" if wanted else "drain undone", sessions=len(self._registry))
@@ -78,7 +78,7 @@ class Handover:
                 await self._check()
 
     async def _drain_turn(self) -> None:
-        """Ask every session that was not asked yet. Some still open: their Hello began before the drain."""
+        """Send Drain to every session that has not had one. A Hello that began before the drain may still add one."""
         going = self._draw(len(self._registry))
         rate_per_s = handover.drain_per_s(self._config.handshakes_per_s)
         at_once = max(1, int(rate_per_s * TURN_S))

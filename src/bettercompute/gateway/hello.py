@@ -1,8 +1,8 @@
 """Run Hello transactions: lock, read, decide, write.
 
-One statement locks the node's session row and a later one reads everything else, so that no commit is missed that came
-while the lock was waited for. `session.gateway.hello.decide` makes the plan, and at most two more statements write it.
-Each statement checks the lease. Facts of the node that wait in this gateway's queue are committed before. After any
+One statement locks the node's session row and a later one reads everything else, so that the read sees every commit
+made during the wait for the lock. `session.gateway.hello.decide` makes the plan, and at most two more statements write
+it. Each statement checks the lease. Facts of the node that wait in this gateway's queue are committed first. After any
 failure the stream is closed: there is no stream without a row. See docs/sessions.md, "Hello".
 """
 
@@ -42,7 +42,7 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.gateway.hello")
 
 FACTS_WAIT_S = 5.0
-# A refused daemon comes back after a time that follows from the median of so many Hello times.
+# The retry delay of a refused daemon is derived from the median duration of this many Hellos.
 RECENT_HELLOS = 64
 FIRST_GUESS_MS = 20.0
 
@@ -92,7 +92,7 @@ class HelloTransactions:
         await self._idle.wait()
 
     def admit(self) -> None:
-        """Refuse a Hello while the bound of pending ones is reached."""
+        """Refuse a Hello if too many are pending."""
         admission.admit_hello(
             pending=self.pending,
             recent_hello_ms=self._median_ms,

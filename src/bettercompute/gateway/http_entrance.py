@@ -1,8 +1,8 @@
-"""The gateway over HTTP/1.1, for nodes behind a proxy that opens TLS.
+"""The gateway over HTTP/1.1, for nodes behind a proxy that terminates TLS.
 
-Such a proxy takes the node's certificate away, so the node proves it in a header, or in the request to renew. Then the
-router serves the call like one over gRPC. A Session gets signed intent only, because the proxy could alter the rest.
-See docs/protocol.md, "WebSocket".
+Such a proxy does not forward the client certificate, so the node proves possession of it in a header, or in the request
+to renew. Then the router serves the call like one over gRPC. A Session gets only signed commands and specs, because the
+proxy could alter the rest. See docs/protocol.md, "WebSocket".
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ class RenewalLimit:
             )
 
     def count(self, node_id: str) -> None:
-        """Note a certificate."""
+        """Count a certificate issued to the node."""
         self._renewed.append((self._clock.monotonic_ms(), node_id))
 
 

@@ -155,7 +155,7 @@ class GatewayIncarnation:
         self._holder.poke()
 
     def _fence_moved(self) -> None:
-        """Wake the watch, from any thread: the lease was renewed or lost."""
+        """Wake the watch task, from any thread: the lease was renewed or lost."""
         with contextlib.suppress(RuntimeError):  # the main loop may be closed already
             self._loop.call_soon_threadsafe(self._changed.set)
 
@@ -204,7 +204,7 @@ class GatewayIncarnation:
             self._metrics.sessions.set(len(self.registry))
 
     def _enforce_fence(self) -> None:
-        """Drop the sessions of earlier lease terms, then let the present one admit.
+        """Drop the sessions of earlier lease terms, then let the current term admit new ones.
 
         This scan runs only when the lease term has changed. A session that opens later checks the fence itself.
         """
@@ -226,7 +226,7 @@ class GatewayIncarnation:
             self._holder.poke()
 
     async def stop(self) -> None:
-        """End every session in order, write their facts and disconnects, release the lease."""
+        """Close every session gracefully, write their facts and disconnects, release the lease."""
         self.stopping = True
         for session in self.registry:
             session.handle(GatewayStopping())

@@ -1,9 +1,9 @@
 """The gateway's lease: one row, renewed from a thread of its own, so that no load delays it.
 
-The id is drawn at process start and never used again. The keeper renews the row every 5 s by name and token, on a
-connection that nothing else uses, and stops while the main loop is silent: a gateway that hangs must lose its lease.
-A renewal that matches no row means that the id was retired: the fence closes for good, and the process starts over
-under a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs it as a task. See
+The id is generated at process start and never used again. The keeper renews the row every 5 s by name and token, on a
+connection that nothing else uses, and stops while the main loop is silent: a gateway that hangs must lose its lease. A
+renewal that matches no row means that the id was retired: the fence closes for good, and the process starts over under
+a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs it as a task. See
 docs/gateway.md, "Lease and fence".
 """
 
@@ -25,14 +25,14 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.lease")
 
-# A dead connection shows as silence, not as an error: give up a little after the server would have.
+# A dead connection hangs instead of failing, so time out shortly after the server would have.
 ATTEMPT_TIMEOUT_S = (LEASE_STATEMENT_TIMEOUT_MS + 500) / 1000
 FIRST_RETRY_S = 0.25
 LAST_RETRY_S = 2.0
 
 
 def draw_name(name: str, world: World) -> FencingToken:
-    """Return a new gateway id `<name>-<8 random>` with a token: drawn at process start, never reused."""
+    """Return a new gateway id `<name>-<8 random>` with a token: generated at process start, never reused."""
     return FencingToken(gateway_id=f"{name}-{world.ids.random_bytes(4).hex()}", token=world.ids.random_bytes(16).hex())
 
 
@@ -48,7 +48,7 @@ class LeaseKeeper:
         streams: Callable[[], int],
         changed: Callable[[], object],
     ) -> None:
-        """Renew `row`, which reports the number of `streams`; call `changed` when the fence moved."""
+        """Renew `row`, which reports the number of `streams`; call `changed` when the fence changes."""
         self._fence = fence
         self._world = world
         self._row = row
@@ -58,11 +58,11 @@ class LeaseKeeper:
         self._stopping = False
 
     def poke(self) -> None:
-        """Renew now: on the keeper's own loop only."""
+        """Renew now. Call it only from the keeper's event loop."""
         self._poked.set()
 
     def stop(self) -> None:
-        """Release the lease and end: on the keeper's own loop only."""
+        """Release the lease and stop. Call it only from the keeper's event loop."""
         self._stopping = True
         self._poked.set()
 
@@ -118,7 +118,7 @@ async def _quietly(closing: Coroutine[Any, Any, None]) -> None:
 
 
 class LeaseThread:
-    """The keeper in a thread with an event loop of its own: what the main loop does cannot delay a renewal."""
+    """Runs the keeper in a thread with its own event loop, so that the main loop cannot delay a renewal."""
 
     def __init__(self, keeper: LeaseKeeper) -> None:
         self._keeper = keeper
@@ -143,14 +143,14 @@ class LeaseThread:
         self._call(self._keeper.poke)
 
     async def stop(self) -> None:
-        """Let the row go and wait for the thread's end, without holding up the caller's loop."""
+        """Release the lease and wait for the thread to end, without blocking the caller's loop."""
         if self._thread.is_alive():
             self._call(self._keeper.stop)
             await asyncio.to_thread(self._thread.join)
 
     def _call(self, function: Callable[[], None]) -> None:
         if self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # it has ended meanwhile: retired
+            with contextlib.suppress(RuntimeError):  # the id was retired, so the loop has ended
                 self._loop.call_soon_threadsafe(function)
 
 
@@ -170,7 +170,7 @@ class LeaseTask:
         self._keeper.poke()
 
     async def stop(self) -> None:
-        """Let the row go and wait for the task's end."""
+        """Release the lease and wait for the task to end."""
         self._keeper.stop()
         if self._task is not None:
             await asyncio.shield(self._task)  # a caller that is cancelled must not cancel the release

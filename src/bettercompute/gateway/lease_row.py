@@ -43,7 +43,7 @@ class LeaseRow:
             )
         await self._connection.keep_clock()
         if not self.claimed:
-            # A claim whose answer was lost is in the table: claiming is an upsert by name and token.
+            # An earlier claim may have committed though its reply was lost, so this is an upsert by name and token.
             claimed = await leases.claim(self._connection, self._lease)
             self.claimed = claimed and self._same_database(await leases.timeline(self._connection))
             return self.claimed

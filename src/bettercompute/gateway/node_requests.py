@@ -1,4 +1,4 @@
-"""Relay what nodes ask the control plane for during a session: secrets and tokens.
+"""Relay the requests that nodes make during a session, for secrets and tokens.
 
 They are sealed, so that no gateway can read them.
 """
@@ -24,7 +24,7 @@ log = structlog.get_logger("bettercompute.gateway.node_requests")
 
 AT_ONCE_MAX: Final = 16
 PER_MINUTE_MAX: Final = 60
-# Every instance of a host may ask as often as one session for its secrets.
+# Lets each instance on a host request tokens as often as a session may request secrets.
 TOKENS_PER_MINUTE_MAX: Final = 6_000
 # The node gives up after 10 s.
 ANSWER_S: Final = 9.0
@@ -42,7 +42,7 @@ async def _no_workload_token(request: messages.WorkloadTokenRequest, _: str) -> 
 
 @dataclass(frozen=True, slots=True)
 class NodeRequests:
-    """Who answers the requests of the node with an id. By default nobody does."""
+    """The callbacks that answer a node's requests, given its id. The defaults grant nothing."""
 
     secret: Callable[[messages.SecretRequest, str], Awaitable[messages.SecretResponse]] = _no_secret
     workload_token: Callable[[messages.WorkloadTokenRequest, str], Awaitable[messages.WorkloadTokenResponse]] = (
@@ -72,7 +72,7 @@ class _Requests:
 
 
 class NodeRequestRelay:
-    """One per gateway id."""
+    """Relays the requests of the sessions of one gateway id."""
 
     def __init__(self, requests: NodeRequests, *, clock: Clock) -> None:
         self._requests = requests
@@ -81,7 +81,7 @@ class NodeRequestRelay:
         self._tokens: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
 
     def secret(self, session: LiveSession, request: messages.SecretRequest) -> None:
-        """Have a request for a secret answered. The answer is an input of the session."""
+        """Relay a request for a secret. The session gets the answer as an input."""
 
         async def ask() -> GatewayInput:
             return SecretAnswered(await self._requests.secret(request, session.node_id))
@@ -90,7 +90,7 @@ class NodeRequestRelay:
         self._relay(session, self._secrets.setdefault(session, _Requests(PER_MINUTE_MAX)), ask, none)
 
     def workload_token(self, session: LiveSession, request: messages.WorkloadTokenRequest) -> None:
-        """Have a request for an instance's token answered. The answer is an input of the session."""
+        """Relay a request for an instance's token. The session gets the answer as an input."""
 
         async def ask() -> GatewayInput:
             return WorkloadTokenAnswered(await self._requests.workload_token(request, session.node_id))

@@ -1,4 +1,4 @@
-"""Send notifications after commits: many of one moment in one transaction.
+"""Send notifications after commits, batched into one transaction.
 
 See docs/gateway.md, "Batches".
 """

@@ -16,11 +16,11 @@ from bettercompute.store.database import Database
 log = structlog.get_logger("bettercompute.gateway.peers")
 
 POLL_S = 5.0
-"""A count in a row is up to one renewal old."""
+"""The session count in a lease row may lag by one renewal."""
 
 
 class GatewayPeers:
-    """The live gateways beside this one that take sessions."""
+    """The other live gateways that accept sessions."""
 
     def __init__(self, database: Database, *, own: Callable[[], str]) -> None:
         """`own` returns the present id of this gateway."""

@@ -1,7 +1,7 @@
 """The streams of each node that have no session yet: how many there may be, and in which order they say Hello.
 
-Without a bound a single certificate could hold every stream of a gateway, and every place of the streams that wait for
-a token, while its Hellos stand in line at one a second. See docs/sessions.md, "Admission".
+Without a bound a single certificate could hold every stream of a gateway, and every slot in the admission queue, while
+its Hellos are served at one a second. See docs/sessions.md, "Admission".
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bettercompute.session.gateway import admission
 from bettercompute.transport.streams import CallEnded, EndKind, ServerCall
 from bettercompute.world import World
 
-# At 200 handshakes a second the oldest entry is long past the second for which it counts.
+# An entry matters for one second. At 200 handshakes a second the oldest is far older than that.
 LAST_HELLOS_MAX = 10_000
 
 
@@ -37,7 +37,7 @@ class PendingStreams:
     def add(self, call: ServerCall, node_id: str) -> Iterator[None]:
         """Count a stream until it is a session or has failed. Raises its refusal when the node has too many.
 
-        Those whose daemon has left do not count, although their end may not have been noticed yet.
+        Streams that the daemon has closed do not count, even if their task has not noticed yet.
         """
         node = self._nodes.setdefault(node_id, _NodeStreams())
         pending = sum(not other.ended for other in node.calls)
@@ -52,10 +52,10 @@ class PendingStreams:
 
     @contextlib.asynccontextmanager
     async def turn(self, call: ServerCall, node_id: str) -> AsyncIterator[None]:
-        """Take the node's Hellos one after another, at most one a second. Raises `CallEnded` when the daemon has left.
+        """Serialize the node's Hellos, at most one a second. Raises `CallEnded` if the daemon disconnects.
 
-        Such a stream delays no other: a daemon that reconnects often would else stand in line behind all the streams
-        that it has given up.
+        A closed stream delays no other. Otherwise a daemon that reconnects often would queue behind all the streams
+        that it has abandoned.
         """
         async with self._nodes[node_id].turn:
             last_hello_at_ms = self._last_hello_ms.get(node_id)
@@ -65,7 +65,7 @@ class PendingStreams:
                 await asyncio.sleep(delay_ms / 1000)
             if call.ended:
                 raise CallEnded(EndKind.CANCELLED, "the daemon left before its Hello was taken")
-            # Behind all others: a dict keeps the order of insertion.
+            # Move the node to the end: a dict keeps insertion order.
             self._last_hello_ms.pop(node_id, None)
             self._last_hello_ms[node_id] = self._world.clock.monotonic_ms()
             if len(self._last_hello_ms) > LAST_HELLOS_MAX:

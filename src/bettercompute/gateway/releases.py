@@ -23,7 +23,7 @@ from bettercompute.transport.streams import ServerCall
 # Further nodes wait, so that an upgrade leaves time and bandwidth to the sessions.
 AT_ONCE_MAX: Final = 8
 REQUEST_S: Final = 10.0
-# A node that takes longer for one piece gives up its place.
+# A node that takes longer for one piece loses its download slot.
 PIECE_S: Final = 60.0
 
 
@@ -38,7 +38,7 @@ class GatewayReleases:
         self._reading = asyncio.Lock()
         """All calls together use one connection of the pool that the sessions need."""
         self._fetching: set[str] = set()
-        """Nodes that have a place or wait for one."""
+        """Nodes that have a download slot or wait for one."""
 
     async def serve(self, call: ServerCall) -> None:
         """Serve a node's call to its end."""

@@ -1,7 +1,7 @@
 """The revocation feed: the certificates and nodes that this gateway must not serve.
 
 It holds the revoked serials, and the nodes that an operator has locked or revoked. Every gateway knows a change within
-5 s. A change commits with the time at which its transaction began, so the feed reads the last 60 s again each time, and
+5 s. A change is stamped with the start time of its transaction, so the feed reads the last 60 s again each time, and
 everything once a minute: a row that committed late is missed for a minute at most. See docs/gateway.md, "Batches".
 """
 
@@ -86,7 +86,7 @@ class RevocationFeed:
         self._registry = registry
 
     def check(self, session: LiveSession) -> None:
-        """End a session whose certificate is known to be revoked, or whose node to be locked.
+        """End a session if its certificate is known to be revoked or its node is known to be locked.
 
         The revocation of the node itself does not count: the Hello has just read it, and a re-join may have ended it.
         """
@@ -114,7 +114,7 @@ class RevocationFeed:
             self._woken.clear()
 
     async def read(self) -> None:
-        """Read the last changes, or everything when the last whole reading is a minute old, and end their sessions."""
+        """Read recent changes, or everything once a minute, and end the affected sessions."""
         now_ms = self._world.clock.monotonic_ms()
         whole = self._reloaded_at_ms is None or now_ms - self._reloaded_at_ms >= RELOAD_MS
         # A change may be dated in the future, if the database's clock was ahead. Later ones must not wait for it.

@@ -1,4 +1,4 @@
-"""The control plane's time at a gateway: the database's clock, carried on between readings by a monotonic one."""
+"""The control plane's time at a gateway: the database's clock, extrapolated between readings by a monotonic one."""
 
 from __future__ import annotations
 

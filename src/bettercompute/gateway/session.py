@@ -48,7 +48,7 @@ from bettercompute.world import Clock
 
 log = structlog.get_logger("bettercompute.gateway.session")
 
-INPUTS_WAITING_MAX = 10_000  # far above what one turn of the loop brings; more means that effects feed themselves
+INPUTS_WAITING_MAX = 10_000  # far more than one loop iteration produces; more means a feedback loop of effects
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +100,7 @@ class LiveSession:
             self.carry_out(())
 
     def carry_out(self, effects: Sequence[GatewayEffect]) -> None:
-        """Carry out effects (the first ones begin the session: Welcome), then those of the inputs that wait."""
+        """Carry out these effects, then those of the queued inputs. A session's first effects send Welcome."""
         self._busy = True
         try:
             self._apply(effects)

@@ -98,7 +98,7 @@ class SessionOpener:
     ) -> LiveSession:
         spec = None
         if plan.send_spec:
-            # Welcome must not wait for a database that has just gone: without it the spec follows by the poll.
+            # A database failure must not hold up Welcome. The poll then delivers the spec later.
             with contextlib.suppress(BetterComputeError):
                 found = await sessions.newer_specs(self._database, generations={plan.node_id: 0})
                 spec = found.get(plan.node_id)

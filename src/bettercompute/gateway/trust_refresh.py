@@ -25,12 +25,12 @@ log = structlog.get_logger("bettercompute.gateway.trust_refresh")
 
 REASON = "trust"
 TURN_S = 0.1
-# A Hello that read the last version may still have been under way.
+# A Hello that read the previous version may still have been in progress.
 CHECK_AGAIN_S = 60.0
 
 
 class TrustRefresh:
-    """Asks the sessions of this gateway, under each of its ids."""
+    """Asks this gateway's sessions to reconnect, across all its incarnations."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Relay tunnels between the API and the nodes of this gateway, unread.
+"""Relay tunnels between the API and the nodes of this gateway, without reading their content.
 
 The API asks for a tunnel. The gateway checks the ticket, asks the node on its session, and joins the call that the node
 then opens with the API's. An open tunnel belongs to the node's connection, not to its session: a drain, a renewed
@@ -84,7 +84,7 @@ class NodeTunnel:
         """Do nothing. The end of input is a frame, and a gateway cannot end its half of a node's call alone."""
 
     def cancel(self) -> None:
-        """Cut the node's end."""
+        """Abort the node's side of the tunnel."""
         self._call.abort(refuse_tunnel(TunnelReason.CLIENT_GONE, "the other end of the tunnel has gone"))
 
     async def drained(self) -> None:
@@ -125,7 +125,7 @@ class GatewayTunnels:
         self._metrics = metrics
         self._ended = ended
         self._asked: dict[tuple[str, str], asyncio.Future[NodeTunnel]] = {}
-        """By node and tunnel: what the API waits for."""
+        """The tunnels that the API is waiting for, by node id and tunnel id."""
         self._open: set[NodeTunnel] = set()
 
     def __len__(self) -> int:
@@ -253,7 +253,7 @@ async def _first_message(call: ServerCall, *, what: str) -> bytes:
 
 
 async def _join(call: ServerCall, tunnel: NodeTunnel) -> None:
-    """Relay both ways until the node has ended the tunnel, or either side is cut. Raises `CallEnded` for a cut."""
+    """Relay both ways until the node ends the tunnel. Raises `CallEnded` if either side is aborted."""
 
     async def to_node() -> None:
         await _copy(call, tunnel)
@@ -272,7 +272,7 @@ async def _join(call: ServerCall, tunnel: NodeTunnel) -> None:
 
 
 async def _copy(source: ServerCall | ClientCall, sink: ServerCall | ClientCall) -> None:
-    """Relay one way. Nothing is read before the message before it has left, so a slow reader slows the writer."""
+    """Relay one way. Each message is sent before the next is read, so a slow reader slows the writer."""
     while (message := await source.receive()) is not None:
         sink.send(message)
         await sink.drained()
