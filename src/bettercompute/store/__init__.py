@@ -1,1 +1,1 @@
-"""PostgreSQL, the truth. The only SQL."""
+"""Access to PostgreSQL, the source of truth. All SQL is in this package."""

@@ -17,7 +17,7 @@ TOKEN_PREFIX = tokens.API_TOKEN
 
 
 class Login(IntEnum):
-    """As which user of a node the programs of a token may run. Each login includes the ones before it."""
+    """The users that a token may run programs as on a node. Each level includes the lower ones."""
 
     NONE = 0
     USER = 1

@@ -1,9 +1,9 @@
 """The time of a database session, protected against jumps of the server's clock.
 
 `compute_now()` normally returns the server's clock. Each session also reports the time of its own host every few
-seconds (`clock.keep`). If the two clocks differ, the one that is nearer to the last lease renewal of a gateway counts.
-Between two reports, the time of a session can move only by a few seconds more than real time. So a clock that jumps
-expires nothing early and dates nothing wrongly.
+seconds (`clock.keep`). If the two clocks differ, the one closer to the last lease renewal of a gateway is used. Between
+two reports, the time of a session can move only by a few seconds more than real time. So a clock that jumps expires
+nothing early and dates nothing wrongly.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from bettercompute.store import channels, json_columns, notifications
 from bettercompute.store.database import Queries, Row, Transaction
 
 CANCELLED_REASON = "cancelled"
-# A page of a listing ends once the results on it have so many bytes: the API holds the whole page in memory.
+# A page of a listing ends once the results on it have this many bytes: the API holds the whole page in memory.
 PAGE_BYTES_MAX = 8 << 20
 # Sorts after every id.
 NEWEST = "\uffff"
@@ -151,7 +151,7 @@ class CancelOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """The commands of one run, counted by state. Kind and maker are those of its first command."""
+    """The commands of one run, counted by state. Kind and creator are those of its first command."""
 
     batch_id: str
     kind: str

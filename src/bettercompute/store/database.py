@@ -30,7 +30,7 @@ IDLE_CONNECTION_MS = 300_000
 # prepares and plans every statement again while others wait for it. The server limits the memory of a connection
 # anyway.
 QUERIES_MAX = 2**62
-# An idle connection is checked with a query, because a proxy may answer TCP's keep-alive probes for a dead server.
+# An idle connection is checked with a query, because a proxy may answer TCP keep-alive probes for a dead server.
 PROBE_S = 20.0
 # With several hosts, how often a process checks which one is the primary.
 PRIMARY_CHECK_S = 20.0

@@ -1,6 +1,7 @@
-"""Facts of daemons in batches, and the moves of commands that need a session: dispatch, put-back, cancels.
+"""Store daemons' facts in batches, and make the command transitions that need a session: dispatch, put-back, cancel.
 
-Typed on top of `queries/delivery.sql`. Facts carry no epoch; dispatch and put-back compare epoch, session and gateway.
+These are typed wrappers of `queries/delivery.sql`. Facts carry no epoch; dispatch and put-back compare epoch, session
+and gateway.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ class MergedCommand(NamedTuple):
     saw_acked: bool
     saw_running: bool
     reason: str
-    """Of a failure never empty."""
+    """Never empty for a failure."""
     message: str
     result: bytes | None
-    """Only beside an end."""
+    """Set only with a final state."""
     signature: bytes | None
     unauthenticated: bool
     progress: bytes | None
@@ -91,7 +92,7 @@ class ReceivedOutput:
 
     @property
     def begins_run(self) -> bool:
-        """Return whether a later run of the command begins with this piece."""
+        """Return whether this piece starts a new run of the command."""
         return self.attempt > 1 and self.offset == self.dropped_bytes
 
 
@@ -110,7 +111,7 @@ class PutBackRow:
     """The outcome for a command that was refused BUSY."""
 
     state: CommandState
-    """Pending or cancelled; or acked or running as before, and then its session sends it again."""
+    """Pending or cancelled. A command that was acked or running stays so, and its session sends it again."""
     command: HeldCommand
 
 
@@ -151,9 +152,9 @@ class MergedEvents:
 
 
 async def store_events(queries: Queries, batches: Sequence[MergedEvents]) -> dict[tuple[str, str], int]:
-    """Write events, each (node, journal) once; return the ack of each, and none where the row names another journal.
+    """Write events, one entry per (node, journal), and return their acks. Only a node's current journal gets an ack.
 
-    Of the journal that the row names, what lies past a gap is not written, and the ack says so.
+    In the current journal, events after a gap are neither written nor acked.
     """
     seqs, event_ids, types, occurred_at_ms, payloads, recovered = zip(
         *chain.from_iterable(batch.events for batch in batches), strict=True
@@ -186,7 +187,7 @@ async def store_events(queries: Queries, batches: Sequence[MergedEvents]) -> dic
 def _column(values: Sequence[str]) -> str:
     """Return a column of events as one text.
 
-    The driver checks each element of an array for being an array itself, which cost 3.5 µs for the columns of an event.
+    The driver checks whether each array element is itself an array, which would cost 3.5 µs per event.
     """
     joined = COLUMN_SEPARATOR.join(values)
     if joined.count(COLUMN_SEPARATOR) != len(values) - 1:
@@ -232,7 +233,7 @@ async def store_statuses(queries: Queries, statuses: Sequence[MergedStatus]) -> 
 
 
 async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> None:
-    """Write pieces of live output; of a command about the last 64 KiB of its last run are kept."""
+    """Write pieces of live output. About the last 64 KiB of each command's latest run are kept."""
     begun: dict[tuple[str, str], int] = {}
     for number, piece in enumerate(pieces):
         if piece.begins_run:
@@ -264,7 +265,7 @@ async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> No
 async def dispatch(
     queries: Queries, demands: Sequence[DispatchDemand], *, lease: FencingToken
 ) -> dict[str, list[OutgoingCommand]]:
-    """Mark what the sessions can take, in one statement; return it by node, in the order of seq."""
+    """Mark as many commands as the sessions can take, in one statement. Return them by node, in seq order."""
     asked = [
         (
             demand.node_id,
@@ -348,7 +349,7 @@ def _held(row: Row) -> HeldCommand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PendingWork:
-    """The work of some nodes beside the commands that may go now."""
+    """The nodes' pending work, other than commands that can be sent now."""
 
     cancels: tuple[tuple[str, str, str], ...]
     """Node id, command id and reason of each cancel of a command in flight."""
@@ -372,7 +373,7 @@ async def pending_work(queries: Queries, node_ids: Sequence[str], *, ahead_ms: i
 async def nodes_with_work(queries: Queries, *, gateway_id: str, ahead_ms: int) -> list[str]:
     """Return this gateway's nodes that have a command or a cancel to send, or will within `ahead_ms`.
 
-    The poll behind the notifications.
+    This poll covers lost notifications.
     """
     rows = await queries.fetch("delivery.nodes_with_work", gateway_id=gateway_id, ahead_ms=ahead_ms)
     return [row["node_id"] for row in rows]
@@ -383,7 +384,7 @@ async def expire(
 ) -> list[tuple[str, str]]:
     """End pending commands whose deadline has passed, at most one per outbox id; return (node id, command id).
 
-    `message_unsure` is for those that were sent once without an answer, and only then answered BUSY.
+    `message_unsure` is for commands that were sent once without an answer, and only then answered BUSY.
     """
     rows = await queries.fetch(
         "delivery.expire",

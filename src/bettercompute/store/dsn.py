@@ -154,7 +154,7 @@ def for_client_program(dsn: str, server: Server) -> tuple[str, str]:
 
 
 def _given(dsn: str) -> dict[str, str]:
-    """Return what an address says, by libpq's names."""
+    """Return the parameters of an address under libpq's names."""
     text = dsn.strip()
     url = _URL.fullmatch(text)
     return _read_url(url["rest"]) if url else _read_pairs(text)

@@ -265,7 +265,7 @@ class EmbeddedPostgres:
             previous.rename(self._cluster)
 
     def _discard_previous(self) -> None:
-        """Delete the old data. They are renamed first, so that an incomplete rest is never restored."""
+        """Delete the old data. They are renamed first, so that a partly deleted folder is never restored."""
         with contextlib.suppress(FileNotFoundError):
             (self.data_dir / PREVIOUS).rename(self.data_dir / SUPERSEDED)
         shutil.rmtree(self.data_dir / SUPERSEDED, ignore_errors=True)

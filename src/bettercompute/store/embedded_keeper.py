@@ -22,9 +22,9 @@ from bettercompute.store import embedded
 from bettercompute.store.embedded import EmbeddedPostgres
 
 LOOK_S = 0.5
-# A server that ran for so long and then ended is started again at once. Otherwise each pause is twice the last one.
+# A server that ran for this long and then ended is started again at once. Otherwise each pause is twice the last one.
 STEADY_S = 60.0
-# After so many restarts in a row the program ends, too, so that the service manager or a person sees it.
+# After this many restarts in a row the program ends, too, so that the service manager or a person sees it.
 RESTARTS_MAX = 5
 
 _log = structlog.get_logger("bettercompute.store.embedded")

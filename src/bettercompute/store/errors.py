@@ -35,7 +35,7 @@ class StatementFailed(Bug):
         self.constraint = constraint
 
 
-# These end by themselves. Class 08: connection; 53: resources; 57: operator, shutdown, cancelled by a timeout.
+# Transient errors. Class 08: connection; 53: resources; 57: operator, shutdown, cancelled by a timeout.
 _PASSING_CLASSES = ("08", "53", "57")
 _PASSING_STATES = frozenset({"25P03", "25P04"})  # idle timeout, transaction timeout
 _READ_ONLY = "25006"
@@ -46,7 +46,7 @@ SHARED_CONNECTION = (
     "clients, and this program needs connections of its own: set pool_mode = session there, or name the server itself "
     "in `database.dsn`"
 )
-# Errors while connecting, and their cures. An administrator may be changing the password, so each may also pass.
+# Errors while connecting, and their cures. An administrator may be changing the password, so each may be transient.
 _REFUSED_ENTRY = {
     "28P01": "correct user and password in `database.dsn`",
     "28000": "correct the user in `database.dsn`, or let it in by the server's pg_hba.conf",

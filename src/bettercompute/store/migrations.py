@@ -36,7 +36,7 @@ TURN_POLL_MS = 100
 _MADE_MEANWHILE = frozenset({"23505", "42P07", "42710"})
 
 _NOT_ALLOWED = "42501"
-# Nodes and operators write text in all scripts. Any other encoding would reject some of it.
+# Nodes and operators write text in any language. Any other encoding would reject some of it.
 _ENCODING = "UTF8"
 _ABOUT = """
 SELECT current_database() AS name, current_user AS role, current_setting('server_encoding') AS encoding

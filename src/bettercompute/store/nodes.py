@@ -1,4 +1,4 @@
-"""Decide what is kept of a node beside its session: who joined, as what, with which labels, and how people see it."""
+"""Nodes: their join records, roles and labels, and the views that operators read."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class JoinedNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSession:
-    """The public half of a node_sessions row: where the node's present or last session is or was."""
+    """The public columns of a node_sessions row, which describe the node's current or last session."""
 
     gateway_id: str | None
     session_id: str | None
@@ -73,7 +73,7 @@ class Node:
     observed_generation: int
     applied_generation: int
     locked_at_ms: int | None
-    """A lock may have ended by itself since: `session.node_locks.in_force`."""
+    """The lock may have expired since. Check with `session.node_locks.in_force`."""
     locked_until_ms: int | None
     locked_by: str | None
     lock_reason: str | None
@@ -90,7 +90,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SelectedNode:
-    """A node as far as somebody must know it who wants to run something on it."""
+    """The fields of a node that are needed to run a command on it."""
 
     node_id: str
     role: str
@@ -98,7 +98,7 @@ class SelectedNode:
 
 
 class FleetNode(NamedTuple):
-    """A node as everybody sees it who watches the fleet."""
+    """The fields of a node that the fleet view shows."""
 
     node_id: str
     state: str
@@ -106,9 +106,9 @@ class FleetNode(NamedTuple):
     site: str
     role: str
     address: str
-    """From which the session came, or the last one."""
+    """The remote address of the current or last session."""
     flags: int
-    """1: locked, 2: revoked, 4: quarantined; their sum."""
+    """A bit mask. 1: locked, 2: revoked, 4: quarantined."""
     labels: str
     """A JSON object of all labels. System labels have a prefix, so no key is there twice."""
 
@@ -132,7 +132,7 @@ async def insert_joined(transaction: Transaction, node: JoinedNode) -> int:
     if inserted is not None:
         await transaction.execute("nodes.insert_session", node_id=node.node_id)
         return int(inserted["identity_generation"])
-    # Under the lock that Hello takes: no session is opened by a certificate of the generation that ends here.
+    # Take the same lock as Hello, so that no certificate of the old generation opens a session meanwhile.
     await lock_session(transaction, node_id=node.node_id)
     [row] = await transaction.fetch("nodes.rejoin", **values)
     return int(row["identity_generation"])
@@ -150,7 +150,7 @@ async def get_many(queries: Queries, *, node_ids: Sequence[str]) -> list[Node]:
 
 
 async def existing(queries: Queries, *, node_ids: Sequence[str]) -> list[SelectedNode]:
-    """Return those of the named ids that are nodes, by id."""
+    """Return the given ids that belong to existing nodes, sorted."""
     return [_chosen(row) for row in await queries.fetch("nodes.existing", node_ids=list(node_ids))]
 
 
@@ -164,7 +164,7 @@ async def choose(
 ) -> list[SelectedNode]:
     """Return the next nodes after the id `after` that meet every requirement, by node id.
 
-    Where one of them asks for a label of one value, only the nodes with that label are looked at.
+    If a requirement asks for one exact label value, only the nodes with that label are scanned.
     """
     arguments: dict[str, Any] = {
         "after": after,
@@ -185,7 +185,7 @@ async def choose(
 
 
 async def outside(queries: Queries, labels: Sequence[Requirement], *, node_ids: Sequence[str]) -> list[str]:
-    """Return those of the ids whose node lacks one of the labels, each a requirement of one value; by id."""
+    """Return the ids of the given nodes that lack one of the labels, sorted. Each requirement has a single value."""
     rows = await queries.fetch(
         "nodes.outside",
         node_ids=sorted(set(node_ids)),
@@ -199,7 +199,7 @@ async def outside(queries: Queries, labels: Sequence[Requirement], *, node_ids: 
 async def list_page(
     queries: Queries, *, after: str = "", page_size: int, requirements: Sequence[Requirement] = ()
 ) -> list[Node]:
-    """Return the next nodes after the id `after` whole; the last one's id is where the next page goes on."""
+    """Return the full records of the next nodes after the id `after`. The last id is the next page's cursor."""
     chosen = await choose(queries, requirements, after=after, page_size=page_size)
     return await get_many(queries, node_ids=[node.node_id for node in chosen])
 
@@ -218,7 +218,7 @@ async def state_counts(queries: Queries) -> Mapping[str, int]:
 async def change_labels(
     transaction: Transaction, *, node_id: str, source: str, wanted: Mapping[str, str], removed: Sequence[str] = ()
 ) -> None:
-    """Set and remove labels of one source. Refuses to pass the bound of labels per node, both sources together."""
+    """Set and remove labels of one source. Refuses to exceed the limit per node, which counts both sources."""
     if removed:
         await transaction.execute("nodes.remove_labels", node_id=node_id, source=source, keys=sorted(removed))
     if wanted:

@@ -1,7 +1,7 @@
 """NOTIFY and LISTEN: hints that something was committed. Every listener also polls, so a lost hint costs only time.
 
 PostgreSQL commits one transaction with a NOTIFY at a time, and the next one waits until the first is on the disk. So
-hints get a transaction of their own that waits for no disk.
+hints get a transaction of their own that does not wait for the disk.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ log = structlog.get_logger(__name__)
 
 
 def tell_after(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
-    """Tell these names on their channels once the transaction is committed."""
+    """Send these names to their channels after the transaction commits."""
     told = _told(names)
     if told["channels"]:
         transaction.after_commit("notifications.tell", **told)
 
 
 async def tell(database: Database, names: Mapping[str, Iterable[str]]) -> None:
-    """Tell now; what cannot be told is found by the poll behind each channel.
+    """Send notifications now. If that fails, the listeners find the changes by polling.
 
-    It takes the database and no transaction: in one that matters it would take away its durability.
+    It takes the database, not a transaction, because it turns off the durability of the transaction that it runs in.
     """
     told = _told(names)
     if told["channels"]:
@@ -74,7 +74,7 @@ class NotificationListener:
         self._task = asyncio.create_task(self.run(), name=self._application_name)
 
     async def stop(self) -> None:
-        """End what `start` began."""
+        """Stop the listener's task."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -95,7 +95,7 @@ class NotificationListener:
                     await connection.close()
             except BetterComputeError as error:
                 log.warning("no notifications: polling", listener=self._application_name, error=error.message)
-            # Not all at once: a restart of the database cuts every listener of the fleet.
+            # Add jitter, because a database restart disconnects all listeners at once.
             await asyncio.sleep(self._world.dice.uniform(retry_s / 2, retry_s))
             retry_s = min(LAST_RETRY_S, retry_s * 2)
 

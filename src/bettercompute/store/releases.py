@@ -10,7 +10,7 @@ from bettercompute.protocol.limits import KIB
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.store.database import Queries, Transaction
 
-# Half a stream's window: the frames of the session on the same connection do not wait long behind one.
+# Half a stream's window, so that a piece does not hold up session frames on the same connection for long.
 PIECE_BYTES: Final = 256 * KIB
 
 

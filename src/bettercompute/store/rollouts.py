@@ -44,7 +44,7 @@ class RolloutTerms:
     timeout_ms: int = 0
     not_before_ms: int | None = None
     not_after_ms: int
-    """Until then it waits for nodes that are away."""
+    """The rollout waits for disconnected nodes until this time."""
     held: bool = False
     """All commands were made at the start, because approvers sign them together."""
     unbatched: bool = False
@@ -95,7 +95,7 @@ class NewWorkflow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadyNode:
-    """A node that waits and can be asked now."""
+    """A waiting node whose work can start now."""
 
     workflow_id: str
     subject: str
@@ -106,7 +106,7 @@ class ReadyNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunningNode:
-    """A node that was asked."""
+    """A node whose work has started."""
 
     workflow_id: str
     subject: str
@@ -118,12 +118,12 @@ class RunningNode:
     command_reason: str
     command_message: str
     report: bytes | None
-    """Its last StatusReport, where a section of its spec was published."""
+    """Its last StatusReport, if a section of its spec was published."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartedNode:
-    """A node that is asked now."""
+    """A node whose work is being started."""
 
     workflow_id: str
     command_id: str | None = None
@@ -190,13 +190,13 @@ async def insert(transaction: Transaction, rollout: NewRollout, workflows: Seque
 
 
 async def count_running(queries: Queries) -> int:
-    """Return how many rollouts take steps."""
+    """Return the number of running rollouts."""
     [row] = await queries.fetch("rollouts.count_running")
     return int(row["rollouts"])
 
 
 async def open_ids(queries: Queries, *, paused_max_ms: int) -> list[str]:
-    """Return the rollouts that the controller must look at. One that was paused for `paused_max_ms` is among them."""
+    """Return the rollouts that the controller must check, including those paused for `paused_max_ms`."""
     return [row["rollout_id"] for row in await queries.fetch("rollouts.open_ids", paused_max_ms=paused_max_ms)]
 
 
@@ -259,20 +259,20 @@ async def halted(queries: Queries) -> list[HaltedRollout]:
 
 
 async def progress(transaction: Transaction, *, rollout_id: str) -> Progress:
-    """Return how far a locked rollout has come, without the nodes that are ready."""
+    """Return the progress of a locked rollout, without its ready nodes."""
     row = await transaction.fetch_one("rollouts.progress", rollout_id=rollout_id)
     assert row is not None, "an aggregate has one row"
     return Progress(**dict(row))
 
 
 async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> list[ReadyNode]:
-    """Return nodes that can be asked now, canaries first."""
+    """Return nodes whose work can start now, canaries first."""
     rows = await transaction.fetch("rollouts.ready", rollout_id=rollout_id, at_most=at_most, inventory_ms=INVENTORY_MS)
     return [ReadyNode(**dict(row)) for row in rows]
 
 
 async def running(transaction: Transaction, *, rollout_id: str, silent_ms: int) -> list[RunningNode]:
-    """Return nodes at work with news: the command has ended, there is none, or it began `silent_ms` ago."""
+    """Return running nodes that need a check: their command has ended, is missing, or began `silent_ms` ago."""
     return [
         RunningNode(
             workflow_id=row["workflow_id"],
@@ -291,7 +291,7 @@ async def running(transaction: Transaction, *, rollout_id: str, silent_ms: int) 
 
 
 async def start(transaction: Transaction, rollout: StoredRollout, started: Sequence[StartedNode]) -> None:
-    """Record that these nodes are asked.
+    """Record that the work on these nodes has started.
 
     Raises `Conflict` if another rollout has begun to work on one of them at the same moment.
     """
@@ -310,7 +310,7 @@ async def start(transaction: Transaction, rollout: StoredRollout, started: Seque
 
 
 async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> int:
-    """Let these nodes wait for their next turn, and return how many do. Held commands are held again."""
+    """Requeue these nodes and return how many were requeued. Commands that were held are held again."""
     if nodes and rollout.held:
         wanted = [node.command_id for node in nodes if node.command_id is not None]
         rows = await transaction.fetch("rollouts.hold_again", command_ids=wanted)
@@ -350,7 +350,7 @@ async def end_waiting(
 ) -> list[str]:
     """End the work on nodes that wait, and return the commands that were held for them.
 
-    With `away_ms` only on nodes that have had no session for so long.
+    `away_ms` limits this to nodes that have been disconnected for that long.
     """
     rows = await transaction.fetch(
         "rollouts.end_waiting",
@@ -365,7 +365,7 @@ async def end_waiting(
 
 
 async def forget_node(transaction: Transaction, *, node_id: str) -> None:
-    """Cancel what waits for a node that this transaction has removed. Another machine may join under its name."""
+    """Cancel the waiting work of a node that this transaction has removed. Another machine may join under its name."""
     for row in await transaction.fetch("rollouts.waiting_for", node_id=node_id):
         rollout = await lock_waiting(transaction, rollout_id=row["rollout_id"])
         if rollout is not None and await end_forgotten(transaction, rollout):
@@ -381,7 +381,7 @@ async def end_forgotten(transaction: Transaction, rollout: StoredRollout) -> int
 
 
 async def choose_canaries(transaction: Transaction, *, rollout_id: str, workflow_ids: Sequence[str]) -> None:
-    """Have these nodes go first."""
+    """Mark these nodes as canaries, which go first."""
     await transaction.execute("rollouts.choose_canaries", rollout_id=rollout_id, workflow_ids=list(workflow_ids))
 
 
@@ -415,7 +415,7 @@ async def set_state(
     message: str = "",
     changed_by: str | None = None,
 ) -> None:
-    """Store the state of a locked rollout. `begun`: its first node is asked; `changed_by`: the person who wants it."""
+    """Store the state of a locked rollout. `begun`: work has started; `changed_by`: the requesting operator."""
     await transaction.execute(
         "rollouts.set_state",
         rollout_id=rollout_id,
@@ -445,12 +445,12 @@ async def set_limits(
 
 
 async def forgive(transaction: Transaction, *, rollout_id: str) -> None:
-    """Let the failures so far no longer halt the rollout."""
+    """Stop counting the failures so far towards halting the rollout."""
     await transaction.execute("rollouts.forgive", rollout_id=rollout_id)
 
 
 async def retry_failed(transaction: Transaction, rollout: StoredRollout) -> int:
-    """Let the failed nodes wait for another turn, and return how many."""
+    """Requeue the failed nodes and return their number."""
     rows = await transaction.fetch(
         "rollouts.retry_failed", rollout_id=rollout.rollout_id, revision=rollout.revision + 1
     )

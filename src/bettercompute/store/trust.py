@@ -121,7 +121,7 @@ async def store_keys(
 async def connected_behind(
     queries: Queries, *, version: int, excepted: Sequence[str] = (), of_excepted: bool = False
 ) -> NodesBehind:
-    """Return the connected nodes that lack `version`, except the excepted ones. `of_excepted`: only those."""
+    """Return the connected nodes that lack `version` and are not exempt. `of_excepted`: only the exempt ones."""
     return await _nodes_behind(queries, "trust.connected_behind", excepted, of_excepted, version=version)
 
 

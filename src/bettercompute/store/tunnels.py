@@ -1,4 +1,4 @@
-"""The record of tunnels into nodes: by whom, what for, and how each ended."""
+"""The record of tunnels into nodes: who opened each, for what purpose, and how it ended."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from bettercompute.store.database import Queries, Row
 # Sorts after every id.
 NEWEST: Final = "\uffff"
 LOST_AFTER_MS: Final = 60_000
-"""After how long without a mark a tunnel is lost: the api process that served it was killed."""
+"""A tunnel that is not marked alive for this long is lost: the API process that served it was killed."""
 _LOST = "the api process that served it ended without a word: its log says more"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewTunnel:
-    """A tunnel that is asked for."""
+    """A requested tunnel."""
 
     tunnel_id: str
     """UUIDv7. Lists are ordered by it."""
@@ -53,7 +53,7 @@ class TunnelEnd:
     recording: str = ""
     """The path of the recording."""
     recording_problem: str = ""
-    """Why the recording is not whole."""
+    """Why the recording is incomplete."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,7 +126,7 @@ async def keep(queries: Queries, carried: Sequence[TunnelBytes]) -> list[EndOrde
 
 
 async def finish(queries: Queries, carried: TunnelBytes, end: TunnelEnd) -> None:
-    """Record the end of a tunnel. Reason and message may be a node's own, so they are cut to what a row takes."""
+    """Record the end of a tunnel. Reason and message may come from a node, so they are truncated to fit."""
     await queries.execute(
         "tunnels.finish",
         tunnel_id=carried.tunnel_id,
