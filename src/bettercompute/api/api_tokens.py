@@ -1,4 +1,4 @@
-"""`/v1/api-tokens`: who may ask this API, as which role, about which nodes, and for how long."""
+"""`/v1/api-tokens`: create, list and revoke API tokens. Each has a role, a label scope and a lifetime."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ class ApiTokenRequest(Body):
     ttl_ms: Annotated[int | None, Field(ge=60_000, le=TTL_MS_MAX)] = None
     """None: until it is revoked."""
     labels: Annotated[dict[Text, Text], Field(max_length=LABELS_MAX, default_factory=dict)]
-    """What a node must carry for the token to be good for it; none: every node."""
+    """The token is valid only for nodes with all of these labels. Empty: every node."""
     login: Annotated[Literal["none", "user", "root"] | None, AnyCase] = None
-    """As which user of a node its programs may run. None: that of the role, see docs/access.md."""
+    """The account on a node that the token may run programs as. None: the role's default, see docs/access.md."""
 
 
 class ApiTokenShape(BaseModel):
@@ -50,7 +50,7 @@ class ApiTokenShape(BaseModel):
 
 
 class NewApiTokenShape(ApiTokenShape):
-    """A token with its secret: shown this once."""
+    """A token with its secret, which is shown only once."""
 
     token: str
 
@@ -60,7 +60,7 @@ Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 
 @router.post("", status_code=201)
 async def create(request: ApiTokenRequest, context: Context, caller: Admin) -> NewApiTokenShape:
-    """Make a token. Its name is what the audit log will show, and is never given again."""
+    """Create a token. Its name appears in the audit log and cannot be reused."""
     made, text = await services.create(
         context,
         name=request.name,
@@ -81,7 +81,7 @@ async def list_api_tokens(context: Context, _: Admin) -> list[ApiTokenShape]:
 
 @router.delete("/{name}", status_code=204)
 async def revoke(name: Id, context: Context, caller: Admin) -> None:
-    """Make a token useless from the next request on."""
+    """Revoke a token. It is refused from the next request on."""
     await services.revoke(context, name=name, revoked_by=caller.name)
 
 

@@ -48,13 +48,13 @@ router = APIRouter()
 
 @router.get("/healthz", tags=["health"])
 async def healthz() -> dict[str, str]:
-    """Answer while the process lives."""
+    """Succeed while the process is running."""
     return {"status": "ok"}
 
 
 @router.get("/readyz", tags=["health"])
 async def readyz(context: Context) -> dict[str, str]:
-    """Answer while the database does; 503 otherwise."""
+    """Succeed while the database is reachable; return 503 otherwise."""
     await controller_runs.now_ms(context.database)
     return {"status": "ready"}
 

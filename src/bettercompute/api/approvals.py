@@ -88,7 +88,7 @@ async def get_approval(
     batch_id: BatchId, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
 ) -> ApprovalShape:
     """Return one batch."""
-    return await _shown(context, batch_id)
+    return await _read_approval(context, batch_id)
 
 
 @router.get("/{batch_id}/scope")
@@ -101,7 +101,7 @@ async def scope(
 ) -> Page[ScopeShape]:
     """List the commands of a batch with their bodies, in the order of the leaves."""
     page = await stored.scope(context.database, batch_id=batch_id, after=after or "", page_size=limit)
-    # Approvers must read what they sign, whatever they may run themselves; a viewer signs nothing.
+    # Approvers must read what they sign, even if they may not run it themselves. Viewers cannot sign.
     if caller.role < Role.OPERATOR:
         for kind in {item.kind for item in page}:
             scripts.check_right(KINDS.get(kind), caller)
@@ -126,7 +126,7 @@ async def approve(
 ) -> ApprovalShape:
     """Add an approver's signature. The last one that is needed releases the commands."""
     await service.approve(context, batch_id=batch_id, signature=read_signature(request.signature), sent_by=caller.name)
-    return await _shown(context, batch_id)
+    return await _read_approval(context, batch_id)
 
 
 @router.post("/{batch_id}/refusal", status_code=201)
@@ -138,10 +138,10 @@ async def refuse_batch(
 ) -> ApprovalShape:
     """Refuse a batch that waits for approval. None of its commands is sent."""
     await service.refuse_run(context, batch_id=batch_id, refused_by=caller.name, reason=request.reason)
-    return await _shown(context, batch_id)
+    return await _read_approval(context, batch_id)
 
 
-async def _shown(context: ApiContext, batch_id: str) -> ApprovalShape:
+async def _read_approval(context: ApiContext, batch_id: str) -> ApprovalShape:
     queries: Queries = context.database
     batch = await stored.batch(queries, batch_id=batch_id)
     if batch is None:

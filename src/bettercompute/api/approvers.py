@@ -73,7 +73,7 @@ class ApproversShape(BaseModel):
 
 
 class ProposeRequest(Body):
-    """The whole new set. An empty one abolishes approvals."""
+    """The complete new set. An empty set turns approvals off."""
 
     approvers: Annotated[list[ApproverShape], Field(max_length=APPROVERS_MAX)]
     threshold: Annotated[int, Field(ge=0, le=APPROVERS_MAX)]
@@ -92,7 +92,7 @@ class SignRequest(Body):
 @router.get("")
 async def get_approvers(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> ApproversShape:
     """Return the approver sets."""
-    return await _shown(context)
+    return await _read_sets(context)
 
 
 @router.post("/proposal", status_code=201)
@@ -107,7 +107,7 @@ async def propose(
         unbatched_per_hour=request.unbatched_per_hour,
     )
     await service.propose(context, proposal, trust=context.trust, proposed_by=caller.name, why=request.why)
-    return await _shown(context)
+    return await _read_sets(context)
 
 
 @router.post("/signatures", status_code=201)
@@ -116,8 +116,8 @@ async def sign(
 ) -> ApproversShape:
     """Add an approver's signature. A proposed set is in force once enough approvers of the current set have signed it.
 
-    The set in force takes signatures of earlier sets' approvers, too. A node that was away while the set changed twice
-    knows only those, and accepts the set in force by their signatures.
+    The current set also accepts signatures from approvers of earlier sets. A node that was offline during two changes
+    knows only those approvers, and needs their signatures to verify the current set.
     """
     await service.sign(
         context,
@@ -126,18 +126,18 @@ async def sign(
         trust=context.trust,
         sent_by=caller.name,
     )
-    return await _shown(context)
+    return await _read_sets(context)
 
 
 @router.delete("/proposal")
 async def withdraw(context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]) -> ApproversShape:
     """Withdraw the proposed set."""
     await service.withdraw(context, withdrawn_by=caller.name)
-    return await _shown(context)
+    return await _read_sets(context)
 
 
 def read_signature(text: str) -> messages.Signature:
-    """Return the Signature in a base64 text without its certificate chain. Refuses BAD_REQUEST any other text."""
+    """Decode a base64 Signature and drop its certificate chain. Refuses invalid input with BAD_REQUEST."""
     try:
         found = messages.Signature.FromString(_bytes(text))
     except DecodeError as error:
@@ -152,7 +152,7 @@ def _bytes(text: str) -> bytes:
         raise refuse(Reason.BAD_REQUEST, "this is not base64") from error
 
 
-async def _shown(context: ApiContext) -> ApproversShape:
+async def _read_sets(context: ApiContext) -> ApproversShape:
     sets = await stored.sets(context.database)
     current = next((one for one in sets if one.state == stored.CURRENT), None)
     proposed = next((one for one in sets if one.state == stored.PROPOSED), None)

@@ -20,7 +20,7 @@ router = APIRouter(prefix="/v1/audit", tags=["audit"])
 
 
 class AuditShape(BaseModel):
-    """An act. `details` null: only tokens with a login see what others ran on nodes."""
+    """An audit entry. `details` may be null: only tokens with a login see what others ran on nodes."""
 
     id: str
     at: str | None
@@ -43,7 +43,7 @@ async def list_audit(
     action: Text | None = None,
     target: Text | None = None,
 ) -> Page[AuditShape]:
-    """List acts, the newest first. A target is written as `node/web-7`."""
+    """List audit entries, the newest first. A target is written as `node/web-7`."""
     page = await audit.list_page(
         context.database, before=after or audit.NEWEST, page_size=limit, actor=actor, action=action, target=target
     )
@@ -66,12 +66,12 @@ async def list_audit(
 
 
 def details_for(entry: Entry, caller: Principal) -> dict[str, Any] | None:
-    """Return an act's details as the caller may see them. A tunnel's have the program and its arguments."""
+    """Return the details of an entry that the caller may see. For a tunnel they include the program and arguments."""
     is_shown = caller.login > Login.NONE or not entry.action.startswith("tunnel.")
     return dict(entry.details) if is_shown else None
 
 
 def describe_entry(entry: Entry) -> str:
-    """Return an act in words."""
+    """Return a readable description of an audit entry."""
     outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
     return f"{entry.actor}: {entry.action}{f' ({entry.why})' if entry.why else ''}{outcome}"

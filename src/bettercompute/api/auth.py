@@ -1,4 +1,4 @@
-"""Who asks, and what they may: bearer tokens with one of three roles, for all nodes or those with certain labels."""
+"""Authentication and authorization: bearer tokens with one of three roles and an optional label scope."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TOKEN_CHARACTERS_MAX = 512
 
 
 class Role(IntEnum):
-    """What a token may do; each role may also do what the ones before it may."""
+    """A token's permissions. Each role includes the roles before it."""
 
     VIEWER = 1
     OPERATOR = 2
@@ -28,14 +28,14 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The caller, by its token."""
+    """The authenticated caller."""
 
     name: str
     role: Role
     labels: Mapping[str, str] | None = None
-    """None: every node; else those that carry all of these, see `label_scopes`."""
+    """The labels that a node must have to be in scope, see `label_scopes`. None: every node."""
     login: Login = Login.NONE
-    """As which user of a node its programs may run, see `services.access.check_login`."""
+    """The account on a node that the caller may run programs as, see `services.access.check_login`."""
     token_id: str = ""
     session_id: str | None = None
     """None: the request came with the API token itself."""
@@ -48,7 +48,7 @@ class Principal:
 
 
 async def authenticate(queries: Queries, authorization: str) -> Principal:
-    """Return whose token an `authorization` header carries. Raises `Refused` when there is none that is good."""
+    """Return the caller that an `authorization` header identifies. Raises `Refused` without a valid token."""
     scheme, _, token = authorization.partition(" ")
     if token.strip().startswith(tokens.JOIN_TOKEN):
         raise refuse(Reason.UNAUTHENTICATED, tokens.NOT_FOR_THE_API)
@@ -78,9 +78,9 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
 
 
 def require(role: Role, *, scoped: bool = False) -> Callable[[HTTPConnection], Awaitable[Principal]]:
-    """Return a dependency that gives the caller's `Principal`, as `bounds` found it, or refuses one below `role`.
+    """Return a dependency that provides the `Principal` authenticated by `bounds`, and refuses roles below `role`.
 
-    Only a route that is `scoped` takes a token with a label scope, and asks `label_scopes` what of it is within.
+    Only a `scoped` route accepts a token with a label scope. It must enforce that scope through `label_scopes`.
     """
 
     async def principal(request: HTTPConnection) -> Principal:

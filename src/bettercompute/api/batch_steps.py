@@ -54,7 +54,7 @@ class CancelBatchRequest(Body):
 
 
 class CancelBatchAnswer(BaseModel):
-    """The ids of commands that were open. Those that had ended stay as they are."""
+    """The ids of the commands that were unfinished. Finished commands are not changed."""
 
     batch_id: str
     cancelled: list[str]
@@ -96,7 +96,7 @@ async def cancel(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> CancelBatchAnswer:
-    """Cancel the commands of a batch, and the rollout that makes them. A batch that waits for approvals is refused."""
+    """Cancel the commands of a batch, and its rollout. A batch that awaits approval is marked as refused."""
     await label_scopes.check_batch(context.database, caller, batch_id)
     if request.only_unacked:
         cancelled, requested = await cancelling.cancel_batch(

@@ -1,8 +1,8 @@
-"""`/v1/batches`: await what becomes of a run.
+"""`/v1/batches`: list runs and wait for their results.
 
-What waiters cost grows with what ends, not with how often they ask: a batch is read once, then only those of its
-commands that a notification names, and each waiter gets only what has ended since its last request. Behind the
-notifications stands a poll of what is open, the rarer the more that is.
+The cost of long polling grows with the number of commands that finish, not with the number of requests. A batch is read
+once. After that, only commands named in a notification are read again, and each client gets only those that finished
+since its last request. As a fallback, unfinished commands are polled: the more there are, the less often.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands
 from bettercompute.store.commands import CommandStatus
 
-# Longer than proxies keep a silent request.
+# Proxies may drop a request that is idle for longer.
 WAIT_MS_MAX: Final = 30_000
-# A batch of 20,000 takes some 8 MB here; a caller that returns to a dropped one gets all of it again.
+# A batch of 20,000 commands takes about 8 MB. A client that returns to an evicted batch receives it in full again.
 WATCHES_MAX: Final = 32
-# What is open is read again after this long without a word of it, and at most so many rows a second.
+# The fallback poll of unfinished commands: its shortest interval, and its highest rate in rows.
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
-# Their commands are counted at each request.
+# Each request counts the commands of every batch that it lists.
 BATCHES_MAX: Final = 50
 CURSOR_CHARACTERS_MAX: Final = 64
-# Their ids and offsets fit into the query of one request.
+# The ids and offsets of this many commands fit into one query string.
 FOLLOWED_MAX: Final = 100
 
 _CURSOR = re.compile(r"([0-9a-f-]{36})\.([0-9]{1,6})", re.ASCII)
@@ -62,7 +62,7 @@ class BatchSummary(BaseModel):
 
 
 class BatchItem(BaseModel):
-    """How one command of a batch stands."""
+    """The status of one command in a batch."""
 
     id: str
     node_id: str
@@ -72,17 +72,17 @@ class BatchItem(BaseModel):
 
 
 class Batch(BaseModel):
-    """How a batch stands: all of it, or, after a cursor, what has ended since then."""
+    """The status of a batch: all commands, or only those that finished after a cursor."""
 
     batch_id: str
     open: int
     items: list[BatchItem]
     cursor: str
-    """Pass it as `since` to get only what ends from now on."""
+    """Pass it as `since` to get only commands that finish later."""
 
 
 class CommandOutput(BaseModel):
-    """What one command has written since the offset that was named, and what it says it is doing."""
+    """A command's output since the requested offset, and its progress."""
 
     id: str
     pieces: list[OutputShape]
@@ -91,13 +91,13 @@ class CommandOutput(BaseModel):
 
 
 class BatchOutput(BaseModel):
-    """Those of the commands asked for that have something to show."""
+    """The requested commands that have output or progress to show."""
 
     items: list[CommandOutput]
 
 
 class BatchWatch:
-    """One batch as it stands, and in which order its commands were seen to end."""
+    """The cached status of one batch, and the order in which its commands were seen to finish."""
 
     def __init__(self, context: ApiContext, batch_id: str) -> None:
         self._context = context
@@ -106,52 +106,54 @@ class BatchWatch:
         self._states: dict[str, CommandStatus] = {}
         self._open: dict[str, None] = {}
         self._ended: list[str] = []
-        self._doubted: set[str] = set()
-        self._looked_at_ms = 0
+        self._stale: set[str] = set()
+        self._polled_at_ms = 0
         self._lock = asyncio.Lock()
 
     @property
     def is_known(self) -> bool:
-        """Whether there is such a batch, as far as was looked."""
+        """Whether the batch existed at the last refresh."""
         return bool(self._states)
 
     @property
     def all_ended(self) -> bool:
-        """Whether nothing of it is open."""
+        """Whether all its commands have finished."""
         return not self._open
 
     def doubt(self, command_ids: frozenset[str] | None) -> None:
-        """Hear that these have ended; None: anything may have."""
+        """Mark these commands as stale, because they may have finished. None: all unfinished commands."""
         if command_ids is None:
-            self._doubted.update(self._open)
+            self._stale.update(self._open)
         else:
-            # Its commands are unknown until it has been read.
-            self._doubted.update(self._open.keys() & command_ids if self._states else command_ids)
+            # Before the first read, we do not know which commands belong to the batch.
+            self._stale.update(self._open.keys() & command_ids if self._states else command_ids)
 
     async def refresh(self, *, size: int) -> None:
-        """Read what is in doubt. `size`: how many commands the caller knows of; fewer here means that some are new."""
+        """Reread stale commands. Also look for new ones if the caller knows of more (`size`) than are cached."""
         async with self._lock:
             now_ms = self._context.world.clock.monotonic_ms()
             if not self._states:
                 await self._read_new("")
-                self._doubted &= self._open.keys()
-                self._looked_at_ms = now_ms
+                self._stale &= self._open.keys()
+                self._polled_at_ms = now_ms
             elif len(self._states) < size:
                 await self._read_new(max(self._states))
                 if len(self._states) < size:
                     await self._read_new("")
-            if now_ms - self._looked_at_ms >= max(POLL_MS_MIN, len(self._open) // POLL_ROWS_PER_MS):
-                self._doubted.update(self._open)
-                self._looked_at_ms = now_ms
-            if self._doubted:
-                doubted = sorted(self._doubted)
-                self._doubted.clear()
-                self._take(await commands.states(self._context.database, command_ids=doubted))
+            if now_ms - self._polled_at_ms >= max(POLL_MS_MIN, len(self._open) // POLL_ROWS_PER_MS):
+                self._stale.update(self._open)
+                self._polled_at_ms = now_ms
+            if self._stale:
+                doubted = sorted(self._stale)
+                self._stale.clear()
+                self._record_states(await commands.states(self._context.database, command_ids=doubted))
 
     async def _read_new(self, after: str) -> None:
-        self._take(await commands.states_of_batch(self._context.database, batch_id=self._batch_id, after=after))
+        self._record_states(
+            await commands.states_of_batch(self._context.database, batch_id=self._batch_id, after=after)
+        )
 
-    def _take(self, states: list[CommandStatus]) -> None:
+    def _record_states(self, states: list[CommandStatus]) -> None:
         for state in states:
             before = self._states.get(state.command_id)
             self._states[state.command_id] = state
@@ -162,7 +164,7 @@ class BatchWatch:
                 self._ended.append(state.command_id)
 
     def news(self, since: str | None) -> Batch | None:
-        """Return all of it, or what has ended after a cursor of this watch; None: nothing has."""
+        """Return the commands that finished after the cursor, or None. Without a valid cursor, return all."""
         told = _CURSOR.fullmatch(since or "")
         if told is None or told[1] != self._token:
             wanted = list(self._states)
@@ -199,17 +201,17 @@ class BatchBoard:
         self._watches: OrderedDict[str, BatchWatch] = OrderedDict()
         self._hears = False
 
-    def _heard(self, command_ids: frozenset[str] | None) -> None:
+    def _on_finished(self, command_ids: frozenset[str] | None) -> None:
         for watch in self._watches.values():
             watch.doubt(command_ids)
 
     async def watch(self, batch_id: str, *, size: int) -> BatchWatch:
-        """Return the batch, refreshed, or refuse one that there is not."""
+        """Return the refreshed batch. Refuses an unknown batch."""
         if not self._hears:
-            self._context.finished.on_finished(self._heard)
+            self._context.finished.on_finished(self._on_finished)
             self._hears = True
         watch = self._watches.get(batch_id) or BatchWatch(self._context, batch_id)
-        # Known to the feed before it is read: what ends meanwhile is read again.
+        # Register before reading, so that commands that finish during the read are marked as stale.
         self._watches[batch_id] = watch
         self._watches.move_to_end(batch_id)
         if len(self._watches) > WATCHES_MAX:
@@ -260,7 +262,7 @@ async def get_batch(
         int, Query(ge=0, le=BATCH_NODES_MAX, description="How many commands the caller knows the batch to have.")
     ] = 0,
 ) -> Batch:
-    """Return how a run stands, or, with `since`, wait until more of it has ended and return that."""
+    """Return the status of a run. With `since`, wait until more commands have finished and return those."""
     await label_scopes.check_batch(context.database, caller, batch_id)
     board: BatchBoard = request.app.state.batches
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
@@ -285,7 +287,7 @@ async def get_output(
         Query(max_length=FOLLOWED_MAX, description="COMMAND_ID:FROM_OFFSET; may be repeated."),
     ],
 ) -> BatchOutput:
-    """Return what these commands of the batch have written since; ask again from each `next_offset`."""
+    """Return the output of these commands from the given offsets. Continue from each `next_offset`."""
     await label_scopes.check_batch(context.database, caller, batch_id)
     offsets = {name: int(offset) for name, _, offset in (item.rpartition(":") for item in command)}
     found = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)

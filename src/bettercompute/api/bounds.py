@@ -1,9 +1,10 @@
-"""What a request may cost before anybody has looked at it: bounds on its head and body, and who asks, checked first.
+"""Limit the size and number of requests, and authenticate them before their body is read.
 
-A WebSocket is asked and counted like a request, before its upgrade.
+A WebSocket is authenticated and counted like a request, before its upgrade.
 
-Pure ASGI, outside the routes, because FastAPI reads and parses a body before it resolves any dependency. The order is:
-the head's size, then the caller (`admit`), then room for one more request, and only then the body, counted as it comes.
+This is plain ASGI middleware, because FastAPI reads and parses a body before it resolves any dependency. The checks run
+in this order: header size, authentication (`admit`), concurrency limit, and finally body size, counted as the body
+arrives.
 """
 
 from __future__ import annotations
@@ -28,37 +29,38 @@ from bettercompute.text.quoting import shown
 
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
-# A spec as JSON. Its bytes may be twice as many, which only a control plane's own module would write.
+# The limit for a spec as JSON. A serialized spec may be twice as large, but only a control plane module would write
+# one.
 SPEC_BODY_BYTES_MAX: Final = 2 * MIB
 # A secret of 64 KiB in base64, and its labels.
 SECRET_BODY_BYTES_MAX: Final = 128 * KIB
-# The largest of the others carries a certificate request of 16 KiB.
+# The largest of the other requests carries a 16 KiB certificate request.
 BODY_BYTES_MAX: Final = 64 * KIB
-# A body is sent in one go: who pauses for longer than this holds a request open for its own sake.
+# Clients send a body in one go. One that pauses for longer is only holding a request slot.
 BODY_WAIT_S: Final = 30
-# A bearer token, an idempotency key, a proxy's own dozen; the same as a gateway's bound on a header list.
+# Room for a bearer token, an idempotency key and a dozen proxy headers. Gateways have the same limit.
 HEADER_BYTES_MAX: Final = 16 * KIB
 HEADERS_MAX: Final = 100
-# An id of 256 characters, each of up to four bytes, each byte percent-encoded, is 3 KiB; and a few words around it.
+# A percent-encoded id of 256 four-byte characters takes 3 KiB. The rest is for the other path segments.
 PATH_BYTES_MAX: Final = 4 * KIB
-# Five such filters never come together.
+# No real query combines five filters of that size.
 QUERY_BYTES_MAX: Final = 8 * KIB
-# Callers that wait for commands to end hold one each. With full bodies these are 1 GiB, of callers who have a token.
+# Each client that waits for commands holds one slot. Full-size bodies add up to 1 GiB, but need a valid token.
 REQUESTS_MAX: Final = 512
-# Tunnels of one process. Each costs up to 1 MiB while its reader stands still.
+# Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
 # Browsers cannot set headers of a WebSocket, so they name the token as a subprotocol.
-TOKEN_PROTOCOL: Final = "bc.token."  # noqa: S105 - what stands before a token, no secret
-# A refused client that still sends only sees the answer when its connection is not reset: this much is thrown away.
+TOKEN_PROTOCOL: Final = "bc.token."  # noqa: S105 - a prefix, not a secret
+# Discard up to this much of a refused body. A connection reset would keep the client from seeing the response.
 LINGER_BYTES_MAX: Final = 4 * MIB
 LINGER_S: Final = 1
 
 Admit = Callable[[str], Awaitable[Principal]]
-"""Takes the `authorization` header ("" without one) and returns who asks, or raises a `BetterComputeError`."""
+"""Takes the `authorization` header ("" without one) and returns the caller, or raises a `BetterComputeError`."""
 
 
 def needs_principal(path: str) -> bool:
-    """Say whether a path is answered only to a bearer of a token."""
+    """Return whether a path requires a token."""
     return path == "/v1" or path.startswith("/v1/")
 
 
@@ -76,7 +78,7 @@ def body_bytes_max(method: str, path: str) -> int:
 
 
 class Bounds:
-    """The ASGI middleware; hands the caller on as `request.state.principal`."""
+    """The ASGI middleware. It stores the caller in `request.state.principal`."""
 
     def __init__(self, app: ASGIApp, *, admit: Admit) -> None:
         self._app = app
@@ -111,7 +113,7 @@ class Bounds:
 
 
 def _authorization(scope: Scope) -> str:
-    """Return the `authorization` header, or what stands for it in a browser's WebSocket."""
+    """Return the `authorization` header, or its equivalent in a browser's WebSocket."""
     given = Headers(scope=scope).get("authorization", "")
     if given or scope["type"] == "http":
         return given
@@ -164,7 +166,7 @@ def _overloaded(kind: str) -> Response:
 
 
 class _Upgrade:
-    """One request for a WebSocket. An application that closes it instead of accepting it has none at this path."""
+    """A WebSocket handshake. If the application closes it without accepting, the path has no WebSocket route."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self.declared_bytes = 0
@@ -174,7 +176,7 @@ class _Upgrade:
         self._answered = False
 
     async def send(self, message: Message) -> None:
-        """Send, with a problem document for a refusal without one."""
+        """Send a message, replacing a bare rejection with a problem document."""
         if message["type"] == "websocket.close" and not self._answered:
             detail = f"there is no WebSocket at {shown(self._scope['path'])}: docs/tunnels.md names the one there is"
             await problem(HTTPStatus.NOT_FOUND, detail, reason="http")(self._scope, self.receive, self._send)
@@ -190,7 +192,7 @@ class _Exchange:
         headers = Headers(scope=scope)
         length = headers.get("content-length", "")
         self.declared_bytes = int(length[:20]) if length.isascii() and length.isdigit() else 0
-        # Who asks first whether to send ("100-continue") sends nothing after a refusal.
+        # A client that sent "Expect: 100-continue" sends no body after a refusal.
         self._unread = (self.declared_bytes > 0 or "transfer-encoding" in headers) and "expect" not in headers
         self._complete = False
         self._received_bytes = 0
@@ -199,7 +201,10 @@ class _Exchange:
         self._send = send
 
     async def receive(self) -> Message:
-        """Return the next message; raises HTTPException, which routes let pass, for a body too large or too slow."""
+        """Return the next message.
+
+        A body that is too large or too slow raises HTTPException, which routes propagate.
+        """
         if self._complete:
             return await self._receive()
         try:
@@ -216,7 +221,7 @@ class _Exchange:
     async def send(self, message: Message) -> None:
         """Send, holding back the end of the answer until the client has had a moment to finish sending."""
         if message["type"] == "http.response.start":
-            # What others wrote is data, and browsers must not take it for a page.
+            # Responses contain untrusted data, which browsers must not render as HTML.
             MutableHeaders(scope=message).setdefault("x-content-type-options", "nosniff")
         ends = message["type"] == "http.response.body" and not message.get("more_body", False)
         if ends and self._unread and not self._complete:

@@ -1,4 +1,4 @@
-"""`/v1/nodes/ID/certificates`: what a node's identity stands on, and what became of each certificate."""
+"""`/v1/nodes/ID/certificates`: a node's certificates and their states."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from bettercompute.services.unknown_node import no_node
 from bettercompute.store import certificates, controller_runs, nodes
 from bettercompute.store.certificates import StoredCertificate
 
-# A node has one or two that are good, and those of the last week.
+# A node has one or two valid certificates, plus those of the last week.
 SHOWN_MAX = 20
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
@@ -36,7 +36,7 @@ class CertificateShape(BaseModel):
 
 
 class CertificatesAnswer(BaseModel):
-    """The newest certificates of a node, and which identity of its id it has now."""
+    """A node's newest certificates, and the identity that currently holds its id."""
 
     node_id: str
     identity_generation: int

@@ -49,7 +49,7 @@ class RunRequest(Body):
     """Send the commands this long from now at the earliest, by the database's clock. Less than `not_after_ms`."""
     not_after_ms: Annotated[int, Field(ge=1, le=MAX_NOT_AFTER_MS)] = DEFAULT_NOT_AFTER_MS
     unbatched: bool = False
-    """For a destructive kind: use one of the few commands an hour that the approver set lets pass without approval."""
+    """For a destructive kind: count against the approver set's hourly allowance of commands without approval."""
     stepwise: bool = False
     """Send each command only when `POST /v1/batches/ID/steps` names it, and not before the run has its approvals."""
 
@@ -75,7 +75,7 @@ class RunAnswer(BaseModel):
 
 
 class Output(BaseModel):
-    """Pieces of output in their order. Ask again from `next_offset` while the command runs."""
+    """Output chunks in order. Poll from `next_offset` while the command runs."""
 
     items: list[OutputShape]
     next_offset: int
@@ -142,7 +142,7 @@ async def preview(
 async def _enqueue_request(
     request: RunRequest, context: ApiContext, caller: Principal, *, idempotency_key: str | None = None
 ) -> EnqueueRequest:
-    """Return the request as the application layer takes it, within the caller's scope."""
+    """Convert the request for the service layer, restricted to the caller's scope."""
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
     if request.batch_id is not None:
         await rollouts.refuse_led(context.database, batch_id=request.batch_id)
@@ -285,7 +285,7 @@ async def cancel(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> CancelAnswer:
-    """Cancel a command. The request is kept until the node has it. A result that came first stays."""
+    """Cancel a command. The request is kept until the node receives it. A result that arrives first is kept."""
     await label_scopes.check_command(context.database, caller, command_id)
     result = await cancelling.cancel(context, command_id=command_id, cancelled_by=caller.name, reason=request.reason)
     return CancelAnswer(id=command_id, outcome=result.outcome.value, state=result.state.name.lower())

@@ -1,4 +1,4 @@
-"""`/v1/doctor`: the checks of the installation, with a cure for each that is not green."""
+"""`/v1/doctor`: health checks of the installation, with a remedy for each problem."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.doctor.service import Examined
 
 LEVELS = ("ok", "warning", "failed")
-# What `better-compute doctor` ends with when this is the worst: as `cli.doctor` says.
+# The exit code of `better-compute doctor` for each worst level, see `cli.doctor`.
 EXIT_CODES = (0, 4, 1)
 NAMES_MAX = 100
 
@@ -23,14 +23,14 @@ router = APIRouter(prefix="/v1/doctor", tags=["doctor"])
 
 
 class ConcernedShape(BaseModel):
-    """A node that a check found something about."""
+    """A node affected by a finding."""
 
     node_id: str
     about: str
 
 
 class CheckShape(BaseModel):
-    """A check: how it went, what to do, and which nodes are concerned (the first hundred)."""
+    """A check's result, its remedy, and the first hundred affected nodes."""
 
     name: str
     level: str
@@ -56,7 +56,7 @@ async def examine(
     _: Annotated[Principal, Depends(require(Role.VIEWER))],
     check: Annotated[list[Text] | None, Field(max_length=NAMES_MAX), Query()] = None,
 ) -> Examination:
-    """Examine the installation, or only the checks that are named. One caller at a time."""
+    """Run all checks, or only the named ones. One caller is served at a time."""
     if context.doctor is None:
         raise refuse(Reason.UNAVAILABLE, "this process has no doctor: ask one that runs the api role")
     checks = [_shape(one) for one in await context.doctor.examine(check or ())]

@@ -1,7 +1,7 @@
-"""`/v1/events`: what has happened, as pages or as server-sent events that resume from any position.
+"""`/v1/events`: fleet events, as pages or as server-sent events that resume from any position.
 
-A position is given after the commit, so that a reader who has passed it has missed nothing. A subscriber costs a slot
-and one page: it reads the table by its own position. A client that does not read a page in time is
+Positions are assigned after commit, so no event can appear behind a reader's position. Each subscriber reads the table
+from its own position, and costs one slot and one page of memory. A client that does not read a page in time is
 disconnected, and may resume.
 """
 
@@ -34,18 +34,18 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store import channels, outbox
 from bettercompute.store.outbox import PublishedEvent
 
-# Each may hold one page; more readers than this want a copy of the table.
+# Each subscriber may buffer one page. More readers than this should use a copy of the table.
 SUBSCRIBERS_MAX = 64
 FOLLOW_ROWS = 200
-# A page is a few hundred kilobytes: who has not taken it by then does not read.
+# A page is a few hundred kilobytes. A client that has not read it in this time is stalled.
 SEND_S = 20.0
-# A reader that stays away for as long again gets no reason.
+# How long a stalled client then has to read the final error event.
 END_S = 20.0
-# Positions that one page looks through for the events of one node.
+# How many positions one page scans when filtering by node.
 SPAN_POSITIONS = 20_000
-# Proxies end what is silent for a minute.
+# Proxies close connections that are idle for a minute.
 KEEP_ALIVE_S = 15.0
-# Then the client resumes, and its token is looked at again.
+# After this time the client must reconnect, which checks its token again.
 FOLLOW_S = 3_600.0
 EVENT_STREAM = "text/event-stream"
 
@@ -77,18 +77,18 @@ class EventShape(BaseModel):
     node_id: str | None
     at: str | None
     text: str
-    """It in words."""
+    """A readable description."""
     payload: dict[str, Any]
 
 
 class EventPage(BaseModel):
-    """Events in the order of positions, or from the newest back. `next`: pass it as `after`; None: this is all."""
+    """Events by position, ascending or descending. Pass `next` as `after`; it is None on the last page."""
 
     items: list[EventShape]
     next: int | None
     last_position: int
     first_position: int | None
-    """What was before it has been removed by retention."""
+    """Retention has removed the events before this position."""
 
 
 @router.get("/events", response_model=EventPage, responses={200: {"content": {EVENT_STREAM: {}}}})
@@ -103,7 +103,7 @@ async def list_events(
     accept: Annotated[str, Header()] = "",
     last_event_id: Annotated[int | None, Header(ge=0, le=MAX_BIGINT)] = None,
 ) -> EventPage | Response:
-    """List events after a position; as `text/event-stream`, go on with those to come, without a position from now."""
+    """List events after a position. As `text/event-stream`, keep streaming new events, by default from now."""
     if node_id is not None:
         await label_scopes.check_nodes(context.database, caller, [node_id])
     bounds = await outbox.bounds(context.database)
@@ -150,7 +150,7 @@ async def list_events(
 async def _wanted(
     context: ApiContext, caller: Principal, node_id: str | None, page: Sequence[PublishedEvent]
 ) -> list[PublishedEvent]:
-    """Return those of a page that are of the node, if one is asked for, and of nodes within the caller's scope now."""
+    """Filter a page by the requested node, if any, and by the caller's current scope."""
     of_node = [event for event in page if node_id in {None, event.node_id}]
     node_ids = {event.node_id for event in of_node if event.node_id is not None}
     within = await label_scopes.within(context.database, caller, node_ids)
@@ -169,12 +169,12 @@ def _subscribe(context: ApiContext, after: int, wanted: Wanted) -> Response:
 
 
 class EventStream(StreamingResponse):
-    """Sends as fast as the reader takes it, and drops a reader who takes nothing."""
+    """Sends as fast as the client reads, and disconnects a stalled client."""
 
     media_type = EVENT_STREAM
 
     def __init__(self, content: AsyncGenerator[str, None]) -> None:
-        # nginx holds an answer back until 4 KiB have come, which may be hours.
+        # Otherwise nginx buffers the response until it has 4 KiB, which may take hours.
         super().__init__(content, headers={"cache-control": "no-store", "x-accel-buffering": "no"})
 
     async def stream_response(self, send: Send) -> None:
@@ -204,7 +204,7 @@ async def _all(page: Sequence[PublishedEvent]) -> list[PublishedEvent]:
 
 
 async def follow(context: ApiContext, *, after: int, wanted: Wanted = _all) -> AsyncGenerator[str, None]:
-    """Yield server-sent events after a position, those of each page that are `wanted`, for an hour at most."""
+    """Yield server-sent events after a position, filtered by `wanted`, for an hour at most."""
     context.finished.subscribers += 1
     try:
         first = (await outbox.bounds(context.database)).first_position
@@ -212,7 +212,7 @@ async def follow(context: ApiContext, *, after: int, wanted: Wanted = _all) -> A
             yield _frame("gap", {"after": after, "first_position": first}, position=first - 1)
             after = first - 1
         else:
-            # Where it begins, so that a client that loses the connection before the first event can resume.
+            # Send the start position, so that a client that loses the connection before the first event can resume.
             yield f": {after}\nid: {after}\n\n"
         idle_since_s = asyncio.get_running_loop().time()
         ends_at_s = idle_since_s + FOLLOW_S
@@ -226,7 +226,7 @@ async def follow(context: ApiContext, *, after: int, wanted: Wanted = _all) -> A
                 yield "".join(_frame(event.type, shape, position=event.position) for event, shape in shapes)
                 idle_since_s = now_s
             elif now_s - idle_since_s > KEEP_ALIVE_S:
-                # The position goes along, so that a reader of few nodes does not come back to where it began.
+                # Include the position, so that a client with a narrow filter does not resume from its start.
                 yield f": {after}\nid: {after}\n\n"
                 idle_since_s = now_s
             if len(page) < FOLLOW_ROWS:

@@ -1,7 +1,7 @@
-"""Text that can be kept: what PostgreSQL's text and jsonb take, bounded, and no id that hides a control character.
+"""Field types for requests: bounded, storable as PostgreSQL text or jsonb, and without control characters in ids.
 
-Every text that comes into the API has one of these types, so that what the database cannot hold is refused where the
-caller's name for the field is still known. `problems` keeps a backstop for what slips past.
+Every string in a request has one of these types. An unstorable value is thus refused early, while the error can still
+name the field. `problems` catches any value that slips through.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from pydantic_core import PydanticCustomError
 
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 
-# Objects and arrays within each other: no payload of a kind has half as many, and every parser's stack bears them.
+# The deepest nesting of objects and arrays. No payload needs half of it, and it overflows no parser's stack.
 JSON_DEPTH_MAX = 32
 
-# The error type that `invalid` tells as it stands; `inside` says where in a nested value.
+# `validation_errors` passes messages of this error type on unchanged. `inside` is the path within a nested value.
 UNSTORABLE = "unstorable"
 
 _NUL = "has a NUL character (U+0000), which cannot be stored: leave it out"
@@ -73,34 +73,34 @@ def _check_json(value: dict[str, Any]) -> dict[str, Any]:
 
 
 class Body(BaseModel):
-    """A request's body. A field that it does not have is refused: a misspelled wish must not be taken for none."""
+    """A request body. Unknown fields are refused, so that a misspelled field is not silently ignored."""
 
     model_config = ConfigDict(extra="forbid")
 
 
 Storable = AfterValidator(_check)
-"""Marks a text that is bounded by something else than the length of a name."""
+"""Marks a string that has its own length limit instead of the limit for names."""
 
-# White space at the ends comes along when a name is copied, and is no part of it.
+# Strip the whitespace that often surrounds a pasted name.
 _Name = StringConstraints(max_length=MAX_NAME_CHARS, strip_whitespace=True)
 
 Text = Annotated[str, _Name, Storable]
-"""A name, a reason, a word of a query."""
+"""A name, a reason or a query value."""
 
 Id = Annotated[str, _Name, AfterValidator(_check_id)]
-"""What names a thing, in a path, a query, a header or a body."""
+"""An identifier in a path, a query, a header or a body."""
 
-# Those names have one spelling, in lower case. People also write a host's name as the host shows it.
+# These names are stored in lower case, but users may type a host name with capitals.
 _LowerName = StringConstraints(max_length=MAX_NAME_CHARS, strip_whitespace=True, to_lower=True)
 
 LowerText = Annotated[str, _LowerName, Storable]
-"""A site, a role, a state, or the id of a node that is to be made."""
+"""A site, a role, a state, or the id of a new node."""
 
 AnyCase = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)
-"""Marks a choice among words in lower case that takes them in other cases, too."""
+"""Makes a choice of lower-case words case-insensitive."""
 
 NodeId = Annotated[str, _LowerName, AfterValidator(_check_id)]
-"""What names a node that there is."""
+"""The id of an existing node."""
 
 JsonObject = Annotated[dict[str, Any], AfterValidator(_check_json)]
 """An object of any shape, all of whose texts and numbers can be stored as jsonb."""

@@ -1,4 +1,4 @@
-"""Requests that wait for commands to end or for events: one LISTEN connection for all of them, and a poll behind it."""
+"""Wake requests that wait for commands or events. They share one LISTEN connection, with polling as a fallback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class FinishedFeed:
         self._hints = {channel: asyncio.Event() for channel in (channels.FINISHED, channels.STREAM, channels.ROLLOUTS)}
         self._hearers: list[Callable[[frozenset[str] | None], None]] = []
         self.subscribers = 0
-        """Readers that follow the event stream. They count themselves."""
+        """The number of event stream subscribers. Each subscriber updates the count itself."""
         self._listener = NotificationListener(
             dsn,
             application_name="better-compute api listen",

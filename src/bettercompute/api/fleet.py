@@ -1,8 +1,8 @@
 """`/v1/fleet`: every node in a few columns. A caller reads it whole once, and then only what has changed.
 
-All callers share one copy in memory. It is read from the database only if somebody asks and it is old. An answer has
-a tag, which names this process and the state of its copy. A tag of another process gets everything, so restarts and
-several API processes need no further rule.
+All callers share one in-memory copy, which is refreshed only when a request finds it stale. Each response has a tag
+that identifies this process and the version of its copy. A tag from another process gets the whole fleet, so restarts
+and multiple API processes need no special handling.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from bettercompute.api.fields import Storable
 from bettercompute.store import nodes
 from bettercompute.store.nodes import FleetNode
 
-# The copy is at least this old before it is read again, and at least so many times as old as the reading takes. So
-# all readers together cost a twentieth of a core.
+# The copy is stale once it is older than both AGE_MS_MIN and AGE_PER_READ times the duration of a read. All callers
+# together thus cost at most a twentieth of a core.
 AGE_MS_MIN: Final = 1_000
 AGE_PER_READ: Final = 20
-# Then every caller reads everything again.
+# Beyond this many forgotten nodes, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
 TAG_CHARACTERS_MAX: Final = 64
-# The whole fleet is compressed once for many callers, and a change for few.
+# gzip levels. The whole fleet is compressed once for many callers, but a delta serves only a few.
 WHOLE_LEVEL: Final = 5
 CHANGES_LEVEL: Final = 1
 
@@ -46,12 +46,12 @@ class FleetShape(BaseModel):
     release: str
     """The version of the control plane."""
     whole: bool
-    """These are all nodes, and others do not exist."""
+    """True: the response lists every node, not just changes."""
     gone: list[str]
     """Nodes that were forgotten."""
     labels: list[dict[str, str]]
     nodes: list[tuple[str, str, int, str, str, str, int, int]]
-    """Id, state, since when (Unix ms), site, role, address, flags and the place of its labels in `labels`.
+    """Id, state, since when (Unix ms), site, role, address, flags and the index of its labels in `labels`.
 
     Flags are the sum of 1: locked, 2: revoked, 4: quarantined.
     """
@@ -72,7 +72,7 @@ class FleetCopy:
         self._lock = asyncio.Lock()
 
     async def answer(self, since: str) -> bytes:
-        """Return the compressed answer for a tag. Empty: for none."""
+        """Return the compressed response for a tag. An empty tag gets the whole fleet."""
         async with self._lock:
             await self._refresh()
             process, _, version = since.rpartition(".")
@@ -82,7 +82,7 @@ class FleetCopy:
             return self._answers[after]
 
     async def within(self, caller: Principal) -> bytes:
-        """Return all nodes within the caller's label scope. Changes would name nodes that have left it."""
+        """Return all nodes within the caller's label scope. A delta would reveal nodes that have left it."""
         async with self._lock:
             await self._refresh()
             found = list(self._nodes.values())
@@ -98,7 +98,7 @@ class FleetCopy:
         began_ms = clock.monotonic_ms()
         if self._process and began_ms < self._due_ms:
             return
-        # One text for all nodes with the same labels.
+        # Nodes with the same labels share one string.
         sets: dict[str, str] = {}
         found = {
             node.node_id: node._replace(labels=sets.setdefault(node.labels, node.labels))

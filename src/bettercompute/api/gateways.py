@@ -44,9 +44,9 @@ class GatewayDetail(GatewayShape):
 
     nodes: int
     node_ids: list[str]
-    """The first of them."""
+    """The ids of the first connected nodes."""
     refuses: bool
-    """It drains: it refuses new sessions."""
+    """The gateway is draining and refuses new sessions."""
 
 
 @router.get("")

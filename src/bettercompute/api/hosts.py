@@ -1,4 +1,4 @@
-"""Which machine a node is, in the few words by which people know it: its name, its address, its system.
+"""A summary of a node's machine: host name, address and operating system.
 
 They come from three small inventory sections, so that a page of a listing costs one more query and no large body.
 """
@@ -22,11 +22,11 @@ Message = TypeVar("Message", bound=messages.ProtoMessage)
 
 
 class HostShape(BaseModel):
-    """What a machine says of itself. A text is empty where it does not."""
+    """Facts that a machine reports about itself. Unreported fields are empty."""
 
     hostname: str
     address: str
-    """Of the interface that the default route takes; without such a route, the first there is."""
+    """The address of the default route's interface. Without a default route, the first address."""
     os_name: str
     os_id: str
     os_version: str
@@ -34,13 +34,13 @@ class HostShape(BaseModel):
 
 
 async def read(queries: Queries, node_ids: Collection[str]) -> Mapping[str, HostShape]:
-    """Return the hosts of those nodes whose inventory has come."""
+    """Return the hosts of the nodes that have reported an inventory."""
     found = await inventory.read(queries, node_ids=list(node_ids), sections=SECTIONS)
     return {node_id: host for node_id, sections in found.items() if (host := host_of(sections)) is not None}
 
 
 def host_of(sections: Mapping[str, StoredSection]) -> HostShape | None:
-    """Return the host that these inventory sections describe; None: none of them has come."""
+    """Return the host that these inventory sections describe, or None if none was reported."""
     if not any(name in sections for name in SECTIONS):
         return None
     system = _decoded(messages.SystemInventory(), sections.get("system"))
@@ -56,7 +56,7 @@ def host_of(sections: Mapping[str, StoredSection]) -> HostShape | None:
 
 
 def _decoded(message: Message, section: StoredSection | None) -> Message:
-    """Return a section's message; one that does not decode says nothing, as in the inventory itself."""
+    """Return a section's message. An undecodable section counts as empty, as it does in the inventory."""
     if section is not None:
         try:
             message.ParseFromString(section.body)

@@ -1,7 +1,7 @@
-"""Shortened ids in paths and queries: the beginning of an id is enough if only one thing has it.
+"""Id prefixes in paths and queries: a unique prefix is accepted in place of a full id.
 
-Ids begin with the time of their creation, so those of one run begin alike. A shortened id is completed before the route
-runs, so that every route works with a whole id, which its answer names.
+Ids start with their creation time, so the ids of one run share a prefix. A prefix is expanded before the route runs, so
+routes and their responses always use the full id.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import id_prefixes
 from bettercompute.store.id_prefixes import Things
 
-# 8 characters stand for about a minute. On a quiet day fewer would match the only command there is, meant or not.
+# 8 characters cover about a minute. On a quiet day, a shorter prefix could match the only command by accident.
 CHARACTERS_MIN: Final = 8
 CANDIDATES_MAX: Final = 10
 
@@ -32,11 +32,11 @@ _Caller = Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
 
 
 async def _command(command_id: Id, context: Context, caller: _Caller) -> str:
-    return await _whole(context, caller, "commands", command_id)
+    return await _expand(context, caller, "commands", command_id)
 
 
 async def _batch(batch_id: Id, context: Context, caller: _Caller) -> str:
-    return await _whole(context, caller, "batches", batch_id)
+    return await _expand(context, caller, "batches", batch_id)
 
 
 async def _filtered_batch(
@@ -44,21 +44,21 @@ async def _filtered_batch(
     caller: _Caller,
     batch_id: Annotated[Id | None, Query(description="Only commands of this batch.")] = None,
 ) -> str | None:
-    return None if batch_id is None else await _whole(context, caller, "batches", batch_id)
+    return None if batch_id is None else await _expand(context, caller, "batches", batch_id)
 
 
 async def _rollout(rollout_id: Id, context: Context, caller: _Caller) -> str:
-    return await _whole(context, caller, "rollouts", rollout_id)
+    return await _expand(context, caller, "rollouts", rollout_id)
 
 
 async def _token(token_id: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]) -> str:
-    return await _whole(context, caller, "tokens", token_id)
+    return await _expand(context, caller, "tokens", token_id)
 
 
 async def _tunnel(
     tunnel_id: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
 ) -> str:
-    return await _whole(context, caller, "tunnels", tunnel_id)
+    return await _expand(context, caller, "tunnels", tunnel_id)
 
 
 CommandId = Annotated[str, Depends(_command)]
@@ -69,7 +69,7 @@ TokenId = Annotated[str, Depends(_token)]
 TunnelId = Annotated[str, Depends(_tunnel)]
 
 
-async def _whole(context: ApiContext, caller: Principal, things: Things, text: str) -> str:
+async def _expand(context: ApiContext, caller: Principal, things: Things, text: str) -> str:
     """Return the only id that begins with `text`. If there is none, return `text`: the route then refuses it."""
     beginning = text.strip().lower()
     if _TOO_SHORT.fullmatch(beginning):
@@ -85,7 +85,7 @@ async def _whole(context: ApiContext, caller: Principal, things: Things, text: s
         return seen[0][0] if seen else text
     if not seen:
         return text
-    # A line each: an id that a terminal breaks over two lines cannot be copied.
+    # One id per line: an id that a terminal breaks over two lines cannot be copied.
     candidates = "\n".join(f"{one}  {about}" for one, about in seen[:CANDIDATES_MAX])
     more = "\nand more" if len(found) > CANDIDATES_MAX else ""
     raise refuse(

@@ -1,8 +1,8 @@
-"""What a token with a label scope may ask about: nodes that carry its labels, and the commands of those.
+"""Enforce label scopes: a scoped token reaches only the nodes that have its labels, and their commands.
 
-A scope never widens a role. Routes that are about the whole installation refuse such a token (`auth.require`); those
-that are about nodes say `scoped` and ask here, so that a route that forgets to ask is closed and not open. Setting
-labels is closed to it as well: a caller cannot move a node into its own scope. See docs/access.md.
+A scope never widens a role. Installation-wide routes refuse scoped tokens (`auth.require`). Routes about nodes opt in
+with `scoped` and call these checks, so a route that does not opt in fails closed. Scoped tokens cannot set labels
+either, so a caller cannot move a node into its own scope. See docs/access.md.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ SHOWN_MAX = 10
 
 
 def requirements(caller: Principal) -> tuple[Requirement, ...]:
-    """Return what every node must meet that the caller may see; nothing for a caller without a scope."""
+    """Return the requirements that a node must meet to be visible to the caller. Empty without a scope."""
     return tuple(Requirement(key=key, values=(value,)) for key, value in sorted((caller.labels or {}).items()))
 
 
 async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[str]) -> None:
-    """Refuse nodes that lack a label of the caller's scope; ids that no node has are refused alike."""
+    """Refuse nodes outside the caller's scope. Unknown node ids get the same refusal."""
     if caller.labels is None:
         return
     outside = await nodes.outside(queries, requirements(caller), node_ids=node_ids)
@@ -39,7 +39,7 @@ async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[st
 
 
 async def within(queries: Queries, caller: Principal, node_ids: Collection[str]) -> set[str] | None:
-    """Return which of these nodes are within the caller's scope now; None: all of them, and what is of no node."""
+    """Return the given nodes that are in scope. None: the caller sees everything, even records without a node."""
     if caller.labels is None:
         return None
     if not node_ids:
@@ -48,21 +48,21 @@ async def within(queries: Queries, caller: Principal, node_ids: Collection[str])
 
 
 async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> None:
-    """Refuse a batch of which any command is of a node outside of the caller's scope."""
+    """Refuse a batch that has a command for a node outside the caller's scope."""
     if caller.labels is not None:
         await check_nodes(queries, caller, await commands.nodes_of_batch(queries, batch_id=batch_id))
 
 
 async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) -> None:
-    """Refuse a rollout of which any node is outside of the caller's scope."""
+    """Refuse a rollout that includes a node outside the caller's scope."""
     if caller.labels is not None:
         named = await rollouts.subjects(queries, rollout_id=rollout_id)
-        # A run that an older command line has left becomes a rollout when it is resumed.
+        # A run that an older command line left unfinished becomes a rollout when it is resumed.
         await check_nodes(queries, caller, named or await commands.nodes_of_batch(queries, batch_id=rollout_id))
 
 
 async def check_command(queries: Queries, caller: Principal, command_id: str) -> None:
-    """Refuse a command of a node outside of the caller's scope; one that is not there is for the route to refuse."""
+    """Refuse a command for a node outside the caller's scope. The route refuses one that does not exist."""
     if caller.labels is None:
         return
     command = await commands.get(queries, command_id=command_id)

@@ -37,7 +37,7 @@ router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
 
 class NodeEventShape(BaseModel):
-    """An event of a node. `at` is by the node's clock; `recovered`: sent again after its journal had gone back."""
+    """A node's event. `at` uses the node's clock. `recovered`: resent after the node's journal was rolled back."""
 
     journal_id: str
     seq: int
@@ -59,7 +59,7 @@ class EventGapShape(BaseModel):
 
 
 class NodeEventPage(BaseModel):
-    """Events, the newest first, and the newest gaps. `next` goes on with older events; None: there are none kept."""
+    """Events, newest first, and the newest gaps. `next` is the cursor for older events, or None if none are kept."""
 
     items: list[NodeEventShape]
     gaps: list[EventGapShape]
@@ -76,7 +76,7 @@ async def list_node_events(
 ) -> NodeEventPage:
     """List the events that a node reported."""
     await label_scopes.check_nodes(context.database, caller, [node_id])
-    place = node_events.NEWEST if before is None else _place(before)
+    place = node_events.NEWEST if before is None else _parse_cursor(before)
     if await nodes.get(context.database, node_id=node_id) is None:
         raise await no_node(context.database, [node_id])
     page = await node_events.page(context.database, node_id=node_id, before=place, page_size=limit)
@@ -97,7 +97,7 @@ async def list_node_events(
     )
 
 
-def _place(text: str) -> Place:
+def _parse_cursor(text: str) -> Place:
     match = _PLACE.fullmatch(text)
     if match is None or int(match[1]) > MAX_BIGINT:
         raise refuse(Reason.BAD_REQUEST, "before: that is no place in this list; pass `next` of the page before")

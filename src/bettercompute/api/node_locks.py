@@ -20,7 +20,7 @@ from bettercompute.services import nodes as services
 from bettercompute.store import controller_runs
 from bettercompute.store.nodes import Node
 
-# For longer than this, lock without an end, or revoke.
+# For longer periods, lock indefinitely or revoke.
 LOCK_TTL_MAX_MS = 366 * 86_400_000
 WHY_CHARACTERS_MAX = 1_000
 
@@ -49,9 +49,9 @@ class EndedAnswer(BaseModel):
     node_id: str
     revoked_serials: list[str]
     commands_cancelled: int
-    """They had not been sent."""
+    """Commands that had not been sent."""
     commands_failed: int
-    """They were in flight. What the node did with them is not known."""
+    """Commands that were in flight. Their outcome on the node is unknown."""
 
 
 @router.post("/{node_id}/lock")

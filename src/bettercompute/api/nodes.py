@@ -1,4 +1,4 @@
-"""`/v1/nodes`: the fleet, and identities made without a token."""
+"""`/v1/nodes`: list, show and label nodes, and provision identities without a join token."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
 
 class ProvisionRequest(Body):
-    """A joined identity is wanted for this certificate request."""
+    """A certificate request for provisioning a node identity."""
 
     csr_pem: Annotated[str, Field(max_length=CSR_PEM_CHARACTERS_MAX), Storable]
     site: LowerText | None = None
     role: LowerText = "node"
     replace: bool = False
-    """Take the identity of a node that there is: its certificates are revoked and its session ends."""
+    """Replace the identity of an existing node: its certificates are revoked and its session ends."""
 
 
 class ProvisionAnswer(BaseModel):
-    """What goes on disk beside the key: `nodes provision` writes it."""
+    """The data that `nodes provision` writes to disk next to the key."""
 
     node_id: str
     chain_pem: str
@@ -52,7 +52,7 @@ class ProvisionAnswer(BaseModel):
 
 
 class LabelsRequest(Body):
-    """What is to change; labels that are not named stay."""
+    """The labels to set or remove. Other labels are kept."""
 
     set: Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)] = Field(default_factory=dict)
     remove: Annotated[list[Text], Field(max_length=MAX_LABELS)] = Field(default_factory=list)
@@ -66,7 +66,7 @@ class LabelsAnswer(BaseModel):
 
 
 def _node_filters(**wanted: str | None) -> tuple[Requirement, ...]:
-    """Return the requirements of the query parameters that are named like fields of a node."""
+    """Convert query parameters named after node fields into selector requirements."""
     return tuple(
         Requirement(key=name, values=(NODE_FIELDS[name].check(value),))
         for name, value in wanted.items()
@@ -147,7 +147,7 @@ async def provision(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> ProvisionAnswer:
-    """Join a node without a token. The same certificate request may ask again and gets the same certificate."""
+    """Join a node without a token. Repeating the same certificate request returns the same certificate."""
     try:
         csr = x509.load_pem_x509_csr(request.csr_pem.encode())
     except UNREADABLE:

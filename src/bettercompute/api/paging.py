@@ -1,4 +1,4 @@
-"""Keyset pages: a limit, where to go on, and the names of states in queries."""
+"""Keyset pagination: limits, cursors, and state names in queries."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ Item = TypeVar("Item")
 
 
 class Page(BaseModel, Generic[Item]):
-    """One page. `next` goes on after it; None: this was the last."""
+    """One page. `next` is the cursor for the following page, or None on the last page."""
 
     items: list[Item]
     next: str | None
 
 
 def command_state(name: str) -> CommandState:
-    """Return the state of this name, or refuse another name; REJECTED is only ever said on the wire."""
+    """Return the state with this name, or refuse an unknown name. REJECTED exists only on the wire."""
     stored = {state.name.lower(): state for state in CommandState if state is not CommandState.REJECTED}
     if name.lower() not in stored:
         raise refuse(Reason.BAD_REQUEST, f"state {shown(name)}: one of {', '.join(stored)}")

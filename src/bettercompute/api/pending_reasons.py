@@ -45,7 +45,7 @@ class AbandonRequest(Body):
 
 
 class AbandonAnswer(BaseModel):
-    """The command after its end."""
+    """The abandoned command."""
 
     id: str
     state: str
@@ -77,6 +77,6 @@ async def abandon(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> AbandonAnswer:
-    """End a command in flight as failed, without an answer of its node. Later reports of the node are dropped."""
+    """Fail an in-flight command without waiting for its node. Later reports from the node are dropped."""
     await cancel.abandon(context, command_id=command_id, abandoned_by=caller.name, reason=request.reason)
     return AbandonAnswer(id=command_id, state="failed", reason=pending_reasons.ABANDONED_REASON)

@@ -22,7 +22,7 @@ MEDIA_TYPE = "application/problem+json"
 
 _log = structlog.get_logger(__name__)
 
-# Which HTTP status says what a gRPC status says.
+# The HTTP status for each gRPC status.
 _HTTP = {
     Status.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
     Status.NOT_FOUND: HTTPStatus.NOT_FOUND,
@@ -37,7 +37,7 @@ _HTTP = {
 }
 
 
-# Reasons of what the framework, or `bounds` through it, refuses.
+# The reason codes for HTTP exceptions raised by the framework or by `bounds`.
 _REASONS = {HTTPStatus.REQUEST_ENTITY_TOO_LARGE: "too-large", HTTPStatus.REQUEST_TIMEOUT: "slow-body"}
 
 # SQLSTATE class 22, data exception: the statement is right, a value that it was given is not.
@@ -47,9 +47,9 @@ _DATA_EXCEPTION = "22"
 def problem(
     status: int, detail: str, *, reason: str, headers: dict[str, str] | None = None, **more: Any
 ) -> JSONResponse:
-    """Return the response for one problem; `more` are members of its own."""
+    """Return the response for one problem. `more` holds its extension members."""
     title = HTTPStatus(status).phrase
-    # A foreign text with half of a surrogate pair must not fail the answer that refuses it.
+    # A lone surrogate in the caller's input must not break the error response that quotes it.
     detail = detail.encode("utf-8", "backslashreplace").decode()
     body = {"type": "about:blank", "title": title, "status": int(status), "detail": detail, "reason": reason, **more}
     return JSONResponse(body, status_code=status, media_type=MEDIA_TYPE, headers=headers)
@@ -62,7 +62,7 @@ def answer(error: BetterComputeError, *, path: str) -> JSONResponse:
         detail = "a value in this request cannot be stored: send plain text without NUL, and numbers within their range"
         return problem(HTTPStatus.BAD_REQUEST, detail, reason=Reason.BAD_REQUEST)
     if isinstance(error, Bug):
-        return _fault(error, path=path)
+        return _internal_error(error, path=path)
     detail = error.message
     if isinstance(error, Unavailable) and error.reason == Reason.DATABASE:
         _log.warning("the api cannot use the database", path=path, error=str(error))
@@ -91,7 +91,7 @@ def install(app: FastAPI) -> None:
 
     async def http(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, HTTPException)
-        if isinstance(error.__cause__, ValueError | RecursionError):  # of the JSON parser, by FastAPI's hand
+        if isinstance(error.__cause__, ValueError | RecursionError):  # FastAPI wraps the JSON parser's errors
             detail = (
                 f"the body is no JSON that can be read (not UTF-8, or nested too deeply): {validation_errors.NOT_JSON}"
             )
@@ -109,7 +109,7 @@ def install(app: FastAPI) -> None:
         return problem(error.status_code, detail, reason=reason, headers=headers)
 
     async def bug(request: Request, error: Exception) -> JSONResponse:
-        return _fault(error, path=request.url.path)
+        return _internal_error(error, path=request.url.path)
 
     app.add_exception_handler(BetterComputeError, ours)
     app.add_exception_handler(RequestValidationError, validation)
@@ -118,13 +118,13 @@ def install(app: FastAPI) -> None:
 
 
 def _methods(request: Request) -> list[str]:
-    """Return the methods that this path takes; the framework names those of the first route only."""
+    """Return the methods allowed on this path. The framework lists only those of the first matching route."""
     described = request.app.openapi()["paths"].items()
     taken = [methods for path, methods in described if compile_path(path)[0].match(request.url.path)]
     return sorted({method.upper() for methods in taken for method in methods})
 
 
-def _fault(error: Exception, *, path: str) -> JSONResponse:
+def _internal_error(error: Exception, *, path: str) -> JSONResponse:
     _log.error("api request failed", path=path, error=repr(error), exc_info=error)
     detail = "the control plane failed at this request; its log says why"
     return problem(HTTPStatus.INTERNAL_SERVER_ERROR, detail, reason="bug")

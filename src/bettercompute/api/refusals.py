@@ -1,4 +1,4 @@
-"""The JSON of what a node refused of what gateways relayed, as its last status report tells it."""
+"""Counts of relayed messages that a node refused, from its last status report."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from bettercompute.protocol import messages
 
 
 class RefusalShape(BaseModel):
-    """How often a process of the daemon refused something that gateways relayed."""
+    """How often a daemon process refused a message relayed by a gateway."""
 
     what: str
     reason: str
@@ -17,7 +17,7 @@ class RefusalShape(BaseModel):
 
 
 def refusals_of(report: bytes) -> list[RefusalShape]:
-    """Return the counts of a serialized StatusReport; none of one that does not decode."""
+    """Return the refusal counts in a serialized StatusReport. An undecodable report has none."""
     try:
         told = messages.StatusReport.FromString(report).refusals
     except DecodeError:

@@ -19,7 +19,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import releases
 from bettercompute.store.releases import StoredRelease
 
-# The route reads the body itself, so that nobody but an admin has it held in memory.
+# The route reads the body itself, so that it is buffered only for an admin.
 _ARCHIVE: Final = {
     "required": True,
     "content": {"application/gzip": {"schema": {"type": "string", "format": "binary"}}},
@@ -35,7 +35,7 @@ class ReleaseShape(BaseModel):
     version: str
     platform: str
     sha256: str
-    """Of its file, in hex."""
+    """The digest of the archive, in hex."""
     size_bytes: int
     added_by: str
     added_at: str | None
@@ -56,7 +56,7 @@ async def add_release(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> ReleaseShape:
-    """Add the archive in the body. The same file again only gets the new signature."""
+    """Add the archive in the body. Uploading the same file again only adds the new signature."""
     if not _SIGNATURE.fullmatch(signature):
         raise refuse(
             Reason.BAD_REQUEST,

@@ -1,4 +1,4 @@
-"""`/v1/rollouts`: a change goes over many nodes, a few at a time. See docs/rollouts.md."""
+"""`/v1/rollouts`: apply a change to many nodes, a few at a time. See docs/rollouts.md."""
 
 from __future__ import annotations
 
@@ -32,47 +32,47 @@ from bettercompute.store import approvers, channels, rollouts
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 Share = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
-"""A number of nodes, or a share of them as `10%`."""
+"""A number of nodes, or a percentage such as `10%`."""
 
 router = APIRouter(prefix="/v1/rollouts", tags=["rollouts"])
 
 
 class NewRollout(Body):
-    """A command by `kind` and `payload`, sections of the spec, or a version of `bcd`, and the nodes that get it."""
+    """The change and its target nodes. A change is a command (`kind`, `payload`), spec sections or a `bcd` version."""
 
     kind: Text | None = None
     payload: JsonObject = Field(default_factory=dict)
     sections: JsonObject | None = None
-    """Sections of the spec by name, in place of `kind`. The others of each node stay as they are."""
+    """Sections of the spec by name, in place of `kind`. A node's other sections are kept."""
     version: Id | None = None
     """A version of `/v1/releases`, in place of `kind`. Each node gets the release for its platform."""
     nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
     selector: SelectorText | None = None
     all: bool = False
     max_concurrency: Share = "1"
-    """At most so many nodes are at work at once."""
+    """The maximum number of nodes in progress at once."""
     max_failures: Share = "0"
-    """It halts when more nodes than this have failed."""
+    """The rollout halts when more nodes than this have failed."""
     canary: Share = ""
-    """These go first: a number, a share or a selector. One failure of theirs halts the rollout."""
+    """The nodes that go first: a number, a percentage or a selector. A single canary failure halts the rollout."""
     soak_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
-    """How long after the canaries the others follow."""
+    """The delay between the canaries and the remaining nodes."""
     window: Text = ""
-    """Nodes are asked only within these hours: `Mon-Fri 22:00-05:00 Europe/Berlin`."""
+    """Nodes are started only within these hours: `Mon-Fri 22:00-05:00 Europe/Berlin`."""
     timeout_ms: Annotated[int, Field(ge=1, le=MAX_TIMEOUT_MS)] | None = None
     not_before_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
     not_after_ms: Annotated[int, Field(ge=1, le=MAX_NOT_AFTER_MS)] | None = None
-    """How long it waits for nodes that are away. Default: a day, with a window 7 days."""
+    """How long to wait for offline nodes. Default: one day, or 7 days with a window."""
     unbatched: bool = False
-    """For a destructive kind: use the few commands an hour that the approver set lets pass without approval."""
+    """For a destructive kind: count against the approver set's hourly allowance of commands without approval."""
     why: Text = ""
 
 
 class ResumeRollout(Body):
-    """How to go on."""
+    """Options for resuming a rollout."""
 
     retry_failed: bool = False
-    """Ask the nodes that have failed again."""
+    """Retry the nodes that have failed."""
     max_concurrency: Share | None = None
     max_failures: Share | None = None
 
@@ -83,7 +83,7 @@ class NodeCounts(BaseModel):
     total: int
     waiting: int = 0
     away: int | None = None
-    """How many of those that wait have no session. Not in lists."""
+    """How many waiting nodes have no session. Omitted in lists."""
     running: int = 0
     succeeded: int = 0
     failed: int = 0
@@ -92,7 +92,7 @@ class NodeCounts(BaseModel):
 
 
 class RolloutShape(BaseModel):
-    """A rollout as it stands. Its commands are the batch with the same id."""
+    """The status of a rollout. Its commands are the batch with the same id."""
 
     rollout_id: str
     type: str
@@ -103,7 +103,7 @@ class RolloutShape(BaseModel):
     state: str
     """`running`, `paused`, `halted`, `succeeded`, `failed` or `cancelled`."""
     waits_for: str
-    """Why a running one asks nobody now."""
+    """Why a running rollout is not starting any node right now."""
     waits_until: str | None
     reason: str
     message: str
@@ -117,7 +117,7 @@ class RolloutShape(BaseModel):
     not_before: str | None
     not_after: str | None
     approvals_required: int
-    """How many approvers must sign before the first node is asked. 0: none, or enough have signed."""
+    """How many approvers must sign before the first node starts. 0: none, or enough have signed."""
     why: str
     created_by: str
     created_at: str | None
@@ -151,7 +151,7 @@ async def begin(
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
     idempotency_key: Annotated[IdempotencyKey | None, Header()] = None,
 ) -> RolloutShape:
-    """Begin a rollout. The control plane leads it from then on."""
+    """Start a rollout. The control plane drives it from then on."""
     if [request.kind, request.sections, request.version or None].count(None) != 2:
         raise refuse(
             Reason.BAD_REQUEST,
@@ -206,7 +206,7 @@ async def list_rollouts(
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[RolloutShape]:
-    """List rollouts, newest first: those of which the caller may see every node."""
+    """List rollouts, newest first. Rollouts with a node outside the caller's scope are omitted."""
     page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     seen = [one for one in page if caller.labels is None or await _is_within(context, caller, one.rollout_id)]
     counts = await rollouts.counts(context.database, rollout_ids=[one.rollout_id for one in seen])
@@ -226,7 +226,7 @@ async def get_rollout(
         int | None, Query(ge=0, le=MAX_BIGINT, description="`revision` of the answer before: wait for another one.")
     ] = None,
 ) -> RolloutShape:
-    """Return how a rollout stands, or, with `since`, wait until it has changed."""
+    """Return the status of a rollout. With `since`, wait until it has changed."""
     await label_scopes.check_rollout(context.database, caller, rollout_id)
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
     while since is not None and not await rollouts.has_news(context.database, rollout_id=rollout_id, since=since):
@@ -271,7 +271,7 @@ async def pause(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> RolloutShape:
-    """Ask no further node until somebody resumes it. What runs goes on."""
+    """Start no more nodes until the rollout is resumed. Work in progress continues."""
     await label_scopes.check_rollout(context.database, caller, rollout_id)
     await services.pause(context, rollout_id=rollout_id, asked_by=caller.name)
     return await _read(context, rollout_id)
@@ -284,7 +284,7 @@ async def resume(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> RolloutShape:
-    """Go on with a paused or halted rollout, whatever has failed so far. A running one gets the new limits."""
+    """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits."""
     await label_scopes.check_rollout(context.database, caller, rollout_id)
     await services.resume(
         context,
@@ -304,7 +304,7 @@ async def cancel(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> RolloutShape:
-    """Ask no further node, for good. What runs goes on."""
+    """Stop the rollout permanently. Work in progress continues."""
     await label_scopes.check_rollout(context.database, caller, rollout_id)
     await services.cancel(context, rollout_id=rollout_id, asked_by=caller.name)
     return await _read(context, rollout_id)

@@ -20,7 +20,7 @@ from bettercompute.services.secrets.stored import VALUE_BYTES_MAX
 from bettercompute.store import secrets
 from bettercompute.store.secrets import StoredSecret
 
-# Base64 of one byte too many, so that the refusal can say how many there are.
+# Leave room for a slightly oversized value, so that the refusal can state its size in bytes.
 VALUE_CHARACTERS_MAX = VALUE_BYTES_MAX * 4 // 3 + 1024
 
 router = APIRouter(prefix="/v1/secrets", tags=["secrets"])
@@ -46,7 +46,7 @@ class SecretShape(BaseModel):
 
 
 class ResealedShape(BaseModel):
-    """How many secrets were sealed under another key than the first."""
+    """How many secrets were sealed under a key other than the first."""
 
     resealed: int
 
@@ -67,7 +67,7 @@ async def list_secrets(
 async def put(
     name: Id, request: SecretRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
 ) -> SecretShape:
-    """Set a secret, also over an older value. Running commands get the new value from now on."""
+    """Create or replace a secret. Running commands get the new value from now on."""
     try:
         value = base64.b64decode(request.value, validate=True)
     except (binascii.Error, ValueError):

@@ -1,7 +1,7 @@
-"""A spec as JSON: read strictly, or refused with the path, the value and what is taken there.
+"""Parse a JSON spec strictly. Errors name the path, the value and the accepted values.
 
-Names are those of the .proto files. What a daemon would drop without a word, because it does not know it, never gets
-into a spec: an unknown section, field or value is refused here.
+Field names follow the .proto files. Unknown sections, fields and values are refused here, because a daemon would
+silently drop them.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ def read_spec(value: Mapping[str, Any]) -> messages.NodeSpec:
 def require_known(name: str) -> None:
     """Refuse the name of a section that this release does not know."""
     if name not in SECTIONS:
-        raise _wrong(f"there is no section {shown(name)}; the sections are: {known(name, SECTIONS)}")
+        raise _invalid_spec(f"there is no section {shown(name)}; the sections are: {known(name, SECTIONS)}")
 
 
 def read_section(name: str, value: object) -> messages.NodeSpec:
-    """Return a spec with one section, also when that is empty. Raises `Refused`."""
+    """Return a spec with one section, even if that section is empty. Raises `Refused`."""
     require_known(name)
     if not isinstance(value, Mapping):
-        raise _wrong(f"{name} is {shown(value)}: it takes an object")
+        raise _invalid_spec(f"{name} is {shown(value)}: it takes an object")
     described = messages.NodeSpec.DESCRIPTOR.fields_by_name[name].message_type
     assert described is not None
     value = with_quantities(described, value)
@@ -58,30 +58,30 @@ def read_section(name: str, value: object) -> messages.NodeSpec:
     try:
         ParseDict(dict(value), getattr(spec, name))
     except _FAULTS as error:
-        raise _wrong(f"{name} cannot be read: {ascii(str(error)[:200])[1:-1]}") from None
+        raise _invalid_spec(f"{name} cannot be read: {ascii(str(error)[:200])[1:-1]}") from None
     wrong = faults(spec, name)
     if wrong:
         told = [fault.sentence(shown) for fault in wrong[:SENTENCES_MAX]]
         if len(wrong) > SENTENCES_MAX:
             told.append(f"and {len(wrong) - SENTENCES_MAX} more")
-        raise _wrong("; ".join(told))
+        raise _invalid_spec("; ".join(told))
     return spec
 
 
 def spec_json(spec: messages.NodeSpec) -> dict[str, Any]:
-    """Return a spec as JSON, a section in each name; what this release does not know is left out."""
+    """Return a spec as JSON, keyed by section name. Fields unknown to this release are left out."""
     return message_json(spec)
 
 
-def _wrong(why: str) -> Refused:
+def _invalid_spec(why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"spec: {why}")
 
 
 def _check(described: Descriptor, value: Mapping[str, Any], *, path: str) -> None:
-    """Raise for the first name that is not known, or value of a wrong shape, however deep it is."""
+    """Check recursively, and raise at the first unknown name or value of the wrong type."""
     if described.full_name == "google.protobuf.Any":
         if value.get("@type") != SITE_TYPE:
-            raise _wrong(f'{path}["@type"] is {shown(value.get("@type"))}: it must be {SITE_TYPE}')
+            raise _invalid_spec(f'{path}["@type"] is {shown(value.get("@type"))}: it must be {SITE_TYPE}')
         rest = {name: item for name, item in value.items() if name != "@type"}
         _check(messages.site.SiteSpec.DESCRIPTOR, rest, path=path)
         return
@@ -89,14 +89,14 @@ def _check(described: Descriptor, value: Mapping[str, Any], *, path: str) -> Non
         field = described.fields_by_name.get(name)
         here = f"{path}.{ascii(name[:40])[1:-1]}"
         if field is None:
-            raise _wrong(
+            raise _invalid_spec(
                 f"{here}: there is no such field; the fields of {path} are: {known(name, described.fields_by_name)}"
             )
         if item is None:
             continue
         items = item if field.is_repeated and isinstance(item, list) else [item]
         if field.is_repeated and not isinstance(item, list):
-            raise _wrong(f"{here} is {shown(item)}: it takes {takes(field)}")
+            raise _invalid_spec(f"{here} is {shown(item)}: it takes {takes(field)}")
         for index, each in enumerate(items):
             place = f"{here}[{index}]" if field.is_repeated else here
             _check_one(field, each, path=place)
@@ -106,7 +106,7 @@ def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
     inner = field.message_type
     if inner is not None:
         if not isinstance(value, Mapping):
-            raise _wrong(f"{path} is {shown(value)}: it takes an object of {', '.join(inner.fields_by_name)}")
+            raise _invalid_spec(f"{path} is {shown(value)}: it takes an object of {', '.join(inner.fields_by_name)}")
         _check(inner, value, path=path)
         return
     holder = GetMessageClass(cast("Descriptor", field.containing_type))()
@@ -114,4 +114,4 @@ def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
         ParseDict({field.name: [value] if field.is_repeated else value}, holder)
     except _FAULTS:
         wanted = takes(field).removeprefix("a list, each entry ")
-        raise _wrong(f"{path} is {shown(value)}: it takes {wanted}") from None
+        raise _invalid_spec(f"{path} is {shown(value)}: it takes {wanted}") from None

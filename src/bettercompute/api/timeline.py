@@ -1,4 +1,4 @@
-"""`/v1/nodes/ID/timeline`: all that happened to a node, whoever reports it, the newest first."""
+"""`/v1/nodes/ID/timeline`: a node's history from all sources, newest first."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from bettercompute.store.outbox import PublishedEvent
 from bettercompute.text.quoting import describe_fields
 
 ENTRIES: Final = 50
-# Each of these acts has an event that says more.
+# These audit actions are left out, because each has a more detailed event.
 TOLD_BY_EVENTS: Final = frozenset({"node.join", "node.lock", "node.unlock", "node.revoke"})
 
 _CURSOR = re.compile(r"([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~(?:([0-9]{1,19}):(.*))?", re.DOTALL)
@@ -44,12 +44,12 @@ class TimelineEntry(BaseModel):
     """Something that happened to a node."""
 
     at: str | None
-    """Of the node's own events by the node's clock."""
+    """Events that the node reported use the node's clock."""
     source: Source
     """`event`: an event of the control plane. `node`: an event that the node reported."""
     type: str
     text: str
-    """It in words."""
+    """A readable description."""
     details: dict[str, Any]
 
 
@@ -62,8 +62,8 @@ class _Cursor(NamedTuple):
     node: Place = node_events.NEWEST
 
 
-class _Found(NamedTuple):
-    """An entry with its place in its source."""
+class _PositionedEntry(NamedTuple):
+    """An entry with its position in its source."""
 
     at_ms: int
     source: Source
@@ -98,7 +98,7 @@ async def list_timeline(
             merge(
                 map(_event, events),
                 map(_command, made),
-                (_act(entry, caller) for entry in acts),
+                (_audit_entry(entry, caller) for entry in acts),
                 map(_reported, reported),
                 key=lambda one: one.at_ms,
                 reverse=True,
@@ -114,16 +114,16 @@ async def list_timeline(
     )
 
 
-def _event(event: PublishedEvent) -> _Found:
+def _event(event: PublishedEvent) -> _PositionedEntry:
     text = describe_event({"type": event.type, "node_id": event.node_id, "payload": event.payload})
-    return _found(event.created_at_ms, "event", event.id, type=event.type, text=text, details=dict(event.payload))
+    return _positioned(event.created_at_ms, "event", event.id, type=event.type, text=text, details=dict(event.payload))
 
 
-def _command(command: Command) -> _Found:
+def _command(command: Command) -> _PositionedEntry:
     state = command.state.name.lower()
     why = f" ({command.reason})" if command.reason not in {"", state} else ""
     details = {"command_id": command.command_id, "batch_id": command.batch_id, "message": command.message}
-    return _found(
+    return _positioned(
         command.created_at_ms,
         "command",
         command.command_id,
@@ -133,8 +133,8 @@ def _command(command: Command) -> _Found:
     )
 
 
-def _act(entry: Entry, caller: Principal) -> _Found:
-    return _found(
+def _audit_entry(entry: Entry, caller: Principal) -> _PositionedEntry:
+    return _positioned(
         entry.at_ms,
         "audit",
         entry.id,
@@ -144,15 +144,15 @@ def _act(entry: Entry, caller: Principal) -> _Found:
     )
 
 
-def _reported(event: NodeEvent) -> _Found:
+def _reported(event: NodeEvent) -> _PositionedEntry:
     payload = json.loads(event.payload_json or b"{}")
     fields = describe_fields(payload)
     text = event.type + (f" ({fields})" if fields else "")
-    return _found(event.occurred_at_ms, "node", event.place, type=event.type, text=text, details=payload)
+    return _positioned(event.occurred_at_ms, "node", event.place, type=event.type, text=text, details=payload)
 
 
-def _found(at_ms: int, source: Source, place: Any, **fields: Any) -> _Found:
-    return _Found(at_ms, source, place, TimelineEntry(at=rfc3339(at_ms), source=source, **fields))
+def _positioned(at_ms: int, source: Source, place: Any, **fields: Any) -> _PositionedEntry:
+    return _PositionedEntry(at_ms, source, place, TimelineEntry(at=rfc3339(at_ms), source=source, **fields))
 
 
 def _parse(text: str) -> _Cursor:

@@ -1,6 +1,7 @@
-"""`/v1/pki`: what nodes trust, who holds which version of it, and the steps by which its keys are rotated.
+"""`/v1/pki`: the trust bundle, the version that each node holds, and the steps of key rotation.
 
-New keys are made where the key folder is, by the command line; what comes here is public. See docs/rotation.md.
+The command line generates new keys on the host of the key folder, and sends only the public parts here. See
+docs/rotation.md.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ router = APIRouter(prefix="/v1/pki", tags=["pki"])
 
 
 class KeyShape(BaseModel):
-    """A key that is or was trusted. Only `current` is in use; `retired` is trusted no more."""
+    """A key that is or was trusted. Only `current` is in use; `retired` is no longer trusted."""
 
     purpose: str
     key_sha256: str
@@ -49,7 +50,7 @@ class HoldersShape(BaseModel):
 
 
 class TrustShape(BaseModel):
-    """The trust bundle in force, what it is made of, and who holds which version."""
+    """The current trust bundle, its keys, and how many nodes hold each version."""
 
     version: int
     published_at: str | None
@@ -60,7 +61,7 @@ class TrustShape(BaseModel):
 
 
 class NodeTrustShape(BaseModel):
-    """What a node holds, as it said last."""
+    """The trust state that a node last reported."""
 
     node_id: str
     connected: bool
@@ -69,7 +70,7 @@ class NodeTrustShape(BaseModel):
     approver_set_epoch: int | None
     approver_set_sha256: str | None
     quorum_behind: bool
-    """It enforces another approver set than the one in force: `pki approvers` says what to do."""
+    """The node does not enforce the current approver set. `pki approvers` says what to do."""
 
 
 class PrepareRequest(Body):
@@ -81,30 +82,30 @@ class PrepareRequest(Body):
 
 
 class SwitchRequest(Body):
-    """Which key is to be in use: the one that was prepared. It waits for all nodes that need to know it but these."""
+    """The prepared key to switch to. Every node that needs the key must have it, apart from `except_nodes`."""
 
     key_sha256: KeySha256
     except_nodes: ExceptNodes = Field(default_factory=list)
 
 
 class RetireRequest(Body):
-    """Which nodes are not waited for though they depend on the replaced key: they will need a new token."""
+    """Nodes to leave behind although they depend on the replaced key. They will need a new join token."""
 
     except_nodes: ExceptNodes = Field(default_factory=list)
 
 
 class RotatedShape(BaseModel):
-    """How the keys stand after a step, and the trust version that says so."""
+    """The state of the keys after a step, and the trust version that publishes it."""
 
     trust_version: int
     keys: list[KeyShape]
     left_behind: list[str]
-    """The excepted nodes that it would have waited for."""
+    """The excepted nodes that would have blocked the step."""
 
 
 @router.get("/trust")
 async def get_trust(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> TrustShape:
-    """Return what nodes are to trust, and how many hold which version of it."""
+    """Return the trust bundle, and how many nodes hold each version."""
     bundle = await stored_trust.current(context.database)
     if bundle is None:
         raise refuse(Reason.NOT_FOUND, "no trust bundle is published yet: the control plane is starting")
@@ -161,7 +162,7 @@ async def prepare(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> RotatedShape:
-    """Have a new key trusted beside the one in use."""
+    """Trust a new key in addition to the current one."""
     rotated = await context.trust.prepare(
         purpose=purpose,
         public_der=bytes.fromhex(request.public_der),
@@ -192,7 +193,7 @@ async def retire(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> RotatedShape:
-    """Have the replaced key trusted no more; refused while something depends on it, which is named."""
+    """Stop trusting the replaced key. Refused while it has dependents; the refusal names them."""
     rotated = await context.trust.retire(purpose=purpose, asked_by=caller.name, excepted=request.except_nodes)
     return _rotated(rotated, purpose)
 

@@ -1,4 +1,4 @@
-"""`/v1/nodes/ID/tunnel`, a WebSocket into a node, and `/v1/tunnels`: who has opened which. See docs/tunnels.md."""
+"""`/v1/nodes/ID/tunnel`, a WebSocket into a node, and `/v1/tunnels`, the list of tunnels. See docs/tunnels.md."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ from bettercompute.store import tunnels
 from bettercompute.store.tunnels import Tunnel
 
 PROTOCOL: Final = "bc.tunnel.v1"
-# A frame with the largest piece of data, or the request.
+# Room for the largest data frame, or for the request.
 MESSAGE_BYTES_MAX: Final = 2 * DATA_BYTES_MAX
 REQUEST_S: Final = 30.0
 
 router = APIRouter(prefix="/v1", tags=["tunnels"])
 
 
-async def _entrant(caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]) -> Principal:
+async def _caller_with_login(caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]) -> Principal:
     check_login(caller, root=False)
     return caller
 
 
-Entrant = Annotated[Principal, Depends(_entrant)]
+Entrant = Annotated[Principal, Depends(_caller_with_login)]
 """A caller that may run programs on nodes: only they may see what others ran."""
 
 
@@ -60,7 +60,7 @@ class TunnelShape(BaseModel):
     op: str
     root: bool
     request: dict[str, Any]
-    """The rest of what was asked for. Of environment variables, only the names."""
+    """The remaining request fields. Environment variables appear by name only."""
     started_at: str | None
     ended_at: str | None
     end_asked_by: str | None
@@ -69,7 +69,7 @@ class TunnelShape(BaseModel):
     exit_code: int | None
     """None: it is open, or ended without an exit code."""
     reason: str
-    """Why it ended without one."""
+    """Why it ended without an exit code."""
     message: str
     recording: str
     """The path of the terminal's recording on the host of the API."""
@@ -96,7 +96,7 @@ async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, c
             await service.serve(node_id, request, caller=caller, client=client)
         await websocket.close()
     except (Refused, WebSocketDisconnect, RuntimeError):
-        # Nobody is left to tell. Starlette raises RuntimeError for what is sent after the loss of a connection.
+        # The client is gone. Starlette raises RuntimeError on a send after a disconnect.
         pass
 
 
@@ -180,11 +180,11 @@ class _Client:
         return bytes(data)
 
     async def send(self, message: bytes) -> None:
-        """Send as soon as the client has taken enough of what is before it."""
+        """Send a frame, waiting while the client is behind with reading."""
         try:
             await self._websocket.send_bytes(message)
         except (WebSocketDisconnect, RuntimeError) as error:
-            raise _gone() from error
+            raise _client_gone() from error
 
     async def lost(self) -> None:
         """Wait until the server has lost the connection."""
@@ -194,13 +194,13 @@ class _Client:
         try:
             message = await self._websocket.receive()
         except RuntimeError as error:  # a disconnect was received before
-            raise _gone() from error
+            raise _client_gone() from error
         if message["type"] == "websocket.disconnect":
-            raise _gone()
+            raise _client_gone()
         return dict(message)
 
 
-def _gone() -> Refused:
+def _client_gone() -> Refused:
     return refuse_tunnel(TunnelReason.CLIENT_GONE, "the client closed the connection, or lost it")
 
 

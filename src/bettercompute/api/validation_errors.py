@@ -12,7 +12,7 @@ from bettercompute.text.quoting import shown
 
 # The first few say what is wrong; the rest is mostly the same again.
 SENTENCES_MAX = 5
-# A longer one is a wrong number, which no unit explains.
+# A longer duration is simply a wrong number, so showing it with a unit would not help.
 DURATION_MS_MAX = 1_000 * 86_400_000
 
 NOT_JSON = "send a JSON object in UTF-8 with `content-type: application/json`"
@@ -47,12 +47,12 @@ _BOUNDED: Mapping[str, Callable[[Mapping[str, Any]], str]] = MappingProxyType(
 
 
 def in_body(errors: Sequence[Mapping[str, Any]]) -> bool:
-    """Say whether it is the body that is wrong, and only that."""
+    """Return whether all errors are in the request body."""
     return all(error["loc"][:1] == ("body",) for error in errors)
 
 
 def sentences(errors: Sequence[Mapping[str, Any]]) -> str:
-    """Return pydantic's errors in our words."""
+    """Convert pydantic's errors into readable sentences."""
     told = [_sentence(error) for error in errors[:SENTENCES_MAX]]
     if len(errors) > SENTENCES_MAX:
         told.append(f"and {len(errors) - SENTENCES_MAX} more")

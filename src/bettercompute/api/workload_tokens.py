@@ -1,4 +1,4 @@
-"""`/.well-known/`: where others find the keys that verify tokens of instances. It needs no token."""
+"""`/.well-known/`: the public keys that verify workload tokens. No authentication is needed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ router = APIRouter(tags=["workload identity"])
 @router.get("/.well-known/openid-configuration")
 async def discovery(context: Context, response: Response) -> dict[str, Any]:
     """Return the OpenID configuration of the tokens' issuer."""
-    _check_issues(context)
+    _require_issuer(context)
     response.headers["cache-control"] = CACHE_CONTROL
     return context.tokens.discovery()
 
@@ -27,11 +27,11 @@ async def discovery(context: Context, response: Response) -> dict[str, Any]:
 @router.get(KEY_SET_PATH)
 async def key_set(context: Context, response: Response) -> dict[str, Any]:
     """Return the keys that verify tokens."""
-    _check_issues(context)
+    _require_issuer(context)
     response.headers["cache-control"] = CACHE_CONTROL
     return await context.tokens.key_set()
 
 
-def _check_issues(context: ApiContext) -> None:
+def _require_issuer(context: ApiContext) -> None:
     if not context.tokens.settings.issuer:
         raise refuse(Reason.NOT_FOUND, "no tokens are issued here: [identity] names no issuer")
