@@ -83,7 +83,7 @@ class Peer:
     port: int
     certificate_chain: tuple[bytes, ...] = ()
     through_opened_tls: bool = False
-    """The peer proved its certificate by a signature, because a proxy may read and alter what it sends and gets."""
+    """A proxy terminates TLS and may read or alter the traffic. The peer proved its identity with a signature."""
     first_message_proven: bool = True
     """False: such a proxy may have altered even the first message."""
 
@@ -246,7 +246,7 @@ class Connection(Protocol):
 
     @property
     def end(self) -> CallEnded | None:
-        """The reason for the end."""
+        """Why the connection ended."""
         ...
 
     @property

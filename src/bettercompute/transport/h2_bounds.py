@@ -285,7 +285,7 @@ class BoundedH2(H2Connection):
 
     @property
     def owes_bytes(self) -> bool:
-        """Return whether `data_to_send` has bytes."""
+        """Return whether `data_to_send` has bytes to return."""
         return bool(self._data_to_send)
 
     def announce_goaway(self) -> None:

@@ -59,7 +59,8 @@ class CallRecord:
     headers_sent: bool = False
     # Server: the trailers to send after the queue. Client: an empty list, because the request ends after the queue.
     ending: Headers | None = None
-    # Flow control: bytes without window space yet, bytes whose space was returned early, bytes of unread messages.
+    # Flow control: bytes whose window space is not returned yet, bytes whose space was returned early, bytes of unread
+    # messages.
     uncredited: int = 0
     credited_ahead: int = 0
     unread: int = 0

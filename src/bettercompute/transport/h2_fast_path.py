@@ -109,5 +109,5 @@ def _takes_data(stream: H2Stream) -> bool:
 
 
 def _is_counted_only(window: WindowManager, size: int, *, share: int) -> bool:
-    """Return whether these consumed bytes are only counted, because they are less than this share of the window."""
+    """Return whether these consumed bytes need no window update, because they are below this share of the window."""
     return window.current_window_size > 0 and window._bytes_processed + size < window.max_window_size // share

@@ -102,7 +102,7 @@ class H2Protocol(asyncio.BufferedProtocol):
             self.lose(EndKind.PROTOCOL, f"the peer sent invalid HTTP/2: {error!r}")
             return
         self._dispatch(events)
-        # A call that the peer has reset leaves no output, but somebody may wait for its queue.
+        # A call that the peer has reset leaves no output, but a task may be waiting for its queue to drain.
         if self.core.has_output or self._drained:
             self.flush_soon()
 
@@ -163,7 +163,7 @@ class H2Protocol(asyncio.BufferedProtocol):
             try:
                 data = self.core.output(0 if self._paused else WRITE_BYTES_MAX)
             except H2Error as error:
-                # h2 has another view of what can be sent. That must end only this connection.
+                # h2 disagrees about what can be sent. That must end only this connection.
                 self.lose(EndKind.PROTOCOL, f"the state of HTTP/2 is inconsistent: {error!r}")
                 return
             if not data:

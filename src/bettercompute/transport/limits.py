@@ -20,16 +20,16 @@ HEADER_BLOCK_BYTES_MAX = 32 * KIB
 # The explanation in a GOAWAY is one sentence.
 GOAWAY_TEXT_BYTES_MAX = 256
 
-# What one stream can send before the application reads. It allows 5 MB/s for a tunnel with a round trip of 50 ms. The
-# windows of all streams of a connection fill exactly `held_bytes_max`.
+# How much one stream can send before the application reads. It allows 5 MB/s for a tunnel with a round trip of 50 ms.
+# The windows of all streams of a connection fill exactly `held_bytes_max`.
 STREAM_WINDOW_BYTES = 512 * KIB
 
 # Number of closed streams that a connection remembers, to distinguish late frames from invalid ones. h2's default is
 # 65,536, which takes 6 MB.
 CLOSED_STREAMS_REMEMBERED_MAX = 1024
 
-# Size of one read from TLS, in a buffer that all connections of an event loop share. Then the TLS buffer of asyncio's
-# own event loop for each connection, which is 256 KiB by default.
+# The first is the size of one read from TLS, in a buffer that all connections of an event loop share. The second is the
+# TLS buffer of asyncio's own event loop for each connection, which is 256 KiB by default.
 READ_BUFFER_BYTES = 64 * KIB
 STDLIB_TLS_BUFFER_BYTES = 16 * KIB
 
@@ -125,5 +125,5 @@ class TransportLimits:
 
 DEFAULT_LIMITS = TransportLimits()
 
-# For two programs on one host. A lost peer shows at once, and most gRPC servers take frequent PINGs for abuse.
+# For two programs on one host. A lost peer is noticed at once, and most gRPC servers treat frequent PINGs as abuse.
 LOCAL_LIMITS = TransportLimits(message_bytes_max=MIB, ping_interval_ms=0)

@@ -66,7 +66,7 @@ class ServerProtocol(H2Protocol):
         self._first_call_handle: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Read the client's certificate, if there is TLS, and start HTTP/2. Cut one that asked for another protocol."""
+        """Read the client's certificate, if any, and start HTTP/2. Drop a client that asked for another protocol."""
         ssl_object = transport.get_extra_info("ssl_object")
         if ssl_object is not None:
             if ssl_object.selected_alpn_protocol() != ALPN:

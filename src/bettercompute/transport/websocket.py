@@ -1,4 +1,4 @@
-"""Calls over HTTP/1.1, from the messages of ASGI: a stream is a WebSocket, a Join or a Renew is a POST.
+"""Calls over HTTP/1.1, on top of ASGI: a stream is a WebSocket, and a Join or a Renew is a POST.
 
 Handlers serve them like calls over gRPC. A WebSocket is accepted at the first `receive()`. A refusal before that is an
 HTTP answer, which the proxies on the way understand and log.
@@ -30,7 +30,10 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 CONNECTION_LOST: Final = "connection_lost"
-"""The name in the scope's state of an `asyncio.Event`. It tells an application that is not receiving of the loss."""
+"""The key of an `asyncio.Event` in the ASGI scope's state.
+
+The event signals a lost connection even while the application is not receiving.
+"""
 # How long a client that reads slowly may take for the last messages.
 END_S: Final = 5.0
 _ORDERLY_ENDS: Final = frozenset({websocket.NORMAL_CLOSURE, websocket.GOING_AWAY})
@@ -181,7 +184,7 @@ class WebSocketCall(_HttpCall):
         self.accept_headers: Callable[[], Mapping[str, str]] = dict
         """Returns the headers of the answer that accepts the WebSocket."""
         self.first_message_sha256 = b""
-        """What the first message must have. Empty: anything."""
+        """The SHA-256 that the first message must have. Empty: any message is accepted."""
         self._lost = lost
         self._limits = limits
         self._accepted = False
@@ -220,7 +223,7 @@ class WebSocketCall(_HttpCall):
     async def receive(self) -> bytes | None:
         """Return the next message. None: the client has sent everything. The first call accepts the WebSocket.
 
-        Raises `CallEnded` if the call was cut, and `Refused` for what is no frame.
+        Raises `CallEnded` if the call was cut, and `Refused` for a message that is not a frame.
         """
         if not self._accepted:
             await self._accept()
@@ -325,7 +328,7 @@ class WebSocketCall(_HttpCall):
                 await self._send_end(*self._end)
                 self._closed.set()
         except (OSError, RuntimeError):
-            # The client is gone. uvicorn raises RuntimeError after it has closed a connection for a breach.
+            # The client is gone. uvicorn raises RuntimeError after it has closed a connection for a protocol violation.
             self._closed.set()
 
     async def _send_end(self, status: int, message: str, trailers: Mapping[str, str]) -> None:

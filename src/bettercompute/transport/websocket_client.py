@@ -1,7 +1,7 @@
 """The client of a gateway's HTTP/1.1 listener: Session and FetchRelease over WebSockets, Join and Renew by POST.
 
-A WebSocket carries one call. Its upgrade is asked for with the first message, because the node's proof names that
-message's hash. Nothing is sent on it before the gateway has proven itself.
+A WebSocket carries one call. The upgrade request waits for the first message, because the node's proof names that
+message's hash. Nothing is sent on it before the gateway has proved its identity.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ _STREAM_PATHS = {call: path for path, call in websocket.STREAM_PATHS.items()}
 
 
 class Handshake(Protocol):
-    """Proves this node to the gateway, and the gateway to this node."""
+    """Mutual authentication of this node and the gateway."""
 
     def request_headers(self, first_message: bytes) -> Mapping[str, str]:
-        """Return the headers that prove this node."""
+        """Return the headers that authenticate this node."""
         ...
 
     def check(self, headers: Mapping[str, str]) -> ServerCertificate:
-        """Return the certificate of the gateway that accepted. Raises `Refused` if the headers do not prove it."""
+        """Return the gateway's certificate. Raises `Refused` if the headers do not authenticate the gateway."""
         ...
 
 
@@ -67,7 +67,7 @@ class WebSocketTarget:
     """`wss://HOST[:PORT]`."""
     serving_ca_pins: tuple[bytes, ...]
     proxy_ca_file: Path | None = None
-    """The CA of the proxy that opens TLS. None: TLS must show a pinned CA."""
+    """The CA of the proxy that terminates TLS. None: the server must present a pinned CA."""
     environment: Mapping[str, str] = field(default_factory=dict)
     handshake: Handshake | None = None
     """None: only for calls by POST."""
@@ -90,7 +90,7 @@ class WebSocketConnection:
 
     @property
     def server_certificate(self) -> ServerCertificate | None:
-        """Return the certificate of the gateway's proof. None: it has not proven itself yet."""
+        """Return the certificate in the gateway's proof. None: the gateway is not authenticated yet."""
         return None if self._call is None else self._call.server_certificate
 
     @property
@@ -226,7 +226,7 @@ class WebSocketClientCall(asyncio.Protocol):
         self._held_bytes = 0
         self._asked = False
         self._waiting: deque[bytes] = deque()
-        """Messages for after the gateway's proof."""
+        """Messages held back until the gateway is authenticated."""
         self._writable = asyncio.Event()
         self._writable.set()
         self._over = asyncio.Event()
@@ -250,7 +250,7 @@ class WebSocketClientCall(asyncio.Protocol):
         return message
 
     def send(self, message: bytes) -> None:
-        """Queue a message. The first one asks for the WebSocket."""
+        """Queue a message. The first one triggers the upgrade request."""
         if self._over.is_set():
             raise CallEnded(EndKind.FINISHED if self._lost is None else self._lost.kind, "the call has ended")
         check_outbound(message, queued_bytes=self.queued_bytes, queued_messages=len(self._waiting), limits=self._limits)
@@ -262,7 +262,7 @@ class WebSocketClientCall(asyncio.Protocol):
             self._write(message)
 
     def half_close(self) -> None:
-        """End the call in order. The gateway answers with the end of its own half."""
+        """Close the call gracefully. The gateway then closes its own half."""
         if self.server_certificate is None:
             self.cancel()
         elif self._protocol.state is OPEN:
@@ -291,7 +291,7 @@ class WebSocketClientCall(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=0)
 
     def data_received(self, data: bytes) -> None:
-        """Take the messages out of the data."""
+        """Parse the received data into messages."""
         self.last_heard_ms = self._world.clock.monotonic_ms()
         self._protocol.receive_data(data)
         for event in self._protocol.events_received():
@@ -305,7 +305,7 @@ class WebSocketClientCall(asyncio.Protocol):
             self._transport.pause_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """End the call if it has no end yet."""
+        """End the call unless it has already ended."""
         self._lose(EndKind.CONNECTION_LOST, f"the connection was lost{f': {error}' if error else ''}")
         self._writable.set()
         self._connection_closed.set()
@@ -372,7 +372,7 @@ class WebSocketClientCall(asyncio.Protocol):
             self._lose(EndKind.CONNECTION_LOST, f"the WebSocket ended with code {close.code} {close.reason}".rstrip())
             return
         status, trailers = decoded
-        # A close frame has no room for the gateway's sentence, which is in its log.
+        # A close frame has no room for the gateway's error message, which is in its log.
         self._flush()
         self._end(status, trailers.get(REASON_TRAILER, ""), trailers)
 
@@ -385,7 +385,7 @@ class WebSocketClientCall(asyncio.Protocol):
             if data and not self._transport.is_closing():
                 self._transport.write(data)
 
-    # Silence
+    # Keep-alive
 
     def _schedule_ping(self) -> None:
         self._ping = asyncio.get_running_loop().call_later(self._limits.ping_interval_ms / 1000, self._send_ping)
@@ -399,7 +399,7 @@ class WebSocketClientCall(asyncio.Protocol):
             self._flush()
             self._schedule_ping()
 
-    # The end
+    # Closing
 
     def _end(self, status: int, message: str, trailers: Mapping[str, str]) -> None:
         self.status, self.status_message, self.trailers = status, message, trailers
@@ -445,13 +445,13 @@ class _Post(asyncio.Protocol):
         self._parse()
 
     def data_received(self, data: bytes) -> None:
-        """Take more of the answer."""
+        """Parse the next part of the response."""
         if not self.answer.done():
             self._reader.feed_data(data)
             self._parse()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Take the end of an answer that has no length, or end without one."""
+        """Complete a response that has no declared length, or fail if there is no response."""
         if not self.answer.done():
             self._reader.feed_eof()
             self._parse()
