@@ -122,7 +122,7 @@ def shown_by(
     trust_domain: str,
     now_ms: int,
 ) -> PossessionProof | None:
-    """Return the node's certificate that came with a signature and made it. None: the signature is invalid.
+    """Return the certificate attached to a signature, if its key made that signature. None: the signature is invalid.
 
     The database may lack this certificate after a restore. The caller decides whether it is still valid.
     """

@@ -49,7 +49,7 @@ SERVING_NAMES_MAX = 64
 _WORKER_STATEMENT = "urn:bc:worker"
 SERVING_COMMON_NAME = "better-compute gateway"
 DNS_NAME_CHARACTERS_MAX = 253
-# Hosts are called with an underscore, too, though no standard allows it.
+# Real host names contain underscores, although no standard allows them.
 _DNS_LABEL = re.compile(r"[a-z0-9_-]{1,63}", re.ASCII)
 
 
@@ -392,10 +392,10 @@ def _is_dns_name(name: str) -> bool:
 
 
 def _host_of(url: str) -> str:
-    """Return the host of what was written as a URL, with a port, or in letters beyond ASCII. "" if there is none."""
+    """Return the host name in a URL, a host:port pair or a non-ASCII name. Return "" if there is none."""
     try:
         parts = urlsplit(url if "://" in url else f"//{url}")
-        # Asking for the port finds what is no host and port, as a mistyped IPv6 address.
+        # Reading the port raises for a malformed host:port, such as a mistyped IPv6 address.
         host = (parts.hostname or "") if parts.port != 0 else ""
         with contextlib.suppress(ValueError):
             return str(ipaddress.ip_address(host))

@@ -116,7 +116,7 @@ def check_secret(
     roots: Sequence[CommandRoot],
     now_ms: int,
 ) -> None:
-    """Refuse a secret's value unless a key signed it that may sign the kind of command which uses it.
+    """Refuse a secret's value unless its signer may also sign the kind of command that uses the secret.
 
     A gateway or a proxy sees the request's key and can seal any value to it. That value would steer a signed script.
     """

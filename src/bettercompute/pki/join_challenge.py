@@ -48,7 +48,7 @@ def make_challenge(
     expires_at_ms: int,
     about: bytes = b"",
 ) -> bytes:
-    """Return a challenge for one attestor and certificate request, and for what else the caller claims."""
+    """Return a challenge that is bound to one attestor, one certificate request and the caller's other claims."""
     assert len(nonce) == NONCE_BYTES, "a nonce has 16 bytes"
     head = _VERSION + expires_at_ms.to_bytes(_TIME_BYTES, "big") + nonce
     return head + _mac(key, head, attestor=attestor, csr_der=csr_der, about=about)
@@ -70,7 +70,7 @@ def read_challenge(
 
 
 def split(challenge: bytes) -> tuple[bytes, bytes]:
-    """Return the open part of a challenge, and its MAC. An attestor may keep the MAC secret, and ask for it."""
+    """Return the public part of a challenge and its MAC. An attestor may withhold the MAC and demand it as proof."""
     return challenge[:-_MAC_BYTES], challenge[-_MAC_BYTES:]
 
 

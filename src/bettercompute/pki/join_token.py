@@ -30,7 +30,7 @@ PREFIX = tokens.JOIN_TOKEN
 JOIN_TOKEN = "join-token"  # noqa: S105 - an attestor's name
 SECRET_BYTES = 32  # 256 random bits cannot be guessed, so a plain SHA-256 is safe to store
 NO_SECRET = bytes(SECRET_BYTES)
-"""In the token of an attestor that needs no secret: the same text then serves all machines."""
+"""The placeholder for attestors that need no secret. One token text then works for all machines."""
 GATEWAY_URLS_MAX = 8
 GATEWAY_URL_CHARACTERS_MAX = 255  # the length of a field is one byte
 PINS_MAX = 4  # two during a rotation of the serving CA, and a reserve

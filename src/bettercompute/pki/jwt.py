@@ -1,7 +1,6 @@
 """Make ES256 JSON Web Tokens, and the key set by which others verify them.
 
-Tickets of tunnels and tokens of workloads are such tokens. `pki.tickets` verifies tickets, and accepts less than a JWT
-library would.
+Tunnel tickets and workload tokens are JWTs. `pki.tickets` verifies tickets, and is stricter than a JWT library.
 """
 
 from __future__ import annotations

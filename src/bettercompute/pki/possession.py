@@ -45,7 +45,7 @@ def shown(
 ) -> PossessionProof:
     """Verify a chain (leaf first, not empty) and return its content.
 
-    Without `now_ms`, use the last moment of the leaf.
+    Without `now_ms`, verify at the end of the leaf's validity period.
     """
     if now_ms is None:
         now_ms = certificates.not_after_ms(certificates.load_certificate(chain_der[0]))

@@ -132,8 +132,9 @@ def trusted(keys: Sequence[TrustedKey], purpose: Purpose) -> tuple[TrustedKey, .
 
 
 def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
-    """Return the keys after the start of a process whose key folder contains `held`: keys of one purpose, the main file
-    first.
+    """Return the trusted keys after a process has started.
+
+    `held` are the keys of one purpose in its key folder, the main file first.
 
     The first start creates the installation. Later, the folder may contain an unknown key and not the current one. Then
     the database was restored from a backup before a rotation, and the folder's key becomes the current one. This is

@@ -2,7 +2,7 @@
 
 A ticket is an ES256 JWT. The gateway verifies it before it asks the node, and the node verifies it again with the keys
 in the `access` section of its spec, which a command root has signed. The worker key also signs commands, but a ticket
-cannot pass for one: what is signed for a command begins with `bettercompute.v1/`. See docs/security.md, "Tunnels".
+cannot pass for one: the signing input of a command begins with `bettercompute.v1/`. See docs/security.md, "Tunnels".
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Ticket:
     node_id: str
     issuer: str
     opened_by: str
-    """The name of the API token that asked."""
+    """The name of the API token that requested the tunnel."""
     request: TunnelRequest
     one_use_key: bytes
     """The point of a P-256 key to which the node seals the tunnel's key."""
@@ -50,12 +50,12 @@ class Ticket:
 
     @property
     def expires_at_s(self) -> int:
-        """Return when the ticket opens nothing any more."""
+        """Return when the ticket expires."""
         return self.issued_at_s + LIFETIME_S
 
 
 class TicketFault(StrEnum):
-    """Why a ticket opens nothing. `nodes show` counts the tickets of each fault."""
+    """Why a ticket is refused. `nodes show` counts the tickets of each fault."""
 
     MALFORMED = "malformed"
     UNKNOWN_KEY = "unknown-key"
@@ -66,7 +66,7 @@ class TicketFault(StrEnum):
 
 
 class TicketRefused(Refused):
-    """A ticket that opens nothing: BAD_PROOF with its fault."""
+    """The refusal of a ticket: BAD_PROOF with its fault."""
 
     def __init__(self, fault: TicketFault, why: str) -> None:
         super().__init__(f"the ticket is refused: {why}", status=STATUS_OF[Reason.BAD_PROOF], reason=Reason.BAD_PROOF)

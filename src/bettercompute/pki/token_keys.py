@@ -1,7 +1,7 @@
-"""When the keys that sign workload tokens begin and end.
+"""The rotation schedule of the keys that sign workload tokens.
 
-A key is published an hour before it signs, because verifiers keep a key set for a while, and two hours after, because
-tokens live for one.
+A key is published an hour before its first use, because verifiers cache the key set. It stays published for two hours
+after its last use, because tokens are valid for one hour.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ KEPT_S: Final = 2 * HOUR_S
 
 @dataclass(frozen=True, slots=True)
 class TokenKey:
-    """A signing key and the time of its making."""
+    """A signing key and its creation time."""
 
     key: ec.EllipticCurvePrivateKey = field(repr=False)
     made_at_s: int
@@ -33,7 +33,7 @@ class TokenKey:
 def renewed(
     keys: Sequence[TokenKey], *, now_s: int, make: Callable[[], ec.EllipticCurvePrivateKey]
 ) -> tuple[TokenKey, ...]:
-    """Return the keys that are published now, the oldest first, with a new one if it is time for it."""
+    """Return the keys to publish now, oldest first. Add a new key if one is due."""
     kept = [
         one
         for one, following in zip_longest(keys, keys[1:])
@@ -45,13 +45,13 @@ def renewed(
 
 
 def signing_key(keys: Sequence[TokenKey], *, now_s: int) -> TokenKey:
-    """Return the newest key that was announced long enough. The first one signs at once."""
+    """Return the newest key that has been published for long enough. The very first key is used at once."""
     announced = [one for one in keys if now_s >= one.made_at_s + ANNOUNCED_S]
     return announced[-1] if announced else keys[0]
 
 
 def write_keys(keys: Sequence[TokenKey]) -> bytes:
-    """Return the keys as they are stored."""
+    """Serialize the keys for storage."""
     rows = [{"made_at_s": one.made_at_s, "pem": keyfiles.key_to_pem(one.key).decode()} for one in keys]
     return json.dumps(rows).encode()
 

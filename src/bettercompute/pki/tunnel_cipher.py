@@ -1,8 +1,8 @@
-"""The encryption of a tunnel's frames between the node and the API, so that a gateway neither reads nor types.
+"""Encrypt a tunnel's frames between the node and the API, so that a gateway can neither read nor inject data.
 
-The node draws an AES-256-GCM key, seals it to the one-use key in the ticket, and signs it with the node key. Direction
-and number of a frame are its nonce: an altered, repeated, reordered or missing frame cannot be opened. See
-docs/security.md, "Tunnels".
+The node generates an AES-256-GCM key, seals it to the one-use key in the ticket, and signs it with the node key. A
+frame's direction and sequence number form its nonce: an altered, repeated, reordered or missing frame cannot be
+decrypted. See docs/security.md, "Tunnels".
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ TUNNEL_KEY: Final = jwe.SealedPurpose(
 
 
 class Direction(Enum):
-    """Which way a frame goes. The value begins its nonce."""
+    """The direction of a frame. The value is the prefix of the frame's nonce."""
 
     TO_NODE = b"\x00\x00\x00\x01"
     FROM_NODE = b"\x00\x00\x00\x02"
@@ -68,7 +68,7 @@ class FrameOpener:
     def open(self, message: bytes) -> messages.TunnelFrame:
         """Return the frame in a serialized TunnelFrame.
 
-        Refuses with BAD_PROOF what the other end did not seal as its next frame.
+        Refuses with BAD_PROOF unless this is the next frame that the other end encrypted.
         """
         outer = decode_message(messages.TunnelFrame, message)
         if outer.WhichOneof("frame") != "sealed":
@@ -87,7 +87,7 @@ class FrameOpener:
 def offer_key(
     key: bytes, *, ticket: Ticket, compact_ticket: str, node_key: ec.EllipticCurvePrivateKey, now_ms: int
 ) -> messages.TunnelOpened:
-    """Return the node's answer to a ticket: the tunnel's key, which only the ticket's maker can read."""
+    """Return the node's answer to a ticket: the tunnel's key, which only the ticket's issuer can read."""
     sealed = jwe.seal(
         read_point(ticket.one_use_key),
         TUNNEL_KEY,

@@ -1,9 +1,9 @@
-"""The proofs by which a node and a gateway know each other over a WebSocket.
+"""The proofs with which a node and a gateway authenticate each other over a WebSocket.
 
-A proxy that opens TLS takes the node's certificate away. So each end signs a JWS over the node's random nonce, with its
-certificate chain in the header. The node's proof also names the gateway's host and the SHA-256 of the first message,
-and is good once. Both say who is there when the session begins, not what follows: the proxy can still read and alter
-that. See docs/protocol.md, "WebSocket".
+A proxy that terminates TLS does not forward the node's certificate. So each end signs a JWS over the node's random
+nonce, with its certificate chain in the header. The node's proof also names the gateway's host and the SHA-256 of the
+first message, and can be used only once. The proofs authenticate only the start of the session: the proxy can still
+read and alter later traffic. See docs/protocol.md, "WebSocket".
 """
 
 from __future__ import annotations
@@ -129,8 +129,8 @@ def verify_gateway_proof(
 ) -> x509.Certificate:
     """Return the certificate of the gateway that answered. A pinned serving CA must have issued it.
 
-    `now_ms` is the time that dated the node's own proof. The certificate's dates are the caller's to check, against the
-    time of the Welcome.
+    `now_ms` is the timestamp of the node's own proof. The caller must check the certificate's dates against the time of
+    the Welcome.
     """
     proof, chain_der = _parse(compact, GATEWAY_TYPE)
     chain = [certificates.load_certificate(der) for der in chain_der]
