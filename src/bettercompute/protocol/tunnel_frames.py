@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 from bettercompute.protocol.statuses import Reason, refuse
 
 ALIVE: Final = b""
-"""An empty frame: the client is there."""
+"""An empty frame, which the client sends as a keep-alive."""
 INPUT_END: Final = b"\x2a\x00"
 """The end of the input."""
 
@@ -70,7 +70,7 @@ def encode_resize(rows: int, columns: int) -> bytes:
 
 
 def decode_frame(message: bytes) -> Frame | None:
-    """Return a frame of the node, or None for one without content. Refuses with INVALID_FRAME what is no frame."""
+    """Decode a frame from the node. Return None if it has no content. Refuses malformed data with INVALID_FRAME."""
     frame: Frame | None = None
     for number, value in _fields(memoryview(message)):
         if isinstance(value, int):

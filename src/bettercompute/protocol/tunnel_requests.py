@@ -2,7 +2,7 @@
 
 The client sends the request as JSON, the API puts it into the signed ticket, and the node acts on it. All three use
 `parse_request`, so that none of them accepts what another refuses. Only the standard library is imported, because the
-command line starts with it.
+command line imports this module at startup.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 # A ticket carries the request, and a ticket has at most 64 KiB.
 REQUEST_BYTES_MAX: Final = 32 * KIB
 WHY_CHARS_MAX: Final = 1_000
-# What TIOCSWINSZ takes.
+# The largest value that TIOCSWINSZ accepts.
 SIZE_MAX: Final = 65_535
 PORT_MAX: Final = 65_535
 PATH_BYTES_MAX: Final = 4_095
@@ -209,7 +209,7 @@ class _Reader:
 
 
 def _is_text(value: object) -> bool:
-    """Return whether it is a text that an argument, a variable or a path can hold."""
+    """Return whether the value is a string that is valid in an argument, an environment variable or a path."""
     if not isinstance(value, str) or "\0" in value:
         return False
     try:

@@ -79,7 +79,7 @@ MOST_BYTES: Mapping[str, int] = {
     "Signature.value": limits.MAX_NAME_CHARS,
 }
 
-# Maximum values of 64-bit numbers to which the database adds.
+# Maximum values of 64-bit numbers that the database uses in sums.
 MOST_NUMBERS: Mapping[str, int] = {"CommandOutput.offset": limits.MAX_BIGINT - limits.MAX_OUTPUT_BYTES}
 
 # Maximum lengths of texts that can be longer than a name, by field name.

@@ -1,4 +1,4 @@
-"""The protocol over HTTP/1.1, for nodes behind a proxy that opens TLS: paths, headers, HTTP statuses and close codes.
+"""The protocol over HTTP/1.1, for nodes behind a TLS-terminating proxy: paths, headers, statuses and close codes.
 
 Before the upgrade a refusal is an HTTP answer with gRPC's status and trailers as headers. After it the same values are
 in the close frame, whose reason has room for 123 bytes. See docs/protocol.md, "WebSocket".
@@ -26,7 +26,7 @@ SESSION_PATH: Final = "/v1/session"
 STREAM_PATHS: Final[Mapping[str, str]] = MappingProxyType(
     {SESSION_PATH: service.SESSION, "/v1/release": service.FETCH_RELEASE}
 )
-"""The calls that are a WebSocket each, by their path."""
+"""The calls that each use a WebSocket, by path."""
 POST_PATHS: Final[Mapping[str, str]] = MappingProxyType({"/v1/join": service.JOIN, "/v1/renew": service.RENEW})
 """The calls with one request and one answer, by their path."""
 SUBPROTOCOL: Final = "bc.agent.v1"
@@ -44,7 +44,7 @@ UNSUPPORTED_DATA: Final = 1003
 MESSAGE_TOO_BIG: Final = 1009
 SERVICE_RESTART: Final = 1012
 STATUS_CODES: Final = 4000
-"""A close code from here on is this plus the gRPC status."""
+"""The base of the close codes that carry a gRPC status: code = base + status."""
 _REASON_CHARS_MAX: Final = 80
 CLOSE_CODES: Final[Mapping[str, int]] = MappingProxyType(
     {
@@ -85,7 +85,7 @@ _HTTP_STATUSES: Final[Mapping[Status, HTTPStatus]] = MappingProxyType(
 
 
 def http_status(status: int) -> HTTPStatus:
-    """Return the HTTP status of a refusal. Those that only a fault of ours explains are 500."""
+    """Return the HTTP status of a refusal. Refusals that only a server bug can cause get 500."""
     try:
         return _HTTP_STATUSES.get(Status(status), HTTPStatus.INTERNAL_SERVER_ERROR)
     except ValueError:
