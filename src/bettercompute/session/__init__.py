@@ -1,1 +1,1 @@
-"""The rules of sessions, as pure functions: each end has a folder, and what both ends share stands here."""
+"""The session rules, as pure functions. Each end has its own subpackage, and shared rules are at this level."""

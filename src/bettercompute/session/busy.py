@@ -15,8 +15,10 @@ from bettercompute.delivery.lanes import DaemonLane
 FIRST_BACK_OFF_MS = 1_000
 BACK_OFF_MAX_MS = 30_000
 EARLY_ALLOWED_MS = 5 * 60_000
-"""How long before its `not_before` a daemon accepts a command. The database's clock decides when it is sent, and the
-daemon's time may be behind by what a clock loses in a day."""
+"""How long before its `not_before` a daemon accepts a command.
+
+The database's clock decides when it is sent, and the daemon's time may lag by a day's clock drift.
+"""
 
 
 def back_off_ms(refusals: int) -> int:

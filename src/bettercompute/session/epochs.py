@@ -36,7 +36,7 @@ class EpochFence:
 
 
 def next_epoch(*, row_epoch: int, last_epoch: int) -> NextEpoch:
-    """Return greatest(row, last_epoch) + 1: epochs rise after a restore too. A wild `last_epoch` is ignored."""
+    """Return greatest(row, last_epoch) + 1: epochs rise after a restore too. An implausible `last_epoch` is ignored."""
     believed = last_epoch if is_behind(row_epoch=row_epoch, last_epoch=last_epoch) else row_epoch
     return NextEpoch(epoch=believed + 1, behind=last_epoch > row_epoch)
 
@@ -56,7 +56,7 @@ def remembered(last_epoch: int, *, told: int) -> int:
 
 
 def is_behind(*, row_epoch: int, last_epoch: int) -> bool:
-    """Say whether a Hello shows, credibly, that the row has forgotten sessions."""
+    """Say whether a Hello credibly shows sessions that the database has lost."""
     return row_epoch < last_epoch <= row_epoch + LAST_EPOCH_WITHIN
 
 

@@ -18,7 +18,7 @@ HEARTBEATS_PER_S_MAX = 500
 """The heartbeats of 5,000 sessions at 10 s. With more sessions the interval grows."""
 OBEYED_INTERVAL_MIN_MS = 10
 OBEYED_INTERVAL_MAX_MS = 600_000
-"""300,000 sessions at one gateway."""
+"""Enough for 300,000 sessions at one gateway."""
 MISSED_MAX = 3
 FLUSH_PERIOD_MS = 15_000
 FLUSH_CHUNK = 500
@@ -41,7 +41,7 @@ def heartbeat_interval_ms(live_sessions: int) -> int:
 
 
 def heartbeat_interval_obeyed(told_ms: int) -> int:
-    """Return the interval that a daemon uses. A wrong Welcome must not make it busy, nor silent."""
+    """Return the interval that a daemon uses, clamped so that a bad Welcome can neither overload nor silence it."""
     return max(OBEYED_INTERVAL_MIN_MS, min(told_ms, OBEYED_INTERVAL_MAX_MS))
 
 
@@ -82,7 +82,7 @@ class FlushRow:
 
 
 def flush_chunks(rows: Iterable[FlushRow]) -> tuple[tuple[FlushRow, ...], ...]:
-    """Return the rows in the order of nodes, 500 to a transaction. One order of locks prevents deadlocks."""
+    """Return the rows sorted by node, 500 per transaction. A consistent lock order prevents deadlocks."""
     ordered = sorted(rows)
     return tuple(tuple(ordered[at : at + FLUSH_CHUNK]) for at in range(0, len(ordered), FLUSH_CHUNK))
 
@@ -166,7 +166,7 @@ class Watch:
 
 
 def watched(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
-    """Return the watch after a pass. An outage, or a jump of the database's clock, begins a grace of 5 minutes."""
+    """Return the watch after a pass. An outage or a jump of the database's clock starts a 5-minute grace period."""
     quiet_until_ms = watch.quiet_until_ms
     if watch.database_ms is not None:
         elapsed_ms = database_ms - watch.database_ms
@@ -180,12 +180,12 @@ def watched(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
 
 
 def in_grace(watch: Watch, *, monotonic_ms: int) -> bool:
-    """Say whether transitions wait."""
+    """Say whether transitions are suspended by a grace period."""
     return watch.quiet_until_ms is not None and monotonic_ms < watch.quiet_until_ms
 
 
 def transitions(nodes: Sequence[NodeLiveness], watch: Watch, *, monotonic_ms: int) -> tuple[Transition | None, ...]:
-    """Return the transition of each node, in order; all None during a grace."""
+    """Return the transition of each node, in order; all None during a grace period."""
     if in_grace(watch, monotonic_ms=monotonic_ms):
         return (None,) * len(nodes)
     return tuple(transition(node) for node in nodes)

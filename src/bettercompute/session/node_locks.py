@@ -17,7 +17,7 @@ RETURN_MS = (30_000, 60_000)
 """The pushback of a locked node: it notices an unlock within a minute, and a thousand locked nodes dial 22 times a
 second."""
 SPREAD_MS = 5_000
-"""The time over which nodes return whose locks end at the same moment."""
+"""Nodes whose locks expire at the same moment spread their reconnects over this time."""
 CURE = "re-join the machine with a new join token (`bcd rejoin`)"
 BY_OPERATOR = "operator"
 FORGOTTEN = "forgotten"

@@ -220,9 +220,9 @@ class AtDelivery(StrEnum):
     """What the journal knows of a delivered command."""
 
     NEW = "new"
-    """Nothing, and the control plane has no report of it either: check it, then run it."""
+    """Unknown to the journal, and never reported to the control plane: check it, then run it."""
     FORGOTTEN_RUNS = "forgotten-runs"
-    """Nothing, but it was acked or running before: the journal lost it. It is retry-safe: run it."""
+    """The journal has lost it: it was acked or running before. It is retry-safe, so run it."""
     FORGOTTEN_FAILS = "forgotten-fails"
     """The same, but it is not retry-safe: it fails as `journal-lost`."""
     REFUSED_CANCELLED = "refused-cancelled"

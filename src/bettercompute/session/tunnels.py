@@ -1,7 +1,7 @@
-"""The life of a tunnel, as both of its ends and the API in the middle see it.
+"""The lifecycle of a tunnel, as both of its ends and the API in the middle see it.
 
-`LIFE` is the whole rule: a frame that it does not name is a breach, which ends the tunnel. See docs/tunnels.md, "How a
-tunnel runs".
+`LIFE` lists every allowed transition. Any other frame is a protocol violation, which ends the tunnel. See
+docs/tunnels.md, "How a tunnel runs".
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, Status, refuse
 
 if TYPE_CHECKING:
-    # For types only: the command line imports this module, and protobuf would double the start of `exec`.
+    # For types only: the command line imports this module, and protobuf would double the startup time of `exec`.
     from bettercompute.protocol import messages
 
 OPEN_S: Final = 10.0
@@ -24,18 +24,19 @@ TUNNELS_PER_NODE_MAX: Final = 16
 HANGUP_GRACE_S: Final = 5.0
 """How long a tunnel's programs may take to end after HUP before they are killed."""
 ALIVE_INTERVAL_S: Final = 20.0
-"""How often a client sends an empty frame, whatever becomes of its output."""
+"""How often a client sends an empty keep-alive frame, even while its output is blocked."""
 CLIENT_SILENCE_S: Final = 60.0
-"""After how much silence a client is gone."""
-# Small enough that a keystroke's echo does not wait long behind it, large enough that its cost does not count.
+"""A client that is silent for this long counts as gone."""
+# Small enough that a keystroke's echo does not wait long behind it, large enough that the overhead per frame is
+# negligible.
 DATA_BYTES_MAX: Final = 64 * 1024
 
 FAILED_EXIT_CODE: Final = 255
-"""The exit code of everything that is not the program's own end."""
+"""The exit code for every outcome other than the program's own exit."""
 
 
 class TunnelState(Enum):
-    """Where a tunnel is in its life."""
+    """The lifecycle state of a tunnel."""
 
     OPENING = "the node was asked"
     OPEN = "bytes go both ways"
@@ -151,16 +152,16 @@ def refuse_tunnel(reason: TunnelReason, message: str) -> Refused:
 SHELL_EXIT_CODES: Mapping[TunnelReason, int] = MappingProxyType(
     {TunnelReason.NO_PROGRAM: 127, TunnelReason.NOT_EXECUTABLE: 126}
 )
-"""Exit codes of a program that could not be started, as a shell has them. The other reasons have 255."""
+"""The shell's exit codes for a program that could not be started. All other reasons give 255."""
 
 
 def after_client(state: TunnelState, frame: messages.TunnelFrame) -> TunnelState:
-    """Return the state after a frame of the client. Refuses with INVALID_FRAME one that may not come now."""
+    """Return the state after a frame from the client. Refuses an unexpected frame with INVALID_FRAME."""
     return _after(state, _CLIENT_FRAMES.get(frame.WhichOneof("frame")), frame)
 
 
 def after_node(state: TunnelState, frame: messages.TunnelFrame) -> TunnelState:
-    """Return the state after a frame of the node. Refuses with INVALID_FRAME one that may not come now."""
+    """Return the state after a frame from the node. Refuses an unexpected frame with INVALID_FRAME."""
     return _after(state, _NODE_FRAMES.get(frame.WhichOneof("frame")), frame)
 
 

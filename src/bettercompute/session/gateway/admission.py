@@ -2,9 +2,9 @@
 
 Cheap checks come first, and a refusal spends nothing: the gateway's own state, the stream limit, the revocation set,
 and only then a token of the handshake bucket. The bucket refuses with an *appointment*: the k-th refused daemon returns
-after k/rate, so a storm of daemons passes at the bucket's rate and none of them polls. A daemon that kept two
-appointments in vain is held on its stream and not refused again. The bucket's size does not depend on the fleet. See
-docs/sessions.md, "Admission".
+after k/rate, so a storm of daemons passes at the bucket's rate and none of them polls. A daemon that was refused twice
+despite its appointments is held on its stream and not refused again. The bucket's size does not depend on the fleet.
+See docs/sessions.md, "Admission".
 """
 
 from __future__ import annotations
@@ -20,23 +20,28 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.revocation_notices import notice_text
 
 RATE_PER_S = 200
-"""Handshakes that one core of a gateway can do beside its sessions (docs/performance.md)."""
+"""Handshakes per second that one gateway core can do while serving its sessions (docs/performance.md)."""
 STREAMS_MAX = 5_000
 PENDING_HELLOS_MAX = 64
 """Hello transactions at once. More of them delay the renewal of the gateway's lease until it fences itself."""
 HORIZON_MS = 60_000
-"""The latest appointment. By a later one the gateway may be gone."""
+"""How far ahead an appointment may be. Beyond that, the gateway may no longer exist."""
 JITTER = 0.1
 WAITED_ATTEMPTS = 2
-"""A daemon that the bucket has refused so often goes before the others."""
+"""A daemon gets priority after the bucket has refused it this many times."""
 RESERVED_SHARE = 4
-"""A quarter of the pending Hellos is reserved for such daemons. The bucket also lends them a quarter of a second's
-tokens, and earns these before it admits any other daemon, so the rate stays the same."""
+"""A quarter of the pending Hellos is reserved for such daemons.
+
+The bucket also lends them a quarter of a second's tokens, and recovers these before it admits any other daemon, so the
+rate stays the same.
+"""
 HELD_S = 5
-"""The number of held streams is what the bucket admits in this time. A daemon waits 60 s for its Welcome, so a gateway
-at a tenth of its rate still admits all of them."""
+"""A gateway holds as many streams as the bucket admits in this time.
+
+A daemon waits 60 s for its Welcome, so a gateway at a tenth of its rate still admits all of them.
+"""
 HELD_LOOK_MS = 10
-"""How often a held stream asks for a place among the pending Hellos: their ends cannot be foreseen."""
+"""How often a held stream polls for a free Hello slot, since a Hello's duration is unpredictable."""
 BEYOND_HORIZON_MS = (30_000, 60_000)
 ROOM_ELSEWHERE_MS = (1_000, 5_000)
 NO_ROOM_MS = (30_000, 60_000)
@@ -101,7 +106,7 @@ class AdmissionState:
     join_tokens: float
     """Tokens for Joins while sessions queue."""
     sources: Mapping[str, tuple[float, int]] = field(default_factory=dict)
-    """Join tokens of each source, and the time of their count. Full entries are dropped."""
+    """Join tokens of each source, and when they were counted. Full entries are dropped."""
 
 
 def open_admission(*, now_ms: int, rate_per_s: float = RATE_PER_S) -> AdmissionState:
@@ -217,7 +222,7 @@ def admit_hello(*, pending: int, recent_hello_ms: float, drawn: float, pending_m
 
 
 def hello_time_ms(*, took_ms: int, pending: int) -> float:
-    """Return a Hello's own part of its time, when `pending` ran or waited together with it, itself included.
+    """Return one Hello's share of its elapsed time. `pending` counts the concurrent Hellos, including this one.
 
     They share the database, so each takes about as long as all of them. With the whole time, a pushback in a storm
     would be `pending` times too long.
@@ -228,7 +233,7 @@ def hello_time_ms(*, took_ms: int, pending: int) -> float:
 def admit_opening(*, node_id: str, opening: int, drawn: float) -> None:
     """Refuse a stream of a node that has `opening` pending streams, before it costs a token.
 
-    The gateway takes one Hello of a node a second, and the pushback is the time for all of them.
+    The gateway serves one Hello per node and second, so the pushback is the time needed for all pending streams.
     """
     if opening < OPENING_PER_NODE_MAX:
         return
@@ -350,7 +355,7 @@ def _book(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[Admissio
 
 
 def _refilled(state: AdmissionState, *, now_ms: int) -> AdmissionState:
-    """Add the tokens of the time that has passed, at most one second's: an idle hour must not allow a burst."""
+    """Add tokens for the elapsed time, up to one second's worth, so that an idle hour allows no burst."""
     earned = max(0, now_ms - state.at_ms) * state.rate_per_s / 1000
     return replace(
         state,

@@ -21,7 +21,7 @@ STREAM_ENDED = "stream-ended"
 
 @dataclass(frozen=True, slots=True)
 class Closing:
-    """The row of a cause."""
+    """How a session is closed for one cause."""
 
     status: Status
     reason: str

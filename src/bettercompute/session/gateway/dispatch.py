@@ -54,8 +54,8 @@ def wants(state: GatewaySession) -> DispatchDemand | None:
 def kinds_allowed(state: GatewaySession) -> frozenset[str] | None:
     """Return the kinds that this session may be sent; None: all.
 
-    They are the certificate's, without those that need a capability which the daemon lacks. An upgrade-only session
-    gets the upgrade alone.
+    These are the kinds that the certificate allows, minus those that need a capability which the daemon lacks. An
+    upgrade-only session gets the upgrade alone.
     """
     allowed = state.allowed_kinds
     if state.upgrade_only:
@@ -109,7 +109,7 @@ def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], 
 
 
 def marks_found(state: GatewaySession, commands: Iterable[HeldCommand]) -> Outcome:
-    """Hold back what is marked for this session and was never sent: it is marked again and sent as the next attempt.
+    """Hold back commands that were marked for this session but never sent. They go out as their next attempt.
 
     A command whose end waits for its commit was sent, although its row does not say so yet.
     """

@@ -1,8 +1,8 @@
 """Detects several machines that use one certificate.
 
-There are two signs. The boot id changes while the previous session is live: a clone, or a machine that crashed and
-came back. The continuity nonce does not continue: the identity has forked. A clone of a live snapshot forks although
-boot and journal ids are the same. Each takeover of a live session counts as an alternation. Past the limit the
+There are two signs. The boot id changes while the previous session is live: a clone, or a machine that crashed and came
+back. The continuity nonce does not match the stored one: the identity has forked. A clone of a live snapshot forks
+although boot and journal ids are the same. Each takeover of a live session counts as an alternation. Past the limit the
 certificate is quarantined only with proof of two machines: a boot id that came back, or a fork. A machine in a crash
 loop has a new boot id each time and proves nothing. See docs/sessions.md, "Duplicate identities".
 """
@@ -62,7 +62,7 @@ def has_forked(row_nonce: bytes, claim: HelloIdentity) -> bool:
 
 
 def was_live(row: SessionRow, *, now_ms: int) -> bool:
-    """Say whether a gateway held the previous session until now, by its last sign and its heartbeat interval."""
+    """Say whether a gateway held the previous session until now, by its last-seen time and its heartbeat interval."""
     return (
         bool(row.gateway_id)
         and row.disconnected_at_ms is None

@@ -1,6 +1,6 @@
 """What the gateway must do for a session: the effects that `state_machine.step` returns.
 
-`gateway/session.py` obeys them in order.
+`gateway/session.py` carries them out in order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class RecordFacts:
 
 @dataclass(frozen=True, slots=True)
 class PokeDispatch:
-    """Credits, or commands held back, may let something go: ask `dispatch.wants` in the next dispatch transaction."""
+    """A command may have become sendable: call `dispatch.wants` in the next dispatch transaction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +68,9 @@ class AskWorkloadToken:
 class Close:
     """End the stream with this status, after the frames that are queued. Always the last effect of a session.
 
-    With `disconnect_write` the row's end is written, fenced by the epoch, once the facts of this session have committed
-    or failed; node.disconnected carries `reason`. Without it the row belongs to another session and stays as it is.
+    With `disconnect_write` the disconnect is recorded, fenced by the epoch, once the facts of this session have
+    committed or failed; node.disconnected carries `reason`. Without it the row belongs to another session and stays as
+    it is.
     """
 
     status: Status
@@ -80,4 +81,4 @@ class Close:
 
 
 GatewayEffect = SendFrame | RecordFacts | PokeDispatch | PutBack | RequestSpec | AskSecret | AskWorkloadToken | Close
-"""Obeyed in order. Commit before ack: an Ack frame comes only out of `FactsCommitted`."""
+"""Carried out in order. Commit before ack: an Ack frame comes only out of `FactsCommitted`."""

@@ -15,17 +15,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 DRAIN_SHARE = 0.5
-"""Of one gateway's handshake rate. The other gateways need the rest for nodes that come for other reasons."""
+"""The share of one gateway's handshake rate that a drain uses.
+
+The other gateways need the rest for nodes that connect for other reasons.
+"""
 RECONNECT_AFTER_MS = 1_000
 """The longest time in a Drain frame. It keeps the nodes of a rack from leaving at the same moment."""
 TOLERANCE = 1.2
-"""A rebalance begins when this gateway is so much fuller than the emptiest one."""
+"""A rebalance begins when this gateway is fuller than the emptiest one by this factor."""
 SETTLED = 1.1
-"""A rebalance ends when it is no fuller than this. Between the two nothing begins or ends."""
+"""A rebalance ends at this factor. The gap to `TOLERANCE` provides hysteresis."""
 EXCESS_MIN = 5
-"""A smaller excess is chance."""
+"""A smaller excess is random noise."""
 LOOKS_BEFORE = 2
-"""A rebalance begins after so many checks, because a restart of a gateway also looks like an imbalance."""
+"""A rebalance begins after this many checks, because a restart of a gateway also looks like an imbalance."""
 LOOK_EVERY_MS = 60_000
 GIVEN_SHARE_MAX = 0.05
 """The share of a gateway's sessions that may leave until the next check."""
@@ -33,7 +36,7 @@ GIVEN_MAX = 300
 """The number that may leave until the next check: 5 a second, a fortieth of the handshake rate."""
 RETURNED_SHARE = 0.8
 RETURNED_OF_MIN = 5
-"""Of fewer sessions than this a return proves nothing."""
+"""The smallest sample from which to conclude that sessions come back."""
 PAUSE_MAX_LOOKS = 60
 
 
@@ -46,7 +49,7 @@ class GatewayLoad:
 
     @property
     def fill(self) -> float:
-        """Return the share of its room in use, by which gateways of different sizes compare."""
+        """Return the used share of its capacity, which makes gateways of different sizes comparable."""
         return self.sessions / self.sessions_max
 
 

@@ -1,6 +1,6 @@
 """What can happen to a session at the gateway: the inputs of `state_machine.step`.
 
-`gateway/session.py` makes them of frames, commits, notifications and timers.
+`gateway/session.py` creates them from frames, commits, notifications and timers.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class FrameReceived:
 
 @dataclass(frozen=True, slots=True)
 class FrameRefused:
-    """The next message is no frame: too large, truncated or undecodable."""
+    """The next message is not a valid frame: too large, truncated or undecodable."""
 
     message: str
 
@@ -79,9 +79,7 @@ class PutBackCommitted:
 
 @dataclass(frozen=True, slots=True)
 class BackOffOver:
-    """The back-off is over of a command that was refused BUSY and stayed in flight, because the node had accepted it
-    before.
-    """
+    """The back-off has ended for a BUSY command that stayed in flight because the node had accepted it before."""
 
     command: HeldCommand
 
@@ -102,14 +100,14 @@ class FactsCommitted:
 
 @dataclass(frozen=True, slots=True)
 class FactsFailed:
-    """A batch with facts of this session did not commit, for a passing reason: the daemon must send them again."""
+    """A batch with facts of this session did not commit, for a transient reason: the daemon must send them again."""
 
     message: str
 
 
 @dataclass(frozen=True, slots=True)
 class FactsPoisoned:
-    """A batch failed, of facts or of put-backs, and bisecting it found the fault in a frame of this session."""
+    """A batch of facts or put-backs failed, and bisection traced the fault to a frame of this session."""
 
     message: str
 
@@ -164,7 +162,7 @@ class DrainRequested:
     reason: str = "draining"
 
 
-# The end of the right to this session
+# Forced ends of the session
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +197,7 @@ class LeaseLost:
 
 @dataclass(frozen=True, slots=True)
 class GatewayStopping:
-    """The process ends in order."""
+    """The process is shutting down gracefully."""
 
 
 EndingInput = (

@@ -1,4 +1,4 @@
-"""The gateway's end of a session: `step` takes one input to its rule and returns the new state and the effects.
+"""The gateway's end of a session: `step` routes one input to its rule and returns the new state and the effects.
 
 A session begins with `open_session`, after the Hello transaction has committed, and ends with the first `Close`. The
 rules themselves are in `welcome`, `frames`, `dispatch`, `closing`, in `session.liveness` and in `delivery`.
@@ -52,8 +52,8 @@ def open_session(
 ) -> Outcome:
     """Return the session of a committed plan and its first frames: Welcome, Ack, DesiredState, replay, cancels.
 
-    `spec` is read when `plan.send_spec`, `trust` of `trust_version` when `plan.send_trust`. `server_time_ms` is
-    compute_now() at `now_ms`.
+    `spec` is needed if `plan.send_spec` is set. `trust`, the bundle of `trust_version`, is needed if `plan.send_trust`
+    is set. `server_time_ms` is compute_now() at `now_ms`.
     """
     offered = spec_to_offer(plan, spec)
     offered_generation = plan.applied_generation

@@ -1,7 +1,7 @@
-"""The frames that answer a committed Hello, in the order of the wire, and those that later carry work.
+"""Build the frames that answer a committed Hello, in wire order, and the later frames that carry work.
 
-Welcome, an Ack for the results that came with Hello, the full desired state when one is due, commands in seq order,
-cancels. See docs/sessions.md, "Welcome".
+The order is: Welcome, an Ack for the results that came with Hello, the full desired state when one is due, commands in
+seq order, cancels. See docs/sessions.md, "Welcome".
 """
 
 from __future__ import annotations

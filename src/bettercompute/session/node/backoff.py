@@ -1,8 +1,8 @@
 """When a daemon dials again, and whether it keeps the connection.
 
 Attempt n waits a random time between 0 and min(60 s, 1 s x 2^n) ("full jitter"), so that many daemons spread over the
-window. A pushback is waited exactly, and the doubling starts over. A Welcome resets everything. See docs/sessions.md,
-"The end".
+window. After a pushback the daemon waits exactly that long, and the doubling starts over. A Welcome resets everything.
+See docs/sessions.md, "The end".
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Backoff:
     """A daemon's place in the schedule. At the start, and after a Welcome, it is `Backoff()`."""
 
     attempt: int = 0
-    """n of the schedule."""
+    """The exponent n of the back-off."""
     bucket_refusals: int = 0
     """Refusals by the handshake bucket since the last Welcome: the next stream's `x-bc-attempt`."""
 

@@ -6,8 +6,8 @@ server within an hour. The *mark* is the stored lower bound of server time. It f
 ahead of confirmed time; a Welcome further ahead counts for its session only. So a wrong time in the future locks out no
 gateway, and one in the past revives no expired command.
 
-Time in which this process did not look at its clock does not count. A leap of the clock would move the mark and lock
-out every honest gateway, and the host cannot tell a leap from a suspend. See docs/sessions.md, "Clocks".
+Long gaps between two readings of the clock do not count as elapsed time. A jump of the clock would move the mark and
+lock out every honest gateway, and the host cannot tell a jump from a suspend. See docs/sessions.md, "Clocks".
 """
 
 from __future__ import annotations
@@ -15,14 +15,17 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 BACKWARDS_ALLOWED_MS = 5 * 60_000
-"""How far a Welcome may lie before the mark, because the clocks of gateways differ."""
+"""How far a Welcome's time may be behind the mark, because the clocks of gateways differ."""
 AHEAD_ALLOWED_MS = 3_600_000
 AGREEMENT_MS = 3_600_000
 LEAF_SLACK_MS = 5 * 60_000
 STORE_EVERY_MS = 60_000
 UNSEEN_MAX_MS = 60_000
-"""The longest time between two looks at the clock that still counts. A daemon looks at each input, and ticks every five
-seconds. A shorter leap passes for time, but several of them fit into `BACKWARDS_ALLOWED_MS`."""
+"""The longest gap between two clock readings that counts as elapsed time.
+
+A daemon reads the clock at each input, and ticks every five seconds. A shorter jump goes unnoticed, but several of them
+fit into `BACKWARDS_ALLOWED_MS`.
+"""
 LOOK_EVERY_MS = 1_000
 
 
@@ -45,12 +48,12 @@ class NodeClock:
     stored_at_ms: int | None = None
     """When the mark was last written."""
     looked_at_ms: int | None = None
-    """When this process last looked at the monotonic clock; None: not yet."""
+    """When this process last read the monotonic clock; None: not yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimeRefused:
-    """The time of a Welcome that ends the session."""
+    """The refusal of a Welcome's server time, which ends the session."""
 
     reason: str
     message: str
@@ -64,9 +67,10 @@ def restored(*, mark_ms: int, confirmed_ms: int | None, now_ms: int) -> NodeCloc
 def looked(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
     """Record a reading of the clock. Also return the time since the last reading if it was too long, otherwise 0.
 
-    Such a time counts as 0, like the time of a restart, and session time is over. A suspend, a SIGSTOP and a leap look
-    alike, also on the wall clock, which the kernel keeps by the same source. If too little time is counted, a host
-    without a clock battery reports `ClockUnconfirmed`. If too much were counted, it would refuse every honest gateway.
+    Such a gap counts as 0, like the time of a restart, and session time becomes unknown. A suspend, a SIGSTOP and a
+    clock jump look alike, also on the wall clock, which the kernel derives from the same source. If too little time is
+    counted, a host without a clock battery reports `ClockUnconfirmed`. If too much were counted, it would refuse every
+    honest gateway.
     """
     unseen_ms = 0 if clock.looked_at_ms is None else now_ms - clock.looked_at_ms
     if clock.looked_at_ms is not None and 0 <= unseen_ms < LOOK_EVERY_MS:

@@ -141,8 +141,8 @@ def _held_counts(state: DaemonSession) -> tuple[int, int]:
 def _is_same(entry: JournalEntry, delivery: _Delivery) -> bool:
     """Say whether a delivery has the body of the command that an earlier process left under its id.
 
-    Approval, count and the decision that it may run again belong to that body. A valid signature of another body
-    changes nothing.
+    The approval, the hourly count and the decision that it may run again belong to that body. A valid signature of
+    another body changes nothing.
     """
     if entry.kind != delivery.body.kind:
         return False

@@ -1,6 +1,6 @@
 """What the daemon must do for its session: the effects that `state_machine.step` returns.
 
-`daemon/session/effects.py` obeys them in the order that `DaemonEffect` describes.
+`daemon/session/effects.py` carries them out in the order that `DaemonEffect` describes.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class StartCommand:
 
 @dataclass(frozen=True, slots=True)
 class CountUnbatched:
-    """Store the count of destructive commands without an approval, before the next one begins."""
+    """Store the count of destructive commands without an approval, before the next one starts."""
 
     unbatched: Unbatched
 
@@ -296,5 +296,5 @@ DaemonEffect = (
 other effect of the step.
 
 The other effects follow in order. Several steps may share a transaction, but their effects keep the order of the steps.
-When the journal refuses the `AcceptCommand` of a step, no effect of that step is obeyed.
+When the journal refuses the `AcceptCommand` of a step, no effect of that step is carried out.
 """

@@ -97,7 +97,7 @@ def _beat(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
     if (judged.host_off, judged.unconfirmed) != (before.host_off, before.unconfirmed):
         effects += host_clock_change(before, judged)
     if not state.refused_reported:
-        # With the heartbeat and not at each refusal: otherwise a gateway could make this node send without end.
+        # Report with the heartbeat, not at each refusal, or a gateway could trigger endless reports.
         state, report = report_status(state)
         effects += report
     return state, tuple(effects)

@@ -1,6 +1,6 @@
 """What can happen to a daemon's session: the inputs of `state_machine.step`.
 
-`daemon/session/driver.py` makes them of frames, timers, handlers and the journal. The `now_ms` of a step is the
+`daemon/session/driver.py` creates them from frames, timers, handlers and the journal. The `now_ms` of a step is the
 monotonic clock. An input carries any other time that its rule needs.
 """
 
@@ -108,7 +108,7 @@ class HandlerFinished:
 
 @dataclass(frozen=True, slots=True)
 class JournalRefused:
-    """The journal had no room for the `AcceptCommand` of a step, so no effect of that step was obeyed."""
+    """The journal had no room for the `AcceptCommand` of a step, so no effect of that step was carried out."""
 
     command_id: str
 

@@ -16,7 +16,7 @@ from bettercompute.session.fast_replace import changed
 from bettercompute.session.node.state import DaemonSession
 
 OTHER = "other"
-"""Stands for both when the table is full. The daemon itself has fewer reasons than that."""
+"""Replaces both kind and reason once the table is full. The daemon's own reasons never fill it."""
 
 
 class Relayed(StrEnum):

@@ -70,7 +70,7 @@ class BegunUpgrade:
 
     command_id: str
     failure: str = ""
-    """Why the version before is back. Empty: this process is the new version, and has to prove itself."""
+    """Why the upgrade was rolled back. Empty: this process is the new version, and is still on trial."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""The daemon's end of its sessions: `step` takes one input to its rule and returns the new state and the effects.
+"""The daemon's end of its sessions: `step` routes one input to its rule and returns the new state and the effects.
 
 `start` makes the state of a new process, and the state outlives each stream. The rules themselves are in `hello`,
 `welcome`, `clock`, `commands`, `updates`, `heartbeat`, `backoff`, in `session.resume` and in `delivery`.
@@ -246,7 +246,7 @@ def _stream_ended(state: DaemonSession, given: inputs.StreamEnded) -> Outcome:
 
 
 def _frame_received(state: DaemonSession, given: inputs.ServerFrameReceived, *, now_ms: int) -> Outcome:
-    """Route one frame. Before Welcome no other frame is obeyed, except the revocation of this identity."""
+    """Route one frame. Before Welcome no other frame is handled, except the revocation of this identity."""
     frame = given.frame
     case = frame.WhichOneof("frame")
     state = changed(state, last_heard_ms=now_ms)

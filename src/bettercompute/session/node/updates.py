@@ -91,7 +91,7 @@ def end_update(
 def cancelled_update(
     state: DaemonSession, command_id: str, attempt: int, *, now_ms: int, started: bool = False
 ) -> messages.CommandUpdate:
-    """Return the update of a command that was cancelled. `started`: an earlier process of the daemon had begun it."""
+    """Return the update of a cancelled command. `started`: an earlier daemon process had begun it."""
     update = update_of(state, command_id, attempt, CommandState.CANCELLED, now_ms=now_ms)
     update.reason = resume.CANCELLED
     update.message = "cancelled before it began"

@@ -1,4 +1,6 @@
-"""Welcome at the daemon. It is a barrier: the daemon obeys no other frame of a session before it has accepted Welcome.
+"""Welcome at the daemon.
+
+It is a barrier: the daemon handles no other frame of a session before it has accepted Welcome.
 
 Above all it checks `server_time`, which is not signed. See docs/sessions.md, "Welcome".
 """
@@ -60,7 +62,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
         backoff=Backoff(),
     )
     # The journal notes that the nonce is used up. Otherwise a machine that restarts before each Hello would repeat one
-    # pair for ever, and a disk that was restored from any of these days would seem to continue.
+    # pair for ever, and a disk that was restored from any point in that period would go undetected.
     writes = (
         StoreNonces(state.hello_nonce, state.previous_hello_nonce),
         StoreEpoch(state.last_epoch),
@@ -127,7 +129,7 @@ def clock_condition(judged: clock.NodeClock) -> SetCondition:
 
 
 def host_clock_change(before: clock.NodeClock, judged: clock.NodeClock) -> tuple[SetCondition, ...]:
-    """Return the condition `HostClockOff`, when it holds or is over: the host's clock must be set."""
+    """Return the condition `HostClockOff` if it holds or has just cleared. It means that the host's clock is wrong."""
     off = judged.host_off and not judged.unconfirmed
     if not off:
         return (SetCondition(HOST_CLOCK_OFF, holds=False),) if before.host_off else ()
