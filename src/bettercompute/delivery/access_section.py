@@ -1,4 +1,4 @@
-"""The section `access` of a spec, as far as the control plane writes it: the keys of tickets, and the defaults.
+"""The parts of a spec's `access` section that the control plane writes: the ticket keys and the defaults.
 
 An operator says what is allowed (`ops`, `exec_environment`, `tunnels_max`) and never writes a key. A node without the
 section gets it when somebody opens the first tunnel to it. See docs/security.md, "Tunnels".

@@ -1,4 +1,4 @@
-"""The states of a command and every move between them, in two tables.
+"""The states of a command and every transition ("move") between them, in two tables.
 
 `MOVES` has the moves of the control plane: dispatch, put-back, expiry, cancel, resume rules. A move that is not in it
 is a bug and raises. `FACT_MERGE` has every pair of a stored state and one that a daemon reports. A report never raises.
@@ -15,7 +15,7 @@ from bettercompute.errors import Bug
 
 
 class CommandState(IntEnum):
-    """The state of a command, with the numbers of the wire and of signatures."""
+    """The state of a command. The numbers are those used on the wire and in signatures."""
 
     PENDING = 1
     DISPATCHED = 2

@@ -14,8 +14,8 @@ from typing import Final
 
 # The largest bigint of the database.
 GENERATION_MAX: Final = 2**63 - 1
-# A database that was restored from a backup is behind its daemons by the specs since then. A larger lead is not
-# credible: a faulty daemon must not use up the generations of its node.
+# A database that was restored from a backup is behind its daemons by the specs published since the backup. A larger
+# lead is not credible: a faulty daemon must not use up the generations of its node.
 GENERATION_LEAP_MAX: Final = 1_000_000
 
 
@@ -86,11 +86,11 @@ class SpecVerdict(StrEnum):
     BAD_GENERATION = "bad-generation"
     """No generation, or one that does not fit the database."""
     UNREADABLE = "unreadable"
-    """The bytes are no desired state."""
+    """The bytes cannot be decoded as a desired state."""
     BAD_SIGNATURE = "bad-signature"
     """Not signed, or not under a root of this node's trust bundle."""
     HASH_MISMATCH = "hash-mismatch"
-    """A patch that gives another spec than its sender has: request the full spec."""
+    """The patched spec differs from the sender's: request the full spec."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,8 +154,8 @@ class NodeGenerations:
 def known_at_hello(*, generation: int, spec_sha256: bytes, observed_generation: int, held_sha256: bytes) -> int:
     """Return the generation that a daemon has read, by its Hello and the database.
 
-    A daemon can hold another spec with the number of the node's present one: the database was restored since then. It
-    would ignore the present spec as already read. So this number is used up, and the daemon counts as one ahead.
+    After a database restore, a daemon may hold a different spec under the node's current generation number. It would
+    ignore the present spec as already read. So this number is used up, and the daemon counts as one ahead.
     """
     used_up = 0 < generation == observed_generation and held_sha256 and spec_sha256 and held_sha256 != spec_sha256
     return observed_generation + 1 if used_up else observed_generation

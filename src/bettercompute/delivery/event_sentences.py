@@ -16,7 +16,7 @@ FINISHED_WELL: Final = int(CommandState.SUCCEEDED)
 
 
 def describe_event(event: Mapping[str, Any]) -> str:
-    """Return an event as one sentence; one of a type that this release does not know, with its first fields."""
+    """Return an event as one sentence. For a type that this release does not know, list its first fields."""
     payload = event["payload"]
     node = event["node_id"] or payload.get("nodeId") or "?"
     if event["type"] in _SENTENCES:
@@ -26,7 +26,7 @@ def describe_event(event: Mapping[str, Any]) -> str:
 
 
 def style_of(event: Mapping[str, Any]) -> str:
-    """Return the colour that tells people where to look: red for trouble, yellow for what may become it."""
+    """Return an event's colour: red for trouble, yellow for a warning."""
     if event["type"].startswith("security."):
         return "red"
     if event["type"] == telemetry.EVENT_COMMAND_FINISHED:

@@ -16,7 +16,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 BATCH_EVENTS_MAX = MAX_EVENTS_PER_BATCH
 BATCH_BYTES_MAX = MAX_EVENT_BATCH_BYTES
 WINDOW_EVENTS = 4 * BATCH_EVENTS_MAX
-"""Events that are sent and not acked: enough to keep a gateway's group commit busy, and few to send again."""
+"""The limit on unacked events: enough to keep a gateway's group commit busy, yet cheap to resend."""
 
 
 @dataclass(frozen=True, slots=True)

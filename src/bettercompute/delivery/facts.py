@@ -18,10 +18,10 @@ from bettercompute.protocol.statuses import Reason, refuse
 
 
 class CommandFact(NamedTuple):
-    """One command update: acked, running or terminal. Of several the highest state counts, and a terminal one stays.
+    """One command update: acked, running or terminal. The highest state wins, and a terminal state is final.
 
-    `state` is never REJECTED: a rejection is a failure with its reason, and BUSY is not a fact. A tuple takes a third
-    of the time of a frozen dataclass.
+    `state` is never REJECTED: a rejection is a failure with its reason, and BUSY is not a fact. This is a tuple because
+    that takes a third of the time of a frozen dataclass.
     """
 
     command_id: str
@@ -51,7 +51,7 @@ class CommandFact(NamedTuple):
 class EventRecord(NamedTuple):
     """One event of a journal. The store drops a `recovered` event if it has the id already.
 
-    Events are the most frequent rows. Tuples become columns without a line of Python for each.
+    Events are the most frequent rows. Tuples can be transposed into columns without a Python loop.
     """
 
     seq: int
@@ -187,7 +187,7 @@ def status_fact(report: messages.StatusReport) -> StatusFact:
 
 
 def inventory_fact(section: messages.InventorySection) -> InventoryFact:
-    """Return the fact of a validated section. Refuse one without a name, or with another hash than its bytes have."""
+    """Return the fact of a validated section. Refuse one without a name, or whose hash does not match its bytes."""
     if not section.name:
         raise refuse(Reason.INVALID_FRAME, "an inventory section has no name")
     actual = sha256(section.body).digest()

@@ -16,7 +16,7 @@ from bettercompute.protocol.limits import MAX_DONE_RESULTS, MAX_NOT_AFTER_MS
 KEEP_MS = 24 * 3_600_000
 """A gateway that was cut off may still replay commands for a day."""
 DELIVERY_GRACE_MS = 5 * 60_000
-"""Session time may be so far behind the mark."""
+"""Session time may be this far behind the mark."""
 IDS_MAX = 100_000
 """All ids in the journal: more than a command a second for a whole day."""
 CANCELLED_MAX = 10_000
@@ -49,7 +49,7 @@ class JournalEntry:
     command: bytes = b""
     """The serialized `Command`: only in entries of an earlier process, to compare it with a repeated delivery."""
     done_mark_ms: int = 0
-    """The stored mark when it was done."""
+    """The stored time mark when the command ended."""
     acked: bool = False
 
     @property

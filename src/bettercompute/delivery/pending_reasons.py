@@ -1,7 +1,7 @@
 """Why a command waits: each condition of dispatch that does not hold, with its name and its cure.
 
-The facts are rows of one moment, and the command may have moved on when a user reads the answer. See docs/commands.md,
-"Follow, cancel, ask why".
+The facts are a snapshot, and the command may have moved on when a user reads the answer. See
+docs/commands.md, "Follow, cancel, ask why".
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class WaitingFacts:
     abandoned: tuple[Holder, ...] = ()
     """Commands of this session that an administrator abandoned: they may still hold a credit on the node."""
     led_by: str | None = None
-    """The user who leads its approved rolling run, when its step has not come."""
+    """The user who drives its approved rolling run, if its step is not released yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,8 +146,8 @@ def _expired(facts: WaitingFacts) -> str | None:
 
 
 def _not_before(facts: WaitingFacts) -> str | None:
-    # `not_before` in the row also holds a command for approvers, for its step, or for a back-off. Then only the time of
-    # its request counts here.
+    # `not_before` in the row also holds a command for approvers, for its step, or for a back-off. In those cases only
+    # the requested `not_before` counts here.
     held = facts.approval is not None or facts.led_by is not None or facts.busy_count
     left_ms = ((facts.asked_not_before_ms if held else facts.not_before_ms) or 0) - facts.now_ms
     asked = f"it is not sent for another {describe_time_left(left_ms)}" if left_ms > 0 else None

@@ -40,12 +40,12 @@ class NodeField:
     sql: str
     """The value as SQL, where `n` is the node's row in `nodes`. NULL: the node has none."""
     values: tuple[str, ...] = ()
-    """All values there are, if they are few."""
+    """All possible values, if there are only a few."""
     check: Callable[[str], str] = str
-    """Returns the value as nodes have it. Raises `Refused` for what no node can have."""
+    """Normalizes a value. Raises `Refused` for a value that no node can have."""
 
 
-# docs/extending.md, "A filter" says what one more row brings.
+# To add a field, see docs/extending.md, "A filter".
 NODE_FIELDS: Final[Mapping[str, NodeField]] = {
     "site": NodeField(sql="n.site", check=lambda text: check_site(text.lower())),
     "role": NodeField(sql="n.role", check=lambda text: check_role(text.lower())),
@@ -54,7 +54,7 @@ NODE_FIELDS: Final[Mapping[str, NodeField]] = {
 
 
 class Source(StrEnum):
-    """The place of a key's value."""
+    """Where a key's value is stored."""
 
     FIELD = "field"
     SYSTEM = "system"
@@ -71,14 +71,14 @@ class Requirement:
 
     @property
     def source(self) -> Source:
-        """Return the place of this key's value."""
+        """Return where this key's value is stored."""
         if self.key in NODE_FIELDS:
             return Source.FIELD
         return Source.SYSTEM if self.key.startswith(SYSTEM_PREFIX) else Source.OPERATOR
 
 
 def parse(text: str) -> tuple[Requirement, ...]:
-    """Return the requirements of a selector. Raises `Refused` with the place of the fault."""
+    """Return the requirements of a selector. Raises `Refused` with the position of the error."""
     if len(text) > SELECTOR_CHARACTERS_MAX:
         raise refuse(
             Reason.BAD_REQUEST, f"a selector of {len(text)} characters: at most {SELECTOR_CHARACTERS_MAX} are read"
@@ -114,7 +114,7 @@ def check_label_key(key: str) -> None:
 
 
 class _Parser:
-    """Reads from the left; `at` is the place of the next character."""
+    """Parses from left to right; `at` is the index of the next character."""
 
     def __init__(self, text: str) -> None:
         self._text = text
