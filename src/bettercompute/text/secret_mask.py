@@ -1,7 +1,7 @@
-"""Replace secrets in a program's output by `***`, also where a secret is cut between two pieces.
+"""Replace secrets in a program's output by `***`, even if a secret spans two chunks.
 
 It guards against `env` and `set -x`, not against people: a program can always print a secret in another form. Each line
-of a secret is looked for by itself, because terminals and logs change line ends.
+of a secret is matched separately, because terminals and logs change line ends.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 MASK: Final = b"***"
-# Shorter lines would make holes in ordinary words.
+# Masking shorter lines would also hit ordinary words.
 LINE_BYTES_MIN: Final = 8
 
 
@@ -23,12 +23,13 @@ class SecretMask:
         self._held = b""
 
     def feed(self, piece: bytes) -> bytes:
-        """Return the output that is certain."""
+        """Return the masked output that can be released now."""
         if not self._lines:
             return piece
         text = self._held + piece
         certain = min(_begins(line, text) for line in self._lines)
-        # A whole secret must not be cut in two. But one like 00000000 overlaps itself without end in a run of zeros.
+        # Never split a complete secret. Bound the search, because one like 00000000 overlaps itself endlessly in a run
+        # of zeros.
         earliest = certain - sum(map(len, self._lines))
         while certain > earliest and (cut := self._cut_secret(text, certain)) is not None:
             certain = cut
@@ -41,7 +42,7 @@ class SecretMask:
         return self._masked(rest)
 
     def _cut_secret(self, text: bytes, end: int) -> int | None:
-        """Return where a secret begins that goes on behind `end`."""
+        """Return the start of a secret that extends past `end`."""
         if end == len(text):
             return None
         for line in self._lines:
