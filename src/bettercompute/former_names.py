@@ -122,7 +122,7 @@ MODULES = {
     "transport.server_link": "transport.server_protocol",
     "transport.waiting_room": "transport.handshake_queue",
 }
-"""Former module to the present one."""
+"""Maps each former module to its current name."""
 
 NAMES = {
     "api.approvers.verified": "services.approvals.signatures.check_signature",
@@ -325,7 +325,7 @@ NAMES = {
     "transport.waiting_room.WaitingRoom": "transport.handshake_queue.HandshakeQueue",
     "world.Onward": "world.MonotonicClock",
 }
-"""Former module and name to the present ones, where the module's row does not say it."""
+"""Maps a former (module, name) to the current pair, for moves that `MODULES` does not cover."""
 
 
 class _FormerModule:

@@ -1,4 +1,4 @@
-"""The real world: the only module that reads the clock, the kernel's entropy and the environment."""
+"""The production `World`: the only module that reads the clock, the kernel's entropy and the environment."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SystemDice:
         self._random = random.Random(os.urandom(32))  # noqa: S311 - jitter, not secrets
 
     def uniform(self, low: float, high: float) -> float:
-        """Return a number drawn evenly from [low, high]."""
+        """Return a uniformly distributed number in [low, high]."""
         return self._random.uniform(low, high)
 
     def reseed(self) -> None:

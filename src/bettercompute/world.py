@@ -1,7 +1,7 @@
-"""The world as interfaces: clocks, dice and ids. What cannot be replayed from a seed comes through here.
+"""Interfaces for clocks, random numbers and ids. All nondeterminism enters through them.
 
 `system.py` is the one implementation that touches the machine; tests and the simulator bring their own. Pure code takes
-plain values (`now_ms`, a drawn number) and never a `World`; shells hold one and hand the values in.
+plain values (`now_ms`, a random number) and never a `World`; I/O code holds one and passes the values in.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Two times: the wall's, which may jump, and a monotonic one, which counts suspended time too."""
+    """A wall clock, which may jump, and a monotonic clock, which includes suspended time."""
 
     def now_ms(self) -> int:
         """Return the host's wall clock in Unix milliseconds: for log lines and proofs, never for durations."""
@@ -23,14 +23,15 @@ class Clock(Protocol):
 
 
 STEP_BACK_MS = 1_000
-"""By how much a clock must step back to count as stepped: less is two threads that read it at once."""
+"""The smallest backward step that counts as a clock jump. Smaller ones come from concurrent reads by two threads."""
 
 
 class MonotonicClock:
-    """Keeps a monotonic clock from stepping back: what is read goes on from the last value.
+    """Keeps a monotonic clock from stepping back: after a step, readings continue from the last value.
 
-    The kernel promises that its own does not; a process that was checkpointed goes on under another kernel's. What
-    passed between the last look and the step is lost, or a lease would be believed for as long as the step was.
+    The kernel's clock never steps back, but a checkpointed process may resume under another kernel. Without this
+    correction a lease would be trusted too long, by the size of the step. The time between the last reading and the
+    step is lost.
     """
 
     def __init__(self) -> None:
@@ -38,30 +39,30 @@ class MonotonicClock:
         self._added_ms = 0
 
     def read(self, raw_ms: int) -> int:
-        """Return the time to go by, where the clock itself says `raw_ms`."""
+        """Return the corrected time for the clock reading `raw_ms`."""
         now_ms = raw_ms + self._added_ms
         if now_ms >= self._last_ms:
             self._last_ms = now_ms
             return now_ms
         if self._last_ms - now_ms >= STEP_BACK_MS:
-            self._added_ms = self._last_ms - raw_ms  # and no sum: another thread may see the same step
+            self._added_ms = self._last_ms - raw_ms  # assign, do not add: another thread may see the same step
         return self._last_ms
 
 
 class Dice(Protocol):
-    """Jitter. Not for secrets."""
+    """Random numbers for jitter. Not suitable for secrets."""
 
     def uniform(self, low: float, high: float) -> float:
-        """Return a number drawn evenly from [low, high]."""
+        """Return a uniformly distributed number in [low, high]."""
         ...
 
     def reseed(self) -> None:
-        """Draw a new seed from the kernel: a cloned virtual machine must not repeat its twin's draws."""
+        """Reseed from the kernel, so that clones of a virtual machine do not produce the same numbers."""
         ...
 
 
 class Ids(Protocol):
-    """Names that nobody else has, and random bytes fit for secrets."""
+    """Unique ids, and random bytes that are suitable for secrets."""
 
     def uuid7(self) -> str:
         """Return a new UUIDv7 in its canonical lower-case form; later ones sort later."""
@@ -74,7 +75,7 @@ class Ids(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """What a shell is given at its start."""
+    """The clock, random numbers and ids that an I/O component is given at its start."""
 
     clock: Clock
     dice: Dice
