@@ -144,9 +144,9 @@ class BatchWatch:
                 self._stale.update(self._open)
                 self._polled_at_ms = now_ms
             if self._stale:
-                doubted = sorted(self._stale)
+                stale_ids = sorted(self._stale)
                 self._stale.clear()
-                self._record_states(await commands.states(self._context.database, command_ids=doubted))
+                self._record_states(await commands.states(self._context.database, command_ids=stale_ids))
 
     async def _read_new(self, after: str) -> None:
         self._record_states(
@@ -165,11 +165,11 @@ class BatchWatch:
 
     def news(self, since: str | None) -> Batch | None:
         """Return the commands that finished after the cursor, or None. Without a valid cursor, return all."""
-        told = _CURSOR.fullmatch(since or "")
-        if told is None or told[1] != self._token:
+        parsed = _CURSOR.fullmatch(since or "")
+        if parsed is None or parsed[1] != self._token:
             wanted = list(self._states)
         else:
-            wanted = self._ended[int(told[2]) :]
+            wanted = self._ended[int(parsed[2]) :]
             if not wanted:
                 return None
         return self._batch(wanted)

@@ -36,7 +36,7 @@ class CertificateShape(BaseModel):
 
 
 class CertificatesAnswer(BaseModel):
-    """A node's newest certificates, and the identity that currently holds its id."""
+    """A node's newest certificates, and its current identity generation."""
 
     node_id: str
     identity_generation: int

@@ -56,7 +56,7 @@ async def add_release(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> ReleaseShape:
-    """Add the archive in the body. Uploading the same file again only adds the new signature."""
+    """Add the archive in the body. Uploading the same file again only replaces its signature."""
     if not _SIGNATURE.fullmatch(signature):
         raise refuse(
             Reason.BAD_REQUEST,

@@ -1,7 +1,7 @@
 """The two commands: `better-compute` and `bcd`.
 
-Their imports take a moment, and who presses Ctrl-C in it wants an end and no traceback: this package is the first that
-both import, and from here on an uncaught interrupt ends the process silently, by the signal as before.
+Their imports take a moment, and Ctrl-C during that time should not print a traceback. Both import this package first.
+From here on, an uncaught interrupt still ends the process by the signal, but silently.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""`better-compute api-token`: who may ask the API."""
+"""`better-compute api-token`: create, list and revoke API tokens."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def revoke(name: str, api: Api = None) -> None:
 
 
 def _login(token: dict[str, object]) -> str:
-    """Return the login as a phrase. A control plane from before logins has none."""
+    """Return the login as a phrase. Older control planes do not report one."""
     return f"login {token.get('login') or 'none'}"
 
 

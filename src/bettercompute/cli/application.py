@@ -1,4 +1,4 @@
-"""The command line of `better-compute` as typer has it."""
+"""The typer application behind `better-compute`."""
 
 from __future__ import annotations
 

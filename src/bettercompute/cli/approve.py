@@ -1,4 +1,4 @@
-"""`better-compute approve BATCH`: read what a batch would do, in words, and sign it.
+"""`better-compute approve BATCH`: review what a batch would do, and sign it.
 
 Everything shown is computed here, from the bytes that the nodes will get; the API could not show one thing and have
 another signed. See docs/approvals.md.

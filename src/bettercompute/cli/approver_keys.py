@@ -1,4 +1,4 @@
-"""An approver's key file: made and read on the approver's own machine, and never sent anywhere."""
+"""An approver's key file. It is created and read on the approver's own machine, and never sent anywhere."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KeyFile = Annotated[
 
 
 def make(path: Path) -> Path:
-    """Make a key at `path`, for its owner only, and its public half beside it; never over a file that is there."""
+    """Create an owner-only key at `path`, with its public key next to it. Never overwrites a file."""
     from bettercompute.pki import certificates, durable_files, keyfiles
 
     public = path.with_name(path.name + ".pub")
@@ -60,7 +60,7 @@ def read_public(path: Path) -> bytes:
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Ask before something is signed; without a terminal only `--yes` says yes."""
+    """Ask for confirmation before signing. Without a terminal, `--yes` is required."""
     if yes:
         return
     if not typer.confirm(question, err=True):

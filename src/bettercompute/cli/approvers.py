@@ -72,7 +72,7 @@ def propose(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Propose a new approver set. A later one needs the signatures of present approvers."""
+    """Propose a new approver set. Replacing a set needs signatures from its current approvers."""
     if nobody == bool(approver):
         output.fail("name the approvers: --approver NAME=FILE, all of the new set; or --nobody", code=2)
     body: dict[str, Any] = {

@@ -1,8 +1,8 @@
-"""A batch of commands as far as it has come.
+"""Track the progress of a batch of commands.
 
-A control plane of the first release has no rollouts. There the command line itself leads a run over a few nodes at a
-time, by the steps of this module. Where nobody has to approve it, a step adds commands to the batch. What approvers
-must sign is made whole at the beginning, because they sign a whole, and a step releases commands that are there.
+A control plane of the first release has no rollouts, so the CLI drives a rolling run itself, with the steps in this
+module. If no approval is needed, each step adds commands to the batch. Otherwise all commands are created up front,
+because approvers sign the whole batch, and each step releases some of them.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.system import system_world
 
-# After a deadline passed, what a node may still take to tell its end.
+# How long after a deadline a node may still take to report its result.
 GRACE_S = 15.0
-# A restarting API is back within this, or the wait ends; the commands go on without it.
+# How long to wait for a restarting API before giving up. The commands keep running either way.
 RESTART_S = 120.0
 # After Ctrl-C, the rest of the run is cancelled within this time.
 STOP_S = 5.0
@@ -44,23 +44,23 @@ class Rolling:
 
 @dataclass(slots=True, kw_only=True)
 class Run:
-    """A run as far as it has come."""
+    """The progress of a run."""
 
     kind: str
     batch_id: str = ""
     waiting: dict[str, str] = field(default_factory=dict)
-    """The node of each command that was asked of it and has not ended."""
+    """Maps each unfinished, released command to its node."""
     size: int = 0
     """How many commands the batch is known to have."""
     failed: int = 0
     cursor: str | None = None
     gives_up_at: float = 0.0
     sends_from: float = 0.0
-    """Before this moment of the monotonic clock no step's commands are sent."""
+    """No step's commands are sent before this time on the monotonic clock."""
     not_asked: list[str] = field(default_factory=list)
     """Nodes whose turn has not come."""
     held: dict[str, str] = field(default_factory=dict)
-    """The command of each of these that is made already, and not released."""
+    """Maps those nodes to commands that exist but are not released yet."""
     approval: str = ""
     """`waiting`, `approved`, `refused` or `expired`; empty: no approval is needed."""
     needs_approval: bool = False
@@ -73,18 +73,18 @@ class Run:
         return self.size if self.held else self.size + len(self.not_asked)
 
     def add(self, made: dict[str, Any]) -> None:
-        """Note commands that were made and are under way."""
+        """Record new commands that are in progress."""
         self.waiting |= {command["id"]: command["node_id"] for command in made["commands"]}
         self._made(made)
 
     def hold(self, made: dict[str, Any]) -> None:
-        """Note commands that were made and wait for approval, and then for their step."""
+        """Record new commands that wait for approval, and then for their step."""
         self.held |= {command["node_id"]: command["id"] for command in made["commands"]}
         self.approval = "waiting"
         self._made(made)
 
     def drop_held(self, ended: dict[str, Any]) -> bool:
-        """Take a command that ended before its step (refused, cancelled, expired) out of those to come; say if so."""
+        """Drop a held command that was refused, cancelled or expired before its step. Return whether it was held."""
         node = ended["node_id"]
         if self.held.get(node) != ended["id"] or node not in self.not_asked:
             return False
@@ -101,7 +101,7 @@ class Run:
 
 
 def resumed(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
-    """Return a run whose maker has lost it, as far as it has come by its commands; without `held` there is no rest."""
+    """Rebuild an interrupted rolling run from its commands. `held` is empty if nothing is left to release."""
     run = Run(kind=commands[0]["kind"] if commands else "", batch_id=batch_id, size=len(commands), approval="waiting")
     left_ms = 0
     for command in commands:
@@ -129,7 +129,7 @@ def share_of(text: str, total: int, *, option: str) -> int:
 
 
 def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rolling) -> None:
-    """Ask as many further nodes as there is room for, unless too many have failed."""
+    """Start as many more nodes as the concurrency limit allows, unless too many have failed."""
     room = rolling.at_once - len(run.waiting)
     if room <= 0 or not run.not_asked or run.failed > rolling.failures_max:
         return
@@ -138,7 +138,7 @@ def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rollin
         step = body | {"nodes": nodes} | ({"batch_id": run.batch_id} if run.batch_id else {})
         if (left_ms := int((run.sends_from - time.monotonic()) * 1000)) > 0:
             step["not_before_ms"] = left_ms
-        # Asked again under the same key, so that an answer that was lost does not run anything twice.
+        # Retries use the same idempotency key, so that a lost response does not run anything twice.
         key = system_world().ids.uuid7()
         run.add(
             patiently(
@@ -151,7 +151,7 @@ def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rollin
 
 
 def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
-    """Have the commands of these nodes sent; False: the run is not approved (yet)."""
+    """Release the commands of these nodes. Return False if the run is not approved (yet)."""
     asked = {run.held[node]: node for node in nodes}
     path = path_of("batches", run.batch_id, "steps")
     answer = patiently(lambda: client.post(path, {"commands": list(asked)}), until=time.monotonic() + RESTART_S)
@@ -167,7 +167,7 @@ def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
 
 
 def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> str:
-    """End the commands of nodes that were not asked, and return a sentence about them; empty: there are none."""
+    """Cancel the commands of nodes that were not started. Return a message about them, or "" if there are none."""
     if not run.held or not run.not_asked or run.approval in {"refused", "expired"}:
         return ""
     path = path_of("batches", run.batch_id, "stop")
@@ -182,7 +182,7 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
 
 
 def patiently(action: Callable[[], T], *, until: float) -> T:
-    """Return what `action` returns, asking again, ever more slowly, while the API is away as for a restart."""
+    """Call `action`, retrying with back-off while the API is unreachable, as during a restart."""
     gives_up_at = min(until, time.monotonic() + RESTART_S)
     retry_s = RETRY_S_MIN
     while True:

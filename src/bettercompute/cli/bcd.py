@@ -1,8 +1,8 @@
-"""`bcd`: the daemon of every node, and what an operator does beside it on the node itself.
+"""`bcd`: the node daemon, and the commands that operators run on the node itself.
 
-Parsed by the standard library, and every import of a command is late: typer and rich together cost more memory than
-the daemon's whole session, and `bcd status` shall answer at once. Results go to standard output, everything else to
-standard error; a failure is one sentence and an exit code. See docs/daemon.md, "Commands".
+It uses argparse and imports each command lazily: typer and rich together cost more memory than the daemon's whole
+session, and `bcd status` must answer at once. Results go to standard output, everything else to standard error; a
+failure is one sentence and an exit code. See docs/daemon.md, "Commands".
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ if TYPE_CHECKING:
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_UNAVAILABLE = 3
-# Of `bcd status`: nothing but a new join token helps.
+# From `bcd status`: the node needs a new join token.
 EXIT_NEEDS_REJOIN = 4
 
-_PASSING_STATUSES = frozenset({4, 8, 14})  # DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE
+_TRANSIENT_STATUSES = frozenset({4, 8, 14})  # DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE
 
 TOKEN_BYTES_MAX = 64 * 1024
 
 
 def main() -> None:
-    """Run the command line, or the release that an upgrade has put in the place of this installation."""
+    """Run the command line, or hand over to the release that an upgrade has installed."""
     started = launcher.launch(sys.argv[1:])
-    # structlog draws tracebacks with rich where it finds it: a tenth of an idle daemon's memory, for nothing.
+    # structlog imports rich for tracebacks if it can, which would waste a tenth of an idle daemon's memory.
     sys.modules["rich"] = None  # type: ignore[assignment]  # how Python spells "there is no such module"
     stream.standard_error()
     replace_missing_letters()
@@ -59,7 +59,7 @@ def main() -> None:
     except Exception as error:
         launcher.note_error(started, redacted(f"{type(error).__name__}: {error}"))
         raise
-    # systemd starts nothing again after exit code 2, and the next start is the way back to the version before.
+    # systemd does not restart after exit code 2, but a release on trial needs a restart to roll back.
     sys.exit(EXIT_FAILED if code == EXIT_USAGE and launcher.on_trial(started) else code)
 
 
@@ -73,9 +73,9 @@ def run(arguments: list[str], started: Launch | None = None) -> int:
     except Bug:
         raise
     except BetterComputeError as error:
-        sentence, code = error.message, EXIT_UNAVAILABLE if error.status in _PASSING_STATUSES else EXIT_USAGE
+        sentence, code = error.message, EXIT_UNAVAILABLE if error.status in _TRANSIENT_STATUSES else EXIT_USAGE
     except OSError as error:
-        # What the machine refuses: a full disk, a permission. Not EXIT_USAGE, after which systemd restarts no daemon.
+        # An OS error, such as a full disk. Avoid EXIT_USAGE, because systemd would not restart the daemon.
         where = f"{error.filename}: " if error.filename else ""
         sentence, code = f"{where}{error.strerror or error}", EXIT_FAILED
     except KeyboardInterrupt:
@@ -135,7 +135,7 @@ def check(options: argparse.Namespace) -> int:
         raise refuse(Reason.NOT_JOINED, f"this node has no identity in {config.state_dir}: join it with `bcd join`")
     if identity is not None:
         tpm_tls.prepare(identity.key)  # not every OpenSSL can use a key in a TPM
-    # What is missing in an installation shows when it is imported.
+    # Import these modules to detect an incomplete installation.
     parts = {Agent.__module__, *(name for name, _ in handler_modules())}
     found = {
         "version": __version__,
@@ -151,7 +151,7 @@ def check(options: argparse.Namespace) -> int:
 
 
 def status(options: argparse.Namespace) -> int:
-    """Say how the daemon is; 0 only when it is connected."""
+    """Print the daemon's status. Exit code 0 only if it is connected."""
     from bettercompute.daemon.status.server import ask
 
     config = _config(options)
@@ -180,7 +180,7 @@ def join(options: argparse.Namespace) -> int:
         config=config,
         token=_token(options),
         role=options.role.strip().lower(),
-        # People write a host's name as the host shows it; a node id has one spelling.
+        # Users may type a host name with capitals, but node ids are lower case.
         node_id=options.node_id.strip().lower(),
         attestor=options.attestor,
         evidence=_evidence(options),
@@ -206,7 +206,7 @@ def join(options: argparse.Namespace) -> int:
 
 
 def install_unit(options: argparse.Namespace) -> int:
-    """Have systemd run the daemon of this installation."""
+    """Install a systemd unit for the daemon of this installation."""
     from bettercompute.cli import units
     from bettercompute.system import environment
 
@@ -228,7 +228,7 @@ def install_unit(options: argparse.Namespace) -> int:
 
 
 def tpm_show(options: argparse.Namespace) -> int:
-    """Print the digest by which an operator expects this machine's TPM."""
+    """Print the digest that an operator needs to register this machine's TPM."""
     from bettercompute.daemon.identity.tpm import Tpm
     from bettercompute.pki.certificates import load_certificate
     from bettercompute.pki.tpm import endorsement_sha256
@@ -263,7 +263,7 @@ def journal_check(options: argparse.Namespace) -> int:
 
 
 def clock_reset(options: argparse.Namespace) -> int:
-    """Believe this host's clock."""
+    """Trust this host's clock."""
     from bettercompute.daemon.maintenance import reset_clock
     from bettercompute.system import system_world
 
@@ -372,7 +372,7 @@ def _token(options: argparse.Namespace) -> str:
     if options.token_file is None:
         if sys.stdin.isatty():
             _note("paste the token that `better-compute token create` printed, then press Enter")
-            return _pasted()
+            return _read_pasted_token()
         try:
             return files.decode(sys.stdin.buffer.read(TOKEN_BYTES_MAX)).strip()
         except ValueError as error:
@@ -385,8 +385,8 @@ def _token(options: argparse.Namespace) -> str:
         raise refuse(Reason.BAD_REQUEST, f"--token-file {path} cannot be read: {why}") from None
 
 
-def _pasted() -> str:
-    """Return what is pasted, up to the line that makes a token of it: copied from a terminal, it has several."""
+def _read_pasted_token() -> str:
+    """Read pasted lines until they form a token. A token copied from a terminal may span several lines."""
     from bettercompute.errors import Refused
     from bettercompute.pki.join_token import PREFIX, parse_token
 
@@ -447,13 +447,13 @@ def _print_facts(facts: Mapping[str, object]) -> None:
 
 def _write(text: str) -> None:
     """Print a result. If it cannot be written (a full disk, a closed pipe), say so, or at least exit."""
-    if sys.stdout is None:  # closed by the caller, who wants none
+    if sys.stdout is None:  # the caller closed it and wants no output
         return
     try:
         sys.stdout.write(text)
         sys.stdout.flush()
     except OSError as error:
-        # What is buffered would fail again at the very end, and Python would say so.
+        # Otherwise the flush at exit would fail again, and Python would print an error.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
             _note(f"error: the results cannot be written: {error.strerror}")

@@ -1,4 +1,4 @@
-"""`better-compute`: the operators' command and the control plane's own.
+"""`better-compute`: the command line for operators, which also runs the control plane.
 
 A new command gets a row in `command_list`.
 """
@@ -15,7 +15,7 @@ from bettercompute.cli.command_list import COMMANDS, help_text
 def main() -> None:
     """Run the command line."""
     if sys.argv[1:] in (["--help"], ["-h"]) and sys.stdout is not None:
-        with suppress(OSError):  # what follows says why nothing can be written
+        with suppress(OSError):  # the code below reports the write error
             sys.stdout.write(help_text())
             sys.stdout.flush()
             return
@@ -26,7 +26,7 @@ def main() -> None:
         options = command.parse(sys.argv[2:])
         if not options.help:
             sys.exit(command.main(options))
-    # Imported late: typer takes longer than the list of commands needs.
+    # Imported lazily: importing typer takes longer than listing the commands.
     from bettercompute.cli import output
     from bettercompute.cli.application import app
 

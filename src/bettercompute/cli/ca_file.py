@@ -1,4 +1,4 @@
-"""`--ca-file`, which every command has that has `--api`: it belongs to the way there, not to what a command does."""
+"""`--ca-file`: a connection option that is added to every command that has `--api`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _chosen: ContextVar[Path | None] = ContextVar("ca_file", default=None)
 
 
 def chosen_ca_file() -> Path | None:
-    """Return what `--ca-file` said."""
+    """Return the value of `--ca-file`."""
     return _chosen.get()
 
 
@@ -22,8 +22,8 @@ def choose_ca_file(path: str | None) -> None:
 
 
 def offer_ca_file(command: Any) -> None:
-    """Add the option to a command that asks the API, or to those of a group."""
-    # Imported late: `exec` and its like start without typer.
+    """Add the option to a command that calls the API, or to all such commands in a group."""
+    # Imported lazily: `exec` and similar commands start without typer.
     from typer.core import TyperOption
 
     for one in getattr(command, "commands", {}).values():

@@ -1,6 +1,6 @@
-"""The command line's way to the HTTP API, and what a problem document means to a person.
+"""The CLI's client for the HTTP API. It turns problem documents into readable errors.
 
-`profile` says where it is and which token is sent, `connection` how it is reached.
+`profile` provides the address and the token. `connection` opens the connection.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from bettercompute.system import environment
 
 REQUEST_TIMEOUT_S = 30.0
 PAGE_ROWS = 500
-# A stranger writes it, and it ends on a terminal.
+# The address comes from an untrusted server and is printed on a terminal.
 ADDRESS_CHARS_MAX = 200
-# How soon, and how rarely at last, a stream that broke off is taken up again, and for how long that is tried.
+# Reconnecting a broken stream: the first delay, the longest delay, and when to give up.
 RESUME_S_MIN = 0.25
 RESUME_S_MAX = 5.0
 RESUME_FOR_S = 300.0
@@ -45,7 +45,7 @@ _HTTP_STATUS = {
 
 
 class _Document(dict[str, Any]):
-    """An object in an answer. Another server's, or another release's, may lack what a command asks it for."""
+    """A JSON object in a response. Fields may be missing if it comes from another server or another release."""
 
     def __missing__(self, name: str) -> Any:
         raise _lacks(name)
@@ -55,9 +55,7 @@ class ApiClient:
     """A synchronous client: a command line does one thing at a time."""
 
     def __init__(self, *, address: str, token: str, ca_file: Path | None = None) -> None:
-        """Raises `Refused` for an address that is no http(s) URL, a token that no header can carry, and a file of
-        authorities or a proxy that cannot be used.
-        """
+        """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
         self.address = address.rstrip("/")
         if not (token.isascii() and token.isprintable()):
             raise _refuse("BETTER_COMPUTE_TOKEN has characters that no token has: copy it again")
@@ -82,7 +80,7 @@ class ApiClient:
         return cls(address=access.address, token=access.token, ca_file=chosen_ca_file() or access.ca_file)
 
     def close(self) -> None:
-        """Let go of the connections."""
+        """Close the connections."""
         self.http.close()
 
     def get(self, path: str, **query: str | int | bool | list[str] | None) -> Any:
@@ -104,11 +102,11 @@ class ApiClient:
         return self._request("POST", path, params=query, file=file, headers={"content-type": content_type})
 
     def put(self, path: str, body: Mapping[str, Any]) -> Any:
-        """Return the JSON of `PUT path`: all of a thing."""
+        """Return the JSON of `PUT path`, which replaces a resource."""
         return self._request("PUT", path, json=dict(body))
 
     def patch(self, path: str, body: Mapping[str, Any]) -> Any:
-        """Return the JSON of `PATCH path`: some of a thing."""
+        """Return the JSON of `PATCH path`, which updates part of a resource."""
         return self._request("PATCH", path, json=dict(body))
 
     def delete(self, path: str, **query: str) -> Any:
@@ -128,9 +126,9 @@ class ApiClient:
                 return
 
     def server_sent(self, path: str, **query: str | int | None) -> Iterator[tuple[str, Any]]:
-        """Yield the name and data of server-sent events, and go on after the last one when the connection ends.
+        """Yield the name and data of server-sent events. After a disconnect, resume from the last event.
 
-        Raises `Unavailable` when the first answer fails, or the API stays away for longer than a restart takes.
+        Raises `Unavailable` if the first request fails, or the API is down for longer than a restart takes.
         """
         params = {name: value for name, value in query.items() if value is not None}
         headers = {"accept": "text/event-stream"}
@@ -153,7 +151,7 @@ class ApiClient:
     def _one_stream(
         self, path: str, *, params: Mapping[str, str | int], headers: dict[str, str]
     ) -> Iterator[tuple[str, Any] | None]:
-        """Yield the events of one connection, None for a sign of life, and keep `last-event-id` in `headers`."""
+        """Yield the events of one connection, None for a keep-alive, and keep `last-event-id` in `headers`."""
         try:
             with self.http.stream("GET", path, params=params, headers=headers) as answer:
                 if not 200 <= answer.status < 300:
@@ -192,9 +190,9 @@ class ApiClient:
 
 
 def path_of(*parts: str) -> str:
-    """Return an API path of `parts`, each one segment whatever characters it has: an id never leads elsewhere.
+    """Join `parts` into an API path. Each is escaped as one segment, so that an id cannot select another route.
 
-    White space around a part is no part of it. Raises `Refused` for a part that cannot be a segment.
+    Surrounding whitespace is stripped. Raises `Refused` for a part that cannot be a segment.
     """
     parts = tuple(part.strip() for part in parts)
     for part in parts:
@@ -212,7 +210,7 @@ def _lacks(name: str) -> Refused:
 
 
 def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
-    """Return the error that an answer other than a success means."""
+    """Return the error for an unsuccessful response."""
     try:
         document = answer.json()
         sentence, reason = str(document.get("detail") or document["title"]), str(document.get("reason", "api"))
@@ -226,7 +224,7 @@ def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
 
 
 def _not_the_api(answer: Answer, *, address: str) -> BetterComputeError:
-    """Return what an answer means that the API never gives: it comes from a proxy, or from another server."""
+    """Return the error for a response that must have come from a proxy or another server."""
     if answer.status_code >= 500:
         return Unavailable(f"the API at {address} did not answer: a server before it said HTTP {answer.status_code}")
     location = answer.headers.get("location")

@@ -17,7 +17,7 @@ class Late(NamedTuple):
     where: str
     summary: str
     takes_program: bool = False
-    """The words after `--` are a program's: see `program_words`."""
+    """The words after `--` are a program and its arguments: see `program_words`."""
     light: bool = False
     """It is a `LightCommand`, which starts without typer."""
 
@@ -58,7 +58,7 @@ COMMANDS = {
     "sim": Late(f"{_CLI}.sim:app", "Simulate a fleet on virtual time."),
 }
 
-# As typer lays out every other help.
+# Matches the layout of typer's help pages.
 _COLUMNS_MIN: Final = 50
 _COLUMNS_MAX: Final = 78
 

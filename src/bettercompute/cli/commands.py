@@ -1,4 +1,4 @@
-"""`better-compute commands`: what was asked of nodes, and what became of it."""
+"""`better-compute commands`: list, inspect and cancel the commands sent to nodes."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def _print_streams(command: dict[str, Any]) -> None:
 
 
 def _print_output(client: ApiClient, command_id: str) -> None:
-    """Print what is kept of a command's output, to its end as it is now."""
+    """Print the output that is currently stored for a command."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a piece may end within a character
     path, offset = path_of("commands", command_id, "output"), 0
     while (answer := output.run(partial(client.get, path, from_offset=offset)))["items"]:

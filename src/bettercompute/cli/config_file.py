@@ -14,10 +14,10 @@ INSTALLED = Path("/etc/better-compute/config.toml")
 
 
 def _named_or_installed(named: Path | None) -> Path | None:
-    """Return the file of the service if none is named, so that a command works on what the service works on."""
+    """Default to the installed service's file, so that commands and the service use the same configuration."""
     try:
         return named or (INSTALLED if INSTALLED.exists() else _installed_by_user())
-    except PermissionError:  # it is there, and the command must not go on without it
+    except PermissionError:  # the file exists, and the command must not go on without it
         return INSTALLED
 
 

@@ -1,6 +1,6 @@
-"""The question before something that interrupts many nodes at once. People are asked, scripts are not.
+"""Ask for confirmation before an action that interrupts many nodes at once.
 
-A script has no terminal, and one that ran without a question goes on doing so.
+Without a terminal there is no prompt, so existing scripts keep working.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ Force = Annotated[bool, typer.Option("--force", "--yes", help=_HELP)]
 
 
 def is_asked(*, yes: bool) -> bool:
-    """Say whether a person is at the terminal and wants questions."""
+    """Return whether the session is interactive and prompts are enabled."""
     return not yes and sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def confirm_nodes(sentence: str, count: int) -> None:
-    """Say what will happen to `count` nodes, and end unless that number is typed."""
+    """Say what will happen to `count` nodes, and exit unless that number is typed."""
     output.note(sentence)
     answer = typer.prompt("Type the number of nodes to go on", default="", show_default=False, err=True)
     if answer.strip() != str(count):

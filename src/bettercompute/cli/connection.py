@@ -1,6 +1,6 @@
-"""How the command line reaches the API: whose certificates it believes, through which proxy, and by which address.
+"""Connect the CLI to the API: trusted CAs, proxies and the choice of address.
 
-All of it as curl does. See docs/install.md, "Proxies and certificates".
+The behaviour follows curl. See docs/install.md, "Proxies and certificates".
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ _PROXY_VARIABLES = frozenset({"http_proxy", "https_proxy", "all_proxy"})
 
 
 class Route:
-    """The way to one API."""
+    """The connection settings for one API."""
 
     def __init__(
         self, host: str, port: int | None, *, secure: bool, ca_file: Path | None, environment: Mapping[str, str]
     ) -> None:
-        """Raises `Refused` for a file of authorities or a proxy that cannot be used."""
+        """Raises `Refused` for an unusable CA file or proxy."""
         self.host = host_of_url(host)
         self.secure = secure
         self.default_port = 443 if secure else 80
         self.port = port or self.default_port
         self._context = https.context_for(ca_file, environment) if secure else None
         self._proxy = self._find_proxy(environment)
-        # A proxy opens a tunnel to what speaks TLS; anything else it is asked for itself.
+        # HTTPS goes through a CONNECT tunnel. Plain HTTP is sent to the proxy itself, with an absolute URL.
         self.before_path = ""
         self.headers: Mapping[str, str] = {}
         if self._proxy is not None and not secure:
@@ -69,7 +69,7 @@ class Route:
     async def connect_protocol(self, protocol: asyncio.Protocol) -> None:
         """Connect an asyncio protocol, for a WebSocket. Raises `DialFailed` and `OSError`.
 
-        A proxy is asked for a tunnel, also without TLS: it cannot relay a WebSocket otherwise.
+        A proxy is asked for a tunnel, even without TLS: it cannot relay a WebSocket otherwise.
         """
         import asyncio
 
@@ -84,7 +84,7 @@ class Route:
     def _find_proxy(self, environment: Mapping[str, str]) -> Proxy | None:
         if not any(value and name.lower() in _PROXY_VARIABLES for name, value in environment.items()):
             return None
-        # Imported late, as below: asyncio comes with it, and takes as long as a short command.
+        # Imported lazily, as below: it pulls in asyncio, which takes as long to import as a short command takes to run.
         from bettercompute.transport.calls import DialFailed
         from bettercompute.transport.proxy import proxy_for
 
@@ -100,7 +100,7 @@ class Route:
             except (socket.gaierror, UnicodeError) as error:
                 raise ConnectionError(f"{self.host} has no address: {error}") from None
             except OSError:
-                # Silent so far, or a refusal by the last address after a silent one: all of them get their time.
+                # A timeout, or the last address refused after another timed out. Retry all with the full timeout.
                 pass
         import asyncio
 
@@ -122,7 +122,7 @@ class Route:
 
 
 class RoutedConnection(http.client.HTTPConnection):
-    """A connection of the standard library that takes a `Route`."""
+    """An `http.client` connection that connects through a `Route`."""
 
     def __init__(self, route: Route, *, timeout_s: float) -> None:
         super().__init__(route.host, route.port)
@@ -137,7 +137,7 @@ class RoutedConnection(http.client.HTTPConnection):
 
 
 def explained(error: Exception, *, address: str) -> BetterComputeError:
-    """Return what a failed request means: Refused if the user must change something, else Unavailable."""
+    """Return the error for a failed request: Refused if the user must change something, else Unavailable."""
     why = https.explain(error, cure=CURE)
     if _is_gateway(error, address=address):
         host = authority_of(urlsplit(address).hostname or "", API_PORT)
@@ -152,7 +152,7 @@ def explained(error: Exception, *, address: str) -> BetterComputeError:
 
 
 def _is_gateway(error: Exception, *, address: str) -> bool:
-    """Say whether a server that broke off the conversation shows a gateway's certificate."""
+    """Return whether a server that dropped the connection presents a gateway's certificate."""
     broken = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | http.client.HTTPException)
     if not broken or any(name.lower() in _PROXY_VARIABLES for name in environment()):
         return False

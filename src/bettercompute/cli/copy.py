@@ -17,15 +17,15 @@ from bettercompute.protocol.statuses import Reason, refuse
 
 
 class Place(NamedTuple):
-    """A path here, or on a node."""
+    """A local path, or a path on a node."""
 
     node: str
-    """Empty: here."""
+    """Empty for a local path."""
     path: str
 
 
 def parse_place(text: str) -> Place:
-    """Return what an argument names: `NODE:PATH`, or a path here. `./a:b` is one, as for scp."""
+    """Parse `NODE:PATH` or a local path. As with scp, `./a:b` is local."""
     node, colon, path = text.partition(":")
     if not colon or not node or "/" in node:
         return Place("", text)
@@ -34,7 +34,7 @@ def parse_place(text: str) -> Place:
 
 
 def describe_copy(argv: Sequence[str]) -> str | None:
-    """Return what a program of `cp` copies. Only its exact scripts count, so no other program passes for a copy."""
+    """Describe what a `cp` script copies. Only the exact scripts match, so no other program can pose as a copy."""
     match argv:
         case ["sh", "-c", copy_upload.SCRIPT, _, path, _]:
             return f"cp to {shlex.quote(path or '.')}"

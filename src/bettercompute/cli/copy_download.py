@@ -1,8 +1,8 @@
 """Copy files from a node.
 
 The node sends a file as `cat` reads it, because logs grow and files of /proc have no size; a directory is sent as a tar
-archive. It sends the SHA-256 of the whole stream behind it, on standard error. Here a scratch folder beside the target
-holds the copy until the sums agree.
+archive. It sends the SHA-256 of the whole stream afterwards, on standard error. A local scratch folder next to the
+target holds the copy until the checksums match.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.limits import KIB, MIB
 from bettercompute.protocol.statuses import Reason, refuse
 
-# $1 is the path; $2 is not empty where it may be a directory. The first line of the output says what follows.
+# $1 is the path; $2 is not empty if a directory is allowed. The first line of the output says what follows.
 SCRIPT: Final = r"""
 path=$1 recursive=$2
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
@@ -65,7 +65,7 @@ Buffer = TypeVar("Buffer", bytearray, memoryview)
 
 
 def download(api: ApiClient, node: str, source: str, target: str, *, recursive: bool, root: bool, why: str) -> None:
-    """Copy a file, or a directory if `recursive`. Raises as `exchange` does, and what is wrong with `target`."""
+    """Copy a file, or a directory if `recursive`. Raises as `exchange` does, and for an invalid `target`."""
     place = Path(os.path.realpath(target))
     if target.endswith("/") and not place.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {target} here")
@@ -104,7 +104,7 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
 
 @contextmanager
 def scratch_folder(parent: Path) -> Iterator[Path]:
-    """Give a folder that is removed afterwards, also if a signal ends the process."""
+    """Yield a folder that is removed afterwards, even if a signal ends the process."""
     folder = Path(tempfile.mkdtemp(prefix=SCRATCH_PREFIX, dir=parent))
 
     def end(number: int, _frame: FrameType | None) -> None:
@@ -160,7 +160,7 @@ class _HashedPipe(io.RawIOBase):
 
 
 def _unpack(stream: _HashedStream, scratch: Path, progress: Progress) -> list[str]:
-    """Write the copy to `data` in the scratch folder, and return the names of what cannot be copied."""
+    """Write the copy to `data` in the scratch folder, and return the names of entries that cannot be copied."""
     kind, *numbers = stream.readline(_HEADER_BYTES_MAX).split() or [b""]
     skipped: list[str] = []
     if kind == b"directory":
@@ -169,13 +169,13 @@ def _unpack(stream: _HashedStream, scratch: Path, progress: Progress) -> list[st
         progress.total = int(numbers[1])
         with _create(scratch / "data", int(numbers[0], 8)) as file:
             shutil.copyfileobj(stream, file, MIB)
-    while stream.read(MIB):  # what follows the archive belongs to the sum
+    while stream.read(MIB):  # the checksum includes the bytes after the archive
         pass
     return skipped
 
 
 def _create(path: Path, mode: int) -> IO[bytes]:
-    """Create a file with what the umask leaves of its mode."""
+    """Create a file with its mode restricted by the umask."""
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777), "wb")
 
 
@@ -216,9 +216,9 @@ def _outside(name: str) -> Refused:
 
 
 def _place(source: Path, final: Path) -> None:
-    """Move a copy to its name. Directories are merged. A file that is replaced leaves its mode to the new one.
+    """Move a copy into place. Directories are merged. A file inherits the mode of the file that it replaces.
 
-    A link is replaced, never followed: an earlier copy may have brought it, and then the node chose where it leads.
+    A symlink is replaced, never followed: it may come from an earlier copy, in which case the node chose its target.
     """
     if final.is_symlink():
         final.unlink()

@@ -1,4 +1,4 @@
-"""What copies in both directions share: a script on the node, and a thread here at the other end of its stream."""
+"""Shared by upload and download: run a script on the node, with a local thread at the other end of its stream."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ T = TypeVar("T")
 
 PROGRESS_EVERY_S: Final = 0.2
 SCRATCH_PREFIX: Final = ".better-compute."
-"""Of the folder beside the target that holds a copy until it is whole."""
+"""The name prefix of the folder next to the target that holds an incomplete copy."""
 
 
 class CopyFailed(Unavailable):
-    """The script on the node has said why, on standard error."""
+    """The script on the node failed, and has printed the reason on standard error."""
 
 
 class Progress:
-    """A line on the terminal that says how far a copy is. Elsewhere it is silent."""
+    """A progress line for a copy, shown only on a terminal."""
 
     def __init__(self, name: str, total: int | None = None) -> None:
         self.name, self.total = name, total
@@ -48,7 +48,7 @@ class Progress:
             self._show()
 
     def end(self) -> None:
-        """Leave the line as it is at the end."""
+        """Leave the progress line in its final state."""
         if self._shown:
             self._show()
             sys.stderr.write("\n")
@@ -62,7 +62,10 @@ class Progress:
 
 
 def copied_name(source: str) -> str:
-    """Return the name of a source in its target directory. Empty for `folder/.`, `..` and `/`: their content goes."""
+    """Return the name of a source in its target directory.
+
+    It is empty for `folder/.`, `..` and `/`, whose contents are copied directly into the target.
+    """
     name = source.rstrip("/").rpartition("/")[2]
     return "" if name in {".", ".."} else name
 
@@ -77,9 +80,10 @@ def script_request(script: str, *arguments: str, root: bool, why: str) -> ExecRe
 async def exchange(
     api: ApiClient, node: str, request: ExecRequest, streams: LocalStreams, work: Callable[[], T], *, end: int
 ) -> T:
-    """Run a script on the node, and `work` in a thread that has the other end of a pipe of `streams`.
+    """Run a script on the node, and `work` in a thread that is connected to `streams` by a pipe.
 
-    `end` is the end of that pipe that `streams` has. It is closed after the script, so that `work` ends, too.
+    `end` is the side of that pipe that belongs to `streams`. It is closed after the script, so that `work` finishes
+    too.
 
     Raises:
         CopyFailed: the script ended with another exit code than 0.

@@ -1,8 +1,8 @@
 """Copy files to a node.
 
 They travel as a tar archive with the SHA-256 of their contents as its last member, into a scratch folder beside the
-target. There the node reads them again, compares, and renames. So a copy that was cut leaves nothing under its name,
-and one stream is enough. Every host has sh, tar, xargs, sha256sum, stat and mv, also with busybox.
+target. The node rereads them, verifies the checksum and renames them. So an interrupted copy leaves nothing under the
+target name, and one stream is enough. Every host has sh, tar, xargs, sha256sum, stat and mv, even with busybox.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.tunnels import DATA_BYTES_MAX
 
-# $1 is the target; $2 is not empty where it must be a directory.
+# $1 is the target; $2 is not empty if it must be a directory.
 SCRIPT: Final = r"""
 target=$1 several=$2
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
@@ -84,7 +84,10 @@ done
 def upload(
     api: ApiClient, node: str, sources: Sequence[str], target: str, *, recursive: bool, root: bool, why: str
 ) -> None:
-    """Copy files, and folders if `recursive`. Raises as `exchange` does, and `Refused` for what is no file."""
+    """Copy files, and folders if `recursive`.
+
+    Raises as `exchange` does, and `Refused` for a source that is not a file.
+    """
     entries = [entry for source in sources for entry in _entries(source, recursive=recursive)]
     total = sum(_size(path) for path, _ in entries)
     progress = Progress(sources[0] if len(sources) == 1 else f"{len(sources)} files", total)
@@ -96,14 +99,14 @@ def upload(
         streams = LocalStreams(input=reading)
         asyncio.run(exchange(api, node, request, streams, lambda: _pack(entries, sink, progress), end=reading))
     finally:
-        # Not before the tunnel has ended: the node would complain of half an archive beside the true reason.
+        # Only after the tunnel has ended. Otherwise the node would report a truncated archive on top of the real error.
         with suppress(BrokenPipeError):
             sink.close()
     progress.end()
 
 
 def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
-    """Return what is copied for an argument, with the names that it gets."""
+    """Return the entries to copy for an argument, with their target names."""
     path = Path(source)
     if path.is_dir():
         if not recursive:
@@ -147,7 +150,7 @@ def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: Progre
             say(f"{path} is neither a file, a directory nor a link: it was left out")
             return
         member = archive.gettarinfo(str(path.resolve() if follow else path), arcname=name)
-        # Of the host's user, whoever that is.
+        # On the node, the files belong to the user who unpacks them.
         member.uid = member.gid = 0
         member.uname = member.gname = "root"
         member.mode = member.mode & 0o777 | (0o700 if member.isdir() else 0)

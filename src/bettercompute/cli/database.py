@@ -1,4 +1,4 @@
-"""`better-compute db`: the schema, who may do what with it, backup and restore."""
+"""`better-compute db`: migrations, database roles, backup and restore."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def roles(
 def backup(
     file: Annotated[Path, typer.Argument(help="The file to make.")], config: ConfigFile = None, json: Json = False
 ) -> None:
-    """Save database, keys and configuration, as they are at one moment, to one file. The control plane may run.
+    """Save a consistent snapshot of database, keys and configuration to one file. The control plane may be running.
 
     The file holds every key of the control plane: anybody who reads it can command the fleet. Its mode is 0600.
     """

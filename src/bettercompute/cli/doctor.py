@@ -1,4 +1,4 @@
-"""`better-compute doctor`: is the installation well, and what to do where it is not."""
+"""`better-compute doctor`: check the health of the installation and suggest remedies."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def doctor(
 
 
 def _print_cure(check: dict[str, Any]) -> None:
-    """Print to standard error: what is piped is the table."""
+    """Print the remedy on standard error, so that only the table is piped."""
     output.note(f"{check['name']}: {check['sentence']}")
     output.note(f"  cure: {check['cure']}")
     nodes = check["nodes"]

@@ -1,4 +1,4 @@
-"""Durations on the command line: `text.quantities` with typer's way to refuse, and ages as tables show them."""
+"""Parse durations with `text.quantities`, raising typer's errors, and format ages for tables."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from bettercompute.cli.times import local, parse_past
 from bettercompute.delivery.event_sentences import describe_event, style_of
 
 SHOWN = 50
-# Of what happened before --follow, so that its first line does not have to wait for news.
+# How many past events --follow prints first, so that output appears at once.
 SHOWN_BEFORE = 10
 
 
@@ -34,7 +34,7 @@ def events(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Show what happened in the fleet, the newest last. --json prints all there is, each event with its position."""
+    """Show what happened in the fleet, the newest last. --json prints all fields, each event with its position."""
     client = output.run(lambda: ApiClient.from_environment(api))
     wanted: dict[str, Any] = {"node_id": node} | ({} if since is None else _beginning(since))
     if follow:
@@ -59,7 +59,7 @@ def events(
 
 
 def _beginning(since: str) -> dict[str, Any]:
-    """Return the query for --since: a position, as `--json` prints them, or a time."""
+    """Return the query for --since, which is a time or a position from the `--json` output."""
     text = since.strip()
     if text.isascii() and text.isdigit():
         return {"after": int(text)}

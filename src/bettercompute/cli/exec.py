@@ -65,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
         terminal=size,
         why=options.why,
     )
-    parse_request(request_fields(request))  # what the API would refuse is said without asking it
+    parse_request(request_fields(request))  # validate locally, without a round trip to the API
     api = ApiClient.from_environment(options.api)
     return asyncio.run(_run(api, node, request, with_input=not options.no_input, raw=size is not None and on_terminal))
 

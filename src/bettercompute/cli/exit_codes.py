@@ -13,7 +13,7 @@ EXIT_USAGE: Final = 2
 EXIT_UNAVAILABLE: Final = 3
 """Try again later."""
 EXIT_SOFTWARE: Final = 70
-"""A fault of ours, as in sysexits.h."""
+"""An internal error, as in sysexits.h."""
 
 _STATUS_EXITS: Final = {14: EXIT_UNAVAILABLE, 4: EXIT_UNAVAILABLE, 8: EXIT_UNAVAILABLE, 13: EXIT_SOFTWARE}
 

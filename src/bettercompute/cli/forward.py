@@ -1,4 +1,4 @@
-"""`better-compute forward`: reach ports of a node, or behind it, at this machine. Each connection has a tunnel."""
+"""`better-compute forward`: forward local ports to a node, or to hosts behind it. Each connection has a tunnel."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _PORTS: Final = re.compile(r"(?:(?P<here>\d+):)?(?:(?P<host>\[[^\]]+\]|[^:\[\]]+
 
 @dataclass(frozen=True, slots=True)
 class Forwarding:
-    """A port here, and the address that the node connects to."""
+    """A local port, and the address that the node connects to."""
 
     port: int
     host: str
@@ -69,7 +69,7 @@ def run(options: argparse.Namespace) -> int:
     node, *ports = options.words
     forwardings = [parse_forwarding(port) for port in ports]
     api = ApiClient.from_environment(options.api)
-    api.get(path_of("nodes", node))  # a wrong name is not first found out by the first connection
+    api.get(path_of("nodes", node))  # report a wrong name now, not at the first connection
     asyncio.run(_listen(api, node, forwardings, address=options.listen, why=options.why))
     return 0
 
@@ -87,7 +87,7 @@ async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, a
             if places.locked():
                 say(f"a node takes {TUNNELS_PER_NODE_MAX} connections at once: a further one waits until one ends")
             async with places:
-                await _carry(api, node, request, reader, writer)
+                await _forward_connection(api, node, request, reader, writer)
 
         try:
             server = await asyncio.start_server(serve, address, one.port, limit=DATA_BYTES_MAX)
@@ -110,15 +110,15 @@ def _cannot_listen(error: OSError, address: str, one: Forwarding) -> Exception:
     return refuse(Reason.BAD_REQUEST, f"{where}: {error.strerror or error}")
 
 
-async def _carry(
+async def _forward_connection(
     api: ApiClient, node: str, request: TcpRequest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    """Carry one connection. Its failure is a line, and a reset for the program that has connected."""
+    """Forward one connection. On failure, print a line and reset the client's connection."""
     tunnel: Tunnel | Closed | None = None
     try:
         tunnel = await open_tunnel(api, node, request)
         if isinstance(tunnel, Tunnel):
-            closed = await both_ways(_to_here(tunnel, writer), _to_node(tunnel, reader))
+            closed = await both_ways(_to_local(tunnel, writer), _to_node(tunnel, reader))
         else:
             closed = tunnel
         if not closed.reason:
@@ -128,7 +128,7 @@ async def _carry(
     except BetterComputeError as error:
         say(f"{authority_of(request.host, request.port)}: {error.message}")
     except OSError:
-        pass  # the program here has gone
+        pass  # the local client has gone
     finally:
         if isinstance(tunnel, Tunnel):
             tunnel.close()
@@ -137,7 +137,7 @@ async def _carry(
 
 
 def _reset(writer: asyncio.StreamWriter) -> None:
-    """Break a connection off, so that its program cannot take the end for that of the data."""
+    """Reset a connection, so that the client cannot mistake the failure for the end of the data."""
     sock: socket.socket = writer.get_extra_info("socket")
     with suppress(OSError):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -150,7 +150,7 @@ async def _to_node(tunnel: Tunnel, reader: asyncio.StreamReader) -> None:
     tunnel.end_input()
 
 
-async def _to_here(tunnel: Tunnel, writer: asyncio.StreamWriter) -> Closed:
+async def _to_local(tunnel: Tunnel, writer: asyncio.StreamWriter) -> Closed:
     while True:
         frame = await tunnel.receive()
         if isinstance(frame, Closed):

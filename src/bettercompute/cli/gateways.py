@@ -1,4 +1,4 @@
-"""`better-compute gateway`: the gateways by their leases, and giving away what one holds before it is stopped."""
+"""`better-compute gateway`: list gateways, and drain one before stopping it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from bettercompute.cli.times import relative
 app = typer.Typer(no_args_is_help=True, help="The gateways that hold the nodes' sessions.")
 
 POLL_S = 0.5
-# A line of progress where there is no terminal to draw a bar on.
+# How often to print progress when there is no terminal for a bar.
 LINE_EVERY_S = 5.0
 NAMED_MAX = 20
 _ALONE = "no other gateway takes sessions"
@@ -113,7 +113,7 @@ def _others_take_over(client: ApiClient, gateway_id: str) -> bool:
 
 
 def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, timeout_s: float, json: bool) -> dict[str, Any]:
-    """Return the gateway once no node's row names it, or as it is when the time is over or it has ended."""
+    """Wait until no node is assigned to the gateway, it has stopped, or the time is up. Return its last status."""
     deadline = time.monotonic() + timeout_s
     with _Progress(gateway, json=json) as show:
         while not _empty(gateway) and gateway["retired_at"] is None and time.monotonic() < deadline:
@@ -176,7 +176,7 @@ class _Progress:
         self._bar.stop()
 
     def _show(self, gateway: dict[str, Any]) -> None:
-        # A Hello that was under way when the drain began may add to what was there.
+        # A Hello that was in flight when the drain began may raise the total.
         self._total = max(self._total, gateway["nodes"])
         left = self._total - gateway["nodes"]
         self._bar.update(self._task, completed=left, total=self._total, tunnels=_tunnels(gateway))

@@ -1,16 +1,16 @@
-"""A machine's inventory in the few words that people look for first: processors, memory, disks, network, GPUs."""
+"""Short summaries of a machine's inventory: processors, memory, disks, network and GPUs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
-# Interfaces and disks that are named one by one; a host of containers has hundreds.
+# How many interfaces and disks are listed by name. A container host has hundreds.
 NAMED_MAX = 8
 
 
 def describe_inventory(inventory: dict[str, Any]) -> dict[str, object]:
-    """Return `name: words` for what the inventory holds; a section that has not come is left out."""
+    """Return a summary for each part of the inventory, by name. Unreported sections are left out."""
     facts: dict[str, object] = {}
     if cpu := inventory.get("cpu"):
         facts["cpu"] = describe_cpu(cpu)
@@ -26,7 +26,7 @@ def describe_inventory(inventory: dict[str, Any]) -> dict[str, object]:
 
 
 def describe_machine(system: dict[str, Any]) -> str:
-    """Return who made the machine, and in what it runs."""
+    """Describe the machine's manufacturer and virtualization."""
     made = " ".join(part for part in (system.get("vendor"), system.get("product")) if part)
     serial = f"serial {system['serial']}" if system.get("serial") else ""
     return ", ".join(part for part in (made, serial, system.get("virtualization") or "bare metal") if part)

@@ -22,12 +22,12 @@ from bettercompute.system import environment
 
 
 class HttpError(Exception):
-    """No answer, or not a whole one."""
+    """The response is missing or incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A whole answer."""
+    """A complete response."""
 
     status_code: int
     content: bytes
@@ -44,12 +44,12 @@ class Answer:
 
 
 class HttpClient:
-    """Asks one server; a connection that was not closed serves the next request."""
+    """A client for one server, which reuses its connection."""
 
     def __init__(
         self, address: str, *, headers: Mapping[str, str], timeout_s: float, ca_file: Path | None = None
     ) -> None:
-        """Raises `ValueError` for what is no http(s) URL with a host, and `Refused` as `Route` does."""
+        """Raises `ValueError` for anything but an http(s) URL with a host, and `Refused` as `Route` does."""
         url = urlsplit(address)
         if url.scheme not in {"http", "https"} or not url.hostname:
             raise ValueError("a scheme, http or https, or a host is missing")
@@ -61,7 +61,7 @@ class HttpClient:
         self._idle: http.client.HTTPConnection | None = None
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Close the connection."""
         if (idle := self._take_idle()) is not None:
             idle.close()
 
@@ -81,7 +81,7 @@ class HttpClient:
         file: bytes | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
-        """Ask, and give the answer to read. Raises `HttpError`, and `ValueError` for what no request can carry."""
+        """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP."""
         query = "?" + urlencode(_written(params), doseq=True) if params else ""
         target = self.route.before_path + self.folder + path + query
         sent = {**self.headers, **self.route.headers, **(headers or {})}
@@ -90,7 +90,7 @@ class HttpClient:
             body = json_module.dumps(json, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
             sent["content-type"] = "application/json"
         elif file is not None:
-            # Sent in blocks, so that the timeout is for each of them and a slow link gets through.
+            # Send in blocks, so that the timeout applies per block and uploads over slow links succeed.
             body, sent["content-length"] = io.BytesIO(file), str(len(file))
         connection = self._open()
         whole = False
@@ -116,7 +116,7 @@ class HttpClient:
     def _open(self) -> http.client.HTTPConnection:
         idle = self._take_idle()
         if idle is not None:
-            # Before the next request a server has nothing to say but that it hangs up.
+            # An idle connection becomes readable only when the server closes it.
             poll = select.poll()
             poll.register(idle.sock, select.POLLIN)
             if not poll.poll(0):

@@ -25,7 +25,7 @@ def install_units(
     ] = None,
     user: Annotated[bool, typer.Option("--user", help="A service of your own, by `systemctl --user`.")] = False,
 ) -> None:
-    """Write systemd units with the paths of this installation, and what they need. A configuration stays."""
+    """Write systemd units for this installation, and the files they need. An existing configuration is kept."""
     if unknown := sorted(set(role or ()) - set(ROLES)):
         output.fail(f"--role {unknown[0]}: one of {', '.join(ROLES)}", code=output.EXIT_USAGE)
     output.run(lambda: _install(config, role or [], own=user))

@@ -1,4 +1,4 @@
-"""JSON that a command line takes: written there, in a file as `@FILE`, or on standard input as `-`."""
+"""JSON arguments: given inline, in a file as `@FILE`, or on standard input as `-`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bettercompute.text import files
 
 
 def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False) -> Any:
-    """Return the JSON object that `text` means, with `null` also None; end with a sentence about `name` otherwise."""
+    """Parse a JSON object, or None if `null` allows it. Otherwise exit with an error that mentions `name`."""
     try:
         value = files.parse_json(_content(text, limit_bytes=limit_bytes))
     except OSError as error:

@@ -23,6 +23,6 @@ def key_folder(config: Path | None, folder: Path | None) -> KeyFolder:
 
 
 def same_options(config: Path | None, folder: Path | None = None) -> str:
-    """Return the options by which the next command finds the same keys, as they are written after it."""
+    """Return the options that a suggested next command needs to find the same keys."""
     given = (("--config", config), ("--dir", folder))
     return "".join(f" {name} {shlex.quote(str(value))}" for name, value in given if value is not None)

@@ -1,6 +1,6 @@
 """A group of commands that imports the module of a command only when that command is asked for.
 
-The imports of all commands together take longer than most commands work.
+Importing all commands takes longer than most commands take to run.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ WHOLE = 1_000  # characters: more than any sentence has
 # Any: typer brings its own click, whose classes have no public name.
 
 
-class _LateCommands(Mapping[str, Any]):
-    """The commands of a group by their names; each is made when it is first looked up."""
+class _LazyCommands(Mapping[str, Any]):
+    """A group's commands by name. Each is built on first lookup."""
 
     def __init__(self, table: Mapping[str, Late]) -> None:
         self._table = table
@@ -54,7 +54,7 @@ class CommandGroup(TyperGroup):
         """Return the name and the first sentence of each command."""
         return [(name, one.get_short_help_str(WHOLE)) for name, one in self.commands.items() if not one.hidden]
 
-    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer calls it so
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
         """Write the list of commands into the help."""
         with formatter.section("Commands"):
             formatter.write_dl(self.summaries())
@@ -78,7 +78,7 @@ def late_group(table: Mapping[str, Late]) -> type[TyperGroup]:
 
     class LateGroup(CommandGroup):
         def __init__(self, **options: Any) -> None:
-            super().__init__(**{**options, "commands": _LateCommands(table)})
+            super().__init__(**{**options, "commands": _LazyCommands(table)})
 
         def summaries(self) -> list[tuple[str, str]]:
             return [(name, late.summary) for name, late in table.items()]
@@ -94,7 +94,7 @@ class _ListedCommand(TyperCommand):
 
     def __init__(self, light: LightCommand) -> None:
         self._light = light
-        # Private of argparse, which tells a parser's options no other way.
+        # argparse has no public way to list a parser's options.
         actions = light.parser()._actions  # noqa: SLF001 - as above
         arguments = [
             TyperArgument(

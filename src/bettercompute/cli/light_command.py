@@ -38,7 +38,7 @@ class Rest(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """An argument of a command, for its help and for the sentence that misses it."""
+    """A positional argument, as shown in the help and in the error when it is missing."""
 
     name: str
     help: str
@@ -58,7 +58,7 @@ class LightCommand:
     """Takes the options, with all arguments in `words`, and returns the exit code."""
     rest: Rest = Rest.OURS
     failed_exit_code: int | None = None
-    """The exit code of every failure of ours. None: the usual ones."""
+    """The exit code for all failures of the CLI itself. None: the usual codes."""
 
     def parser(self) -> PlainParser:
         """Return the parser of its options."""
@@ -74,7 +74,7 @@ class LightCommand:
         _open_closed_streams()
         replace_missing_letters()
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            # Ctrl-C ends it as it ends other programs: a shell's loop around it stops too.
+            # Let SIGINT kill the process, so that Ctrl-C also stops a surrounding shell loop.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
         try:
             choose_ca_file(options.ca_file)
@@ -91,7 +91,7 @@ class LightCommand:
             return self.failed_exit_code or EXIT_USAGE
 
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
-        """Return the options, or end with a sentence about what is wrong. `help` says that only the help is wanted."""
+        """Return the options, or exit with a usage error. `help` is set if the user only asked for help."""
         parser = self.parser()
         parser.add_argument("--help", "-h", action="store_true")
         if self.rest is not Rest.OURS:
@@ -114,7 +114,7 @@ class LightCommand:
 
 
 def say(sentence: str) -> None:
-    """Print a sentence on standard error, without anything that a terminal would obey."""
+    """Print a message on standard error, without control characters."""
     sys.stderr.write(one_line(redacted(sentence)) + "\n")
     sys.stderr.flush()
 
@@ -125,10 +125,10 @@ def say_error(sentence: str) -> None:
 
 
 def end_by_signal(number: signal.Signals) -> NoReturn:
-    """End this process as the signal ends a program that does not handle it: the parent sees why."""
+    """Terminate by the signal's default action, so that the parent sees the cause."""
     signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
-    # A signal that is blocked here would not arrive.
+    # Reached only if the signal is blocked.
     os._exit(128 + number)
 
 

@@ -1,7 +1,7 @@
-"""What running commands write, as it comes: a line for each line, with the node's name before it; and a bar.
+"""Show the live output of running commands, each line prefixed with its node's name, and a progress bar.
 
-What a node writes is shown, never obeyed: control characters are replaced, so that no output moves the cursor or
-takes another node's name.
+Node output is untrusted. Control characters are replaced, so that it cannot move the cursor or impersonate another
+node.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.errors import Unavailable
 
-# One request asks for so many; those that began first are shown, and others as these end.
+# Commands per request. The earliest are followed first, and others take their place as they finish.
 FOLLOWED_MAX = 100
-# A line that does not end is cut here: a node's output is bounded as a whole, a terminal's patience is not.
+# An unterminated line is cut at this length, rather than held back until the node's output limit.
 LINE_CHARACTERS_MAX = 4_096
 COLOURS = ("cyan", "magenta", "yellow", "blue", "green")
 
 
 class _Followed:
-    """One command's output up to where it was shown."""
+    """The read position in one command's output."""
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -35,7 +35,7 @@ class _Followed:
         self._line = ""
 
     def lines(self, data: bytes, *, final: bool = False) -> list[str]:
-        """Return the lines that are whole now."""
+        """Return the lines that are complete now."""
         *whole, self._line = (self._line + self._decoder.decode(data, final)).split("\n")
         if self._line and (final or len(self._line) > LINE_CHARACTERS_MAX):
             whole, self._line = [*whole, self._line], ""
@@ -46,7 +46,7 @@ class Live(Protocol):
     """Shows what the commands of a run write while they run."""
 
     def show(self, batch_id: str, waiting: Mapping[str, str]) -> None:
-        """Print what is new of the commands that have not been seen to end."""
+        """Print the new output of the commands that are not known to have finished."""
         ...
 
     def end(self, command_id: str) -> None:
@@ -62,7 +62,7 @@ class LiveOutput:
         self._followed: dict[str, _Followed] = {}
 
     def show(self, batch_id: str, waiting: Mapping[str, str]) -> None:
-        """Print what is new of the commands that have not been seen to end. An API that is away is asked later."""
+        """Print the new output of unfinished commands. If the API is unreachable, a later call catches up."""
         for command_id, node_id in islice(waiting.items(), FOLLOWED_MAX):
             self._followed.setdefault(command_id, _Followed(node_id))
         path = path_of("batches", batch_id, "output")
@@ -78,7 +78,7 @@ class LiveOutput:
                 return
 
     def end(self, command_id: str) -> None:
-        """Print the rest of a command's output: what stands without a line's end."""
+        """Print the rest of a command's output, including an unterminated last line."""
         followed = self._followed.pop(command_id, None)
         if followed is not None:
             self._print(followed, followed.lines(b"", final=True))
@@ -107,7 +107,7 @@ class LiveOutput:
 
 
 def describe_progress(progress: dict[str, Any] | None) -> str:
-    """Return what a command is doing in a few words, in steps of a tenth."""
+    """Describe a command's progress briefly, in steps of 10%."""
     if not progress:
         return ""
     done, total = int(progress.get("done", 0)), int(progress.get("total", 0))
@@ -130,7 +130,7 @@ class Progress:
             TimeElapsedColumn(),
             console=output.error_console.rich,
             disable=quiet or not sys.stderr.isatty(),
-            # What goes into a pipe stays out of the bar's way by itself.
+            # Piped output does not interfere with the bar.
             redirect_stdout=sys.stdout.isatty(),
             transient=True,
         )
@@ -144,7 +144,7 @@ class Progress:
         self._bar.stop()
 
     def __call__(self, node_id: str, state: str) -> None:
-        """Count one end."""
+        """Count one finished command."""
         self._bar.advance(self._task)
         if self._lines and self._bar.disable:
             output.note(f"{node_id}: {state}")

@@ -25,16 +25,17 @@ from bettercompute.cli.times import parse_past
 from bettercompute.errors import BetterComputeError
 from bettercompute.system import system_world
 
-# As often as a node sends the output of a command.
+# Matches the interval at which nodes send output.
 POLL_S = 0.5
 # How long the command may wait for its turn on a connected node, and after which time the reason is printed.
 ANSWER_MS = 60_000
 REASON_AFTER_S = 3.0
 NODE_EVERY_S = 5.0
 READ_MS = 5 * 60_000
-# A node runs two bulk commands at once. This process may die without cancelling its own, so that has an end.
+# A node runs only two bulk commands at once. The command needs a timeout in case this process dies without cancelling
+# it.
 FOLLOW_MS = 2 * 3_600_000
-# As `journalctl --follow` begins.
+# The same default as `journalctl --follow`.
 FOLLOWED_LINES = 10
 
 
@@ -89,7 +90,7 @@ def logs(
 
 def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
     """Run the command, print its output as it comes, and return the command as it ended."""
-    # An interrupted request may have made the command: asked again under this key, the API says which one.
+    # An interrupted request may have created the command. Repeating it with this key returns the command's id.
     key, command_id, ended = system_world().ids.uuid7(), "", False
     try:
         made = client.post("/v1/commands", body, idempotency_key=key)
@@ -102,7 +103,7 @@ def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
                 lambda: client.get(path_of("commands", command_id)), until=time.monotonic() + RESTART_S
             )
             ended = command["state"] in TERMINAL
-            # The output is stored before the end of the command is.
+            # All output is stored before the command is marked as finished.
             printed.print_new(final=ended)
             if ended:
                 return command
@@ -114,7 +115,7 @@ def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
 
 
 class _Silence:
-    """Says why no lines come: the command waits for its turn, or the node is away. Each is said once."""
+    """Explains why there is no output: the command is queued, or the node is offline. Prints each reason once."""
 
     def __init__(self, client: ApiClient, node_id: str, command_id: str) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""Many node names in little space, and back: `web-[1-40,42]`, as pdsh, Slurm and ClusterShell write them."""
+"""Fold and expand ranges of node names, such as `web-[1-40,42]`, as pdsh, Slurm and ClusterShell do."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 
 # Two names are easier to read than a range.
 FOLDED_MIN = 3
-# More than one run takes.
+# More nodes than one run accepts.
 RANGE_MAX = 100_000
 
-# The last number of a host's own name: that of its domain is the same for all.
+# Matches the last number before the first dot. Numbers in the domain are the same for all hosts.
 _NUMBERED = re.compile(r"([^.]*?)(\d{1,18})([^\d.]*(?:\..*)?)", re.ASCII | re.DOTALL)
 _WORD = re.compile(r"(?:[^\s,\[]|\[[^\]]*\]?)+")
 _RANGES = re.compile(r"([^\[]*)\[([\d,\s-]+)\](.*)", re.ASCII | re.DOTALL)
@@ -18,7 +18,7 @@ _RANGE = re.compile(r"\s*(\d{1,18})\s*(?:-\s*(\d{1,18})\s*)?", re.ASCII)
 
 
 def fold(names: Iterable[str]) -> str:
-    """Return the names in their order, those that differ in one number together."""
+    """Return the names in order, folding those that differ in one number into a range."""
     alike: dict[tuple[str, str], list[str]] = {}
     for name in sorted(set(names)):
         found = _NUMBERED.fullmatch(name)
@@ -45,9 +45,9 @@ def _ranges(numbers: list[str]) -> Iterator[str]:
 
 
 def unfold(text: str) -> list[str]:
-    """Return the names in a text: separated by commas or spaces, those with ranges one by one.
+    """Split a text at commas or spaces into names, and expand ranges.
 
-    Raises `ValueError` with a sentence for a range that cannot be meant.
+    Raises `ValueError` for an invalid range.
     """
     return [name for word in _WORD.findall(text) for name in _names(word)]
 

@@ -1,4 +1,4 @@
-"""What both commands print: tables for people, JSON lines for programs, one sentence and an exit code for a failure.
+"""Output of both commands: tables for people, JSON lines for programs, one sentence and an exit code for a failure.
 
 Standard output carries results only; progress and failures go to standard error, so that `--json | jq` always works.
 """
@@ -16,20 +16,20 @@ from typing import Any, NoReturn, TypeVar, cast
 
 import typer
 
-from bettercompute.cli.exit_codes import EXIT_FAILED as EXIT_FAILED  # noqa: PLC0414 - commands end with them
+from bettercompute.cli.exit_codes import EXIT_FAILED as EXIT_FAILED  # noqa: PLC0414 - re-exported for commands
 from bettercompute.cli.exit_codes import EXIT_SOFTWARE as EXIT_SOFTWARE  # noqa: PLC0414 - as above
 from bettercompute.cli.exit_codes import EXIT_UNAVAILABLE as EXIT_UNAVAILABLE  # noqa: PLC0414 - as above
 from bettercompute.cli.exit_codes import EXIT_USAGE as EXIT_USAGE  # noqa: PLC0414 - as above
 from bettercompute.cli.exit_codes import exit_code_of
 from bettercompute.cli.tables import Column, Table
-from bettercompute.cli.tables import one_line as one_line  # noqa: PLC0414 - part of what is printed with
+from bettercompute.cli.tables import one_line as one_line  # noqa: PLC0414 - re-exported for commands
 from bettercompute.cli.tables import printable as printable  # noqa: PLC0414 - as above
 from bettercompute.cli.terminal import Terminal
 from bettercompute.errors import BetterComputeError, Bug
 from bettercompute.text.redaction import redacted
 from bettercompute.text.terminal import json_line, replace_missing_letters
 
-# A name that only a field has, or the word that a sentence begins with.
+# Matches a field name: a word in snake_case, or the subject of a clause such as "limit is ...".
 _FIELD = re.compile(r"\b[a-z]+(?:_[a-z]+)+\b|(?:^|(?<=; ))[a-z]+(?= is )")
 _MILLISECONDS = re.compile(r"\b\d+ \((\d+(?:ms|[smhd]))\)")
 
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 
 def on_terminal() -> bool:
-    """Say whether people read standard output; FORCE_COLOR asks for colours and changes nothing else."""
+    """Return whether standard output is a terminal. FORCE_COLOR affects only colours."""
     return sys.stdout.isatty()
 
 
@@ -47,7 +47,7 @@ error_console = Terminal(stderr=True)
 
 def guard(program: Callable[[], object]) -> None:
     """Run a command line. If its output cannot be written (a full disk, a closed pipe), say so, or at least exit."""
-    if sys.stdout is None:  # closed by the caller, who wants none
+    if sys.stdout is None:  # the caller closed it and wants no output
         sys.stdout = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115 - until the process ends
     replace_missing_letters()
     try:
@@ -61,7 +61,7 @@ def guard(program: Callable[[], object]) -> None:
         _print_error(error.message)
         sys.exit(exit_code_of(error))
     except OSError as error:
-        # What is buffered would fail again at the very end, and Python would say so.
+        # Otherwise the flush at exit would fail again, and Python would print an error.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if error.errno != errno.EPIPE:
             sys.stderr.write(f"error: the results cannot be written: {error.strerror or error}\n")
@@ -84,7 +84,7 @@ def print_table(
 ) -> None:
     """Print a table on standard output: as much as fits a terminal, or, where it is piped, all of it with tabs.
 
-    `order` names the columns as they matter to people; `wide` shows a terminal all of them. `empty` is the sentence
+    `order` lists the columns by importance. `wide` shows all of them, even on a terminal. `empty` is the sentence
     printed on standard error when there is nothing to list.
     """
     table, rest = Table(columns, order=order), iter(rows)
@@ -102,14 +102,14 @@ def print_table(
 
 
 def print_facts(facts: Mapping[str, object], *, title: str = "") -> None:
-    """Print `name  value` lines of one thing, leaving out what is None or empty; with a title, as a section of it."""
+    """Print `name  value` lines, skipping None and empty values. With a title, print them as a section."""
     shown = {name: str(value) for name, value in facts.items() if value not in (None, "", [], {})}
     if title and shown:
         console.print(f"\n{title}", style="bold", markup=False)
     width = max((len(name) for name in shown), default=0)
     indent = "  " * bool(title)
     for name, value in shown.items():
-        # Every line of a value is indented: none passes for another fact.
+        # Indent every line of a value, so that it cannot pose as another field.
         lines = f"\n{indent}{'':<{width}}  ".join(value.splitlines())
         console.print(f"{indent}{name:<{width}}  {lines}", markup=False)
 
@@ -120,14 +120,14 @@ def counted(count: int, thing: str) -> str:
 
 
 def each(items: Iterable[T]) -> Iterator[T]:
-    """Yield what comes page by page; a failure on the way ends the command as `run` ends it."""
+    """Yield the items of a paged listing. Errors end the command, as in `run`."""
     waiting, end = iter(items), object()
     while (item := run(lambda: next(waiting, end))) is not end:
         yield cast("T", item)
 
 
 def print_output(text: str) -> None:
-    """Print what a program wrote: to a terminal as text only, elsewhere as it is."""
+    """Print a program's output: without control characters on a terminal, otherwise unchanged."""
     if on_terminal():
         console.print(text, end="", markup=False)
         return
@@ -158,7 +158,7 @@ def run(action: Callable[[], T]) -> T:
     except BetterComputeError as error:
         fail(_in_options(error.message), code=exit_code_of(error))
     except OSError as error:
-        # What the machine refuses is for the user to change: a path, a permission, a full disk.
+        # The user must fix OS errors: a wrong path, a missing permission, a full disk.
         where = f"{error.filename}: " if error.filename else ""
         fail(f"{where}{error.strerror or error}", code=EXIT_USAGE)
     except KeyboardInterrupt:
@@ -166,7 +166,7 @@ def run(action: Callable[[], T]) -> T:
 
 
 def _in_options(sentence: str) -> str:
-    """Return what the API says of a request's field as said of the option that the user has written for it."""
+    """Replace the request field names in an API error with the options that the user typed."""
     written = {argument.partition("=")[0] for argument in sys.argv[1:] if argument.startswith("--")}
     durations = False
 

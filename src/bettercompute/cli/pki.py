@@ -86,5 +86,5 @@ def issue_gateway(
     if bundle is not None:
         output.note(f"copy {bundle.folder} to the gateway's host as its key folder ([pki] dir)")
     elif not json:
-        # A folder that --dir named is the configuration's only if its [pki] dir says so.
+        # `serve` uses a folder given by --dir only if [pki] dir in the configuration names it.
         output.note(f"next: better-compute serve{same_options(config)}")

@@ -1,4 +1,4 @@
-"""The standard library's parser of command lines, with errors that name the likely word in place of the whole usage."""
+"""An argparse parser whose errors suggest the likely word instead of printing the whole usage."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _REWORDED: Final = (
 
 
 class PlainParser(argparse.ArgumentParser):
-    """Ends with one sentence. A command's parser is in its `parser` default, so that it knows its own options."""
+    """Exits with one-sentence errors. Each subcommand stores its parser in the `parser` default, for suggestions."""
 
     usage_exit_code = EXIT_USAGE
 
     def parse_all(self, arguments: list[str]) -> argparse.Namespace:
-        """Return the options, or end with a sentence about the first word that no command or option takes."""
+        """Return the options, or exit with an error about the first unrecognized argument."""
         options, rest = self.parse_known_args(arguments)
         if rest:
             parser = getattr(options, "parser", self)
@@ -33,7 +33,7 @@ class PlainParser(argparse.ArgumentParser):
         return options
 
     def unknown(self, word: str) -> str:
-        """Return what is wrong with a word that is left over."""
+        """Return the error message for an unrecognized argument."""
         if not word.startswith("-"):
             return f"{word} is more than it takes; `{self.prog} --help` shows how it is used"
         names = [name for action in self._actions for name in action.option_strings]
@@ -42,7 +42,7 @@ class PlainParser(argparse.ArgumentParser):
         return f"there is no option {word}: {cure}"
 
     def error(self, message: str) -> NoReturn:
-        """End with a sentence about a wrong command line."""
+        """Exit with a one-sentence usage error."""
         for pattern, words in _REWORDED:
             message = pattern.sub(words, message)
         choice = _CHOICE.search(message)

@@ -1,4 +1,4 @@
-"""Which API the command line asks, and by which token: from options, the environment, and a file that keeps them.
+"""Find the API's address and token in the options, the environment and the profile file.
 
 The file is `better-compute/profile.toml` under the XDG configuration folder, with the keys `api`, `token` and
 `ca_file`.
@@ -18,7 +18,7 @@ from bettercompute.text import files, spelling
 
 KEYS: Final = ("api", "token", "ca_file")
 _AROUND: Final = " \t\r\n'\""
-# What people call them, where that is not near to it.
+# Common wrong names for the keys, too different for fuzzy matching.
 _OTHER_NAMES: Final[Mapping[str, str]] = {
     "address": "api",
     "url": "api",
@@ -36,23 +36,23 @@ _OTHER_NAMES: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Where the API is, and what its requests carry; an empty token: nothing."""
+    """The API's address and credentials. An empty token is not sent."""
 
     address: str
     token: str
     ca_file: Path | None = None
-    """Authorities that its certificate may come from; None: this machine's."""
+    """The CAs that verify the API's certificate. None: the system's CAs."""
 
 
 def find(variables: Mapping[str, str], *, api: str | None) -> Access:
-    """Return the address of `api`, the environment or the file, and the token of the environment or the file.
+    """Take the address from `api`, the environment or the file, and the token from the environment or the file.
 
-    Raises `Refused` where no address is named, or where the file names a key wrongly by which something is missing: an
-    unknown key that nothing hangs on does no harm.
+    Raises `Refused` if there is no address. An unknown key in the file is an error only if the address or the token is
+    missing.
     """
     path = _path(variables)
     values, problem = _read(path)
-    # `docker run --env-file` keeps the quotes that stand around a value.
+    # `docker run --env-file` keeps the quotes around a value.
     address = (api or variables.get("BETTER_COMPUTE_API") or values.get("api", "")).strip(_AROUND)
     token = tokens.cleaned(variables.get("BETTER_COMPUTE_TOKEN") or values.get("token", ""))
     if problem and not (address and token):
@@ -63,7 +63,7 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
         )
     if token.startswith(tokens.JOIN_TOKEN):
         raise _refuse(f"BETTER_COMPUTE_TOKEN, or token in the profile file: {tokens.NOT_FOR_THE_API}")
-    # From the profile's own folder: a command may run in any.
+    # The path is relative to the profile's folder, not to the working directory.
     try:
         ca_file = path.parent / Path(values["ca_file"]).expanduser() if values.get("ca_file") else None
     except RuntimeError:
@@ -77,7 +77,7 @@ def _path(variables: Mapping[str, str]) -> Path:
 
 
 def _read(path: Path) -> tuple[dict[str, str], str]:
-    """Return what the file says, and what is wrong with its name or a key of it."""
+    """Return the file's values, and any problem with its name or its keys."""
     try:
         found = files.parse_toml(files.read(path))
     except FileNotFoundError:

@@ -1,7 +1,7 @@
-"""Commands that end with the words of a program: `script web-7 -- df -h`.
+"""Commands that end with a program and its arguments: `script web-7 -- df -h`.
 
-What stands after `--` reaches the program unchanged. The parser never sees it, so that it cannot take a program's
-option for its own, nor the program's name for a node.
+Everything after `--` reaches the program unchanged. The parser never sees it, so that it cannot take a program's option
+for its own, nor the program's name for a node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class ProgramCommand(TyperCommand):
     # Any: typer brings its own click, whose classes have no public name.
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse what stands before `--`."""
+        """Parse the arguments before `--`."""
         place = args.index("--") if "--" in args else len(args)
         ctx.meta[_KEY] = args[place + 1 :]
         return super().parse_args(ctx, args[:place])

@@ -1,4 +1,4 @@
-"""`nodes provision`: make the key here, have its request signed, write what `bcd node` imports."""
+"""`nodes provision`: generate a key locally, request its certificate, and write the folder that `bcd node` imports."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def write_identity(
 ) -> dict[str, Any]:
     """Write `node.pem`, `node.key`, `serving-ca.pem`, `trust-bundle.bin` and `identity.json` into `out`.
 
-    The key is written before it is asked for, so that a lost answer can be asked for again. Raises `Refused` when the
-    folder holds something else, or the API refuses.
+    The key is written before the request is sent, so that the request can be repeated if the response is lost. Raises
+    `Refused` when the folder holds something else, or the API refuses.
     """
     disk = LocalFiles()
     try:

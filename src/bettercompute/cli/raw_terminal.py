@@ -1,7 +1,7 @@
-"""The terminal around `exec -t`: it passes every key on, and is afterwards as it was before.
+"""Put the local terminal into raw mode for `exec -t`, and restore it afterwards.
 
-That holds for its modes in the kernel, and for what a program on the node has switched on in the window itself: after
-a lost connection `vim` has no chance to leave its screen or to show the cursor again.
+This restores both the kernel's terminal settings and the emulator modes that the remote program has set: after a lost
+connection `vim` has no chance to leave its screen or to show the cursor again.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _ENDING_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.S
 # A program sets and resets private modes of the window by sequences such as `ESC [ ? 1049 h`.
 _MODES: Final = re.compile(rb"\x1b\[\?([\d;]+)([hl])")
 _SEQUENCE_BYTES_MAX: Final = 32
-# The mode, the final letter that it has at a shell's prompt, and what restores that.
+# For each mode: its final letter (set or reset) at a shell prompt, and the sequence that restores it.
 _AT_PROMPT: Final = {
     b"1": (b"l", b"\x1b[?1l\x1b>"),  # cursor keys, and the number pad with them
-    b"7": (b"h", b"\x1b[?7h"),  # long lines go on in the next one
+    b"7": (b"h", b"\x1b[?7h"),  # line wrapping
     b"25": (b"h", b"\x1b[?25h"),  # the cursor is shown
     **{
         mode: (b"l", b"\x1b[?" + mode + b"l")
-        # The mouse, the focus, the second screen, and marks around what is pasted.
+        # Mouse reporting, focus events, the alternate screen and bracketed paste.
         for mode in (
             b"9",
             b"1000",
@@ -57,7 +57,7 @@ class WindowModes:
         self._rest = b""
 
     def watch(self, output: memoryview) -> None:
-        """Look through output, in pieces that may end within a sequence."""
+        """Scan a chunk of output. It may end in the middle of an escape sequence."""
         text = self._rest + bytes(output)
         for found in _MODES.finditer(text):
             for mode in found[1].split(b";"):
@@ -70,22 +70,22 @@ class WindowModes:
         self._rest = text[start:] if start >= 0 else b""
 
     def restoring(self) -> bytes:
-        """Return what takes all changes back, the last one first."""
+        """Return the sequences that undo all changes, in reverse order."""
         return b"".join(reversed(self._changed.values()))
 
 
 class LeftTunnel(Unavailable):
-    """The user has left by the keys Enter ~ ."""
+    """The user disconnected by typing Enter and then `~.`."""
 
 
 class EscapeKeys:
-    """Finds `~.` at the beginning of a line, which leaves; `~~` sends one `~`. It is so in ssh."""
+    """Handles escapes at the start of a line, as ssh does: `~.` disconnects, and `~~` sends one `~`."""
 
     def __init__(self) -> None:
         self._line_begins, self._held = True, False
 
     def filter(self, data: bytes) -> bytes:
-        """Return what is sent of what was typed. Raises `LeftTunnel`."""
+        """Return the typed bytes to send. Raises `LeftTunnel`."""
         if not self._held and b"~" not in data:
             self._line_begins = data[-1:] in {b"\r", b"\n"}
             return data
@@ -108,7 +108,7 @@ class EscapeKeys:
 
 
 class RawTerminal:
-    """Passes every key on while the block runs, also Ctrl-C. A signal that ends the process restores it first."""
+    """Forwards every key within the block, including Ctrl-C. A fatal signal restores the terminal first."""
 
     def __init__(self, keyboard: int, window: int | None) -> None:
         self._keyboard, self._window = keyboard, window
@@ -130,7 +130,7 @@ class RawTerminal:
             signal.signal(number, handler)
 
     def apply(self) -> None:
-        """Switch to raw mode, also again after the process was stopped. What was typed ahead stays."""
+        """Switch to raw mode, at the start or after a suspension. Type-ahead is kept."""
         tty.setraw(self._keyboard, termios.TCSANOW)
 
     def _restore(self) -> None:
@@ -151,7 +151,7 @@ class RawTerminal:
 
 
 def window_size() -> tuple[int, int]:
-    """Return rows and columns of the terminal around this process, or what a terminal has by default."""
+    """Return the rows and columns of this process's terminal, or the default size."""
     for descriptor in (0, 1, 2):
         try:
             size = os.get_terminal_size(descriptor)

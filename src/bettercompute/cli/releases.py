@@ -39,7 +39,7 @@ def add(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Sign a release and upload it. The same file again only gets the new signature."""
+    """Sign a release and upload it. Adding the same file again only replaces its signature."""
     client = output.run(lambda: ApiClient.from_environment(api))
     file, signature = output.run(lambda: _signed(archive, key=key))
     added = output.run(lambda: client.upload("/v1/releases", file, "application/gzip", signature=signature.hex()))
@@ -83,7 +83,7 @@ def remove(version: Annotated[str, typer.Argument(help="As `releases list` shows
 
 
 def _signed(archive: Path, *, key: Path) -> tuple[bytes, bytes]:
-    """Return the file and its signature. A file that is no release, such as the key itself, is refused here."""
+    """Return the file and its signature. A file that is not a release, such as the key itself, is refused here."""
     from bettercompute.pki import signatures
     from bettercompute.protocol.envelopes import release_input
     from bettercompute.rollouts.release_file import RELEASE_BYTES_MAX, read_release

@@ -1,7 +1,7 @@
 """`better-compute pki rotate-... --stage` and `pki trust-version`: replace a key that nodes trust, without an outage.
 
-The stage `prepare` makes the new key in the key folder; what goes to the API is public. Each stage may be asked again
-after whatever interrupted it. See docs/rotation.md.
+The stage `prepare` makes the new key in the key folder; only the public part is sent to the API. Each stage may be
+repeated after an interruption. See docs/rotation.md.
 """
 
 from __future__ import annotations
@@ -189,7 +189,7 @@ def _rotate(
 def run_stage(
     client: ApiClient, folder: KeyFolder, purpose: Purpose, stage: StageName, *, excepted: Sequence[str] = ()
 ) -> Any:
-    """Do what a stage asks of the key folder and of the API; return the API's answer."""
+    """Carry out a stage in the key folder and through the API. Return the API's response."""
     match stage:
         case StageName.PREPARE:
             return _prepare(client, folder, purpose)
@@ -229,7 +229,7 @@ def _retire(client: ApiClient, folder: KeyFolder, purpose: Purpose, excepted: Se
 
 
 def _catch_up(client: ApiClient, folder: KeyFolder, purpose: Purpose) -> None:
-    """Finish the renaming of a switch whose command was interrupted, or was run elsewhere."""
+    """Finish renaming the key files after a switch that was interrupted, or was run elsewhere."""
     from bettercompute.services import rotation_files
 
     prepared = rotation_files.next_key_sha256(folder, purpose)

@@ -1,7 +1,7 @@
-"""`better-compute run`: have something done on nodes, all at once or a few at a time, and wait for every end.
+"""`better-compute run`: run a command on nodes, all at once or a few at a time, and wait for the results.
 
-The control plane leads a run over a few nodes at a time as a rollout. One of the first release has none: then this
-command line leads it, by the steps of `batch_run`.
+The control plane drives a rolling run as a rollout. A control plane of the first release has no rollouts, so the CLI
+then drives the run itself with `batch_run`.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ from bettercompute.protocol.statuses import Status
 from bettercompute.system import system_world
 
 PAYLOAD_BYTES_MAX = 1 << 20
-# How long one request lets the API wait for news; with live output, how old that may be.
+# The long-poll timeout, and the shorter one that keeps live output fresh.
 WAIT_MS = 10_000
 LIVE_WAIT_MS = 500
-# While people are to approve the run, how often it is asked whether they have.
+# The poll interval while the run awaits approval.
 APPROVAL_WAIT_MS = 2_000
 NAMED_MAX = 10
 # The reason with which the API refuses a path that it does not have.
@@ -72,7 +72,7 @@ class RunOptions:
 
     @property
     def is_rollout(self) -> bool:
-        """Say whether the nodes are not all asked at once."""
+        """Return whether the run needs a rollout, rather than starting all nodes at once."""
         return any(option is not None for option in (self.max_concurrency, self.canary, self.soak, self.window))
 
     @property
@@ -83,16 +83,16 @@ class RunOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Begun:
-    """A run whose commands were made, or the first of them."""
+    """A started run: all its commands exist, or at least the first ones."""
 
     client: ApiClient
     body: dict[str, Any]
-    """Of the requests that make commands on further nodes."""
+    """The request body that creates commands for further nodes."""
     state: Run
     rolling: Rolling | None = None
-    """How this command line leads the run. None: all commands are made."""
+    """The limits, if the CLI drives the run. None: all commands already exist."""
     rollout: dict[str, Any] | None = None
-    """The rollout as which the control plane leads the run."""
+    """The rollout, if the control plane drives the run."""
 
 
 def run(
@@ -118,7 +118,7 @@ def run(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Run a command on nodes and wait for every end. Exit code 0 only if all succeeded."""
+    """Run a command on nodes and wait for all results. Exit code 0 only if all succeeded."""
     wanted = RunOptions(
         node=node,
         selector=selector,
@@ -147,7 +147,7 @@ def run(
 
 
 def request_body(wanted: RunOptions) -> dict[str, Any]:
-    """Return a request for a run without its kind and payload, or end with a sentence about the option in the way."""
+    """Return the request for a run, without kind and payload. Exits with an error for an invalid option."""
     try:
         node = [name for text in wanted.node or () for name in node_names.unfold(text)]
     except ValueError as error:
@@ -172,9 +172,9 @@ def request_body(wanted: RunOptions) -> dict[str, Any]:
 
 
 def begin(body: dict[str, Any], wanted: RunOptions, *, api: str | None, says_who_is_away: bool = True) -> Begun | None:
-    """Make the commands of a run, or a rollout, after the questions that it needs. None: there is nothing to wait for.
+    """Create a run's commands or a rollout, after any confirmation. Return None if there is nothing to wait for.
 
-    Raises `typer.Exit` after a sentence about what is wrong.
+    Prints the error and raises `typer.Exit` on failure.
     """
     client = output.run(lambda: ApiClient.from_environment(api))
     if wanted.dry_run:
@@ -182,11 +182,11 @@ def begin(body: dict[str, Any], wanted: RunOptions, *, api: str | None, says_who
         return None
     if len(body.get("nodes", ())) != 1 and confirmation.is_asked(yes=wanted.yes):
         preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
-        # Where approvers must sign, nothing is sent before they have seen it.
+        # A run that needs approval needs no prompt: approvers review it before anything is sent.
         if preview.get("destructive") and not preview["approvals_required"]:
             nodes = [item["node_id"] for item in preview["nodes"]]
             confirmation.confirm_nodes(f"{preview['kind']} interrupts {len(nodes)} nodes: {_some(nodes)}", len(nodes))
-            # Those that were shown, and no others that match meanwhile.
+            # Run on the nodes that were shown, even if more match by now.
             body = _without(body, "all", "selector") | {"nodes": nodes}
     if body.get("not_before_ms"):
         output.note(_later_sentence(body["not_before_ms"]))
@@ -207,7 +207,7 @@ def begin(body: dict[str, Any], wanted: RunOptions, *, api: str | None, says_who
 
 
 def begin_rollout(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -> dict[str, Any]:
-    """Return the rollout that these options begin. Asked again after a lost answer, the API makes no second one."""
+    """Start a rollout with these options. Retrying after a lost response does not create a second one."""
     request = body | {"max_failures": wanted.max_failures or "0", "max_concurrency": wanted.max_concurrency or "100%"}
     if wanted.not_after is None:
         request = _without(request, "not_after_ms")  # its default depends on the window
@@ -223,7 +223,7 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -
 
 
 def _unless_too_old(request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the answer about a rollout. None: the control plane is of the first release, which has none."""
+    """Return the response to a rollout request, or None if the control plane is too old to have rollouts."""
     try:
         return request()
     except Refused as refusal:
@@ -247,7 +247,7 @@ def _begun(client: ApiClient, rollout: dict[str, Any], wanted: RunOptions) -> Be
 
 
 def _lead_from_here(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -> Begun:
-    """Begin a run that this command line leads."""
+    """Start a rolling run that the CLI drives itself."""
     if wanted.detach or wanted.max_concurrency is None or (wanted.canary, wanted.soak, wanted.window) != (None,) * 3:
         output.fail(
             "the control plane is of an older release, which has no rollouts: upgrade it, or use --max-concurrency "
@@ -263,7 +263,7 @@ def _lead_from_here(client: ApiClient, body: dict[str, Any], wanted: RunOptions)
     body = _without(body, "all", "selector", "nodes")
     state = Run(kind=body["kind"], not_asked=nodes)
     if preview["approvals_required"]:
-        # Approvers sign a whole: all its commands are made now, and released step by step.
+        # Approvers sign the whole batch: all its commands are made now, and released step by step.
         body["stepwise"] = True
         made = output.run(lambda: client.post("/v1/commands", body | {"nodes": nodes}))
         state.hold(made)
@@ -287,7 +287,7 @@ def resume(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Go on with a run that was paused, has halted, or lost its terminal. Exit code 0 only if all succeeded."""
+    """Resume a run that was paused, has halted, or lost its terminal. Exit code 0 only if all succeeded."""
     client = output.run(lambda: ApiClient.from_environment(api))
     limits = {"max_concurrency": max_concurrency, "max_failures": max_failures}
     path = path_of("rollouts", batch, "resume")
@@ -307,7 +307,7 @@ def resume(
 
 
 def _lead(begun: Begun, *, json: bool) -> None:
-    """Proceed to the end of a run, or as far as it goes, and tell how it ended."""
+    """Drive a run until it finishes or stops, and print the outcome."""
     client, state = begun.client, begun.state
     if begun.rollout is not None:
         _follow(client, begun.rollout, json=json)
@@ -326,7 +326,7 @@ def _lead(begun: Begun, *, json: bool) -> None:
 
 
 def _follow(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
-    """Wait for the end of a rollout, and tell how it ended."""
+    """Wait for a rollout to end, and print the outcome."""
     ended = output.run(lambda: read_end(client, follow_begun(client, rollout, quiet=json)))
     _print_commands(ended.commands, json=json)
     ended.print_rest()
@@ -343,7 +343,7 @@ def _print_commands(commands: list[dict[str, Any]], *, json: bool) -> None:
 
 
 def leave(client: ApiClient, state: Run) -> None:
-    """Say how to get back to the commands of a run that is not waited for any more: they go on."""
+    """Print how to find a run's commands after the CLI stops waiting. They keep running."""
     if state.batch_id:
         rest = stop_rest(client, state, within_s=STOP_S)
         output.note(
@@ -366,7 +366,7 @@ def print_not_asked(client: ApiClient, state: Run) -> None:
 
 
 def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> list[dict[str, Any]]:
-    """Return each command as it ended, or as it stands when its deadlines have passed and the node did not answer."""
+    """Return each command's final state, or its current state if the node did not answer by the deadlines."""
     state = Run(kind=made["kind"])
     state.add(made)
     return _proceed(Begun(client=client, body={}, state=state, rolling=None), quiet=quiet)
@@ -390,7 +390,7 @@ def proceed(
     wait_ms: int = WAIT_MS,
     on_silence: Callable[[], None] = lambda: None,
 ) -> None:
-    """Lead a run until all of its commands have ended, or cannot end any more.
+    """Drive a run until all its commands have finished or can no longer finish.
 
     `on_silence` is called when a wait of `wait_ms` brought no news.
     """

@@ -1,7 +1,7 @@
 """`better-compute script`: run a program or a script on nodes, and show what it wrote.
 
-It differs from `run` where people compare it with ssh: Ctrl-C ends the program, a node that is away is not waited for,
-and of one node that was named, output and exit code are the program's own.
+Unlike `run`, it behaves like ssh: Ctrl-C stops the program, offline nodes are not waited for, and with a single named
+node the output and exit code are the program's own.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from bettercompute.cli.script_output import (
 from bettercompute.errors import BetterComputeError
 from bettercompute.text import files
 
-# Of the 1 MiB that a command may have, the rest is for its other fields.
+# A command is limited to 1 MiB. Leave room for its other fields.
 CONTENT_BYTES_MAX: Final = (1 << 20) - (16 << 10)
-# Exit code where the program of one node did not run to its end, as ssh and `exec` have it.
+# The exit code if the program on a single node did not run to completion, as with ssh and `exec`.
 EXIT_NOT_RUN: Final = 255
-# A command that no node has taken when nothing has ended for so long is left out.
+# Once no command has finished for this long, skip those that their nodes have not accepted.
 BEGINS_WITHIN_S: Final = 10.0
-# After so long without news, the nodes that still run are named.
+# After this long without an update, print the nodes that are still running.
 STRAGGLERS_AFTER_S: Final = 30.0
-# After Ctrl-C, nodes have so long to say how their programs ended.
+# After Ctrl-C, nodes have this long to report how their programs ended.
 STOPS_WITHIN_S: Final = 15.0
 NEWS_WAIT_MS: Final = 2_000
 EXPLAINED_MAX: Final = 10
@@ -214,7 +214,7 @@ class _Following:
         self._client = begun.client
         self._state = begun.state
         self._waits = waits or begun.state.needs_approval
-        """Whether commands wait for their nodes, a time or approvers, so that none is left out."""
+        """Whether commands are expected to wait (for nodes, a start time or approval). If so, none is skipped."""
         self._left_out: dict[str, str] = {}
         self._heard_at = time.monotonic()
         self._interrupted = False
@@ -223,7 +223,7 @@ class _Following:
     def print_one(self, *, json: bool) -> int:
         """Follow the program of one node, print its output as it is, and return its exit code."""
         [command_id] = self._state.waiting
-        # Elsewhere both streams must stay apart, which they are when the program has ended.
+        # Live output merges stdout and stderr. When redirected they must stay separate, so wait for the final result.
         on_terminal = not json and sys.stdout.isatty() and sys.stderr.isatty()
         live = LiveStreams(self._client) if on_terminal else None
         self._follow(live=live, quiet=True)
@@ -288,7 +288,7 @@ class _Following:
             raise
 
     def _cancel(self) -> None:
-        """End what runs and what was not sent; nodes that do not answer in time are not waited for."""
+        """Cancel running and unsent commands. Do not wait for nodes that fail to answer in time."""
         output.note(STOPPING)
         state = self._state
         state.gives_up_at = min(state.gives_up_at, time.monotonic() + STOPS_WITHIN_S)
@@ -396,7 +396,7 @@ def _secret(text: str) -> dict[str, str]:
 
 
 def _script_text(name: str) -> str:
-    """Return a script as Linux runs it, and say what was changed of the file."""
+    """Normalize a script so that Linux can run it, and report what was changed."""
     data = _read(name, option="--file", limit_bytes=CONTENT_BYTES_MAX)
     try:
         text = files.decode(data, line_ends=False)
@@ -405,8 +405,8 @@ def _script_text(name: str) -> str:
     if not text.strip():
         output.fail(f"--file {name}: it is empty", code=output.EXIT_USAGE)
     changes = [] if text.encode() == data else ["as UTF-8 without a byte-order mark"]
-    # Linux would look for an interpreter whose name ends in a carriage return. A script that only holds such a line
-    # somewhere means it.
+    # Linux would look for an interpreter whose name ends in a carriage return. A carriage return that appears only in
+    # later lines is taken as intentional.
     if text.partition("\n")[0].endswith("\r"):
         text = text.replace("\r\n", "\n")
         changes.append("with the line ends of Linux instead of those of Windows")

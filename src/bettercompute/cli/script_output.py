@@ -1,7 +1,7 @@
-"""What programs wrote on nodes: of one node exactly as it came, of many in a report that has equal outputs once.
+"""Print program output: unchanged for one node, or as a report that groups identical outputs for many.
 
-One node's output goes through unchanged, as with ssh, so that it can be piped. In a report it is text only: nothing
-that a node wrote moves the cursor, or passes for another node's line.
+One node's output goes through unchanged, as with ssh, so that it can be piped. A report replaces control characters, so
+that a node cannot move the cursor or fake another node's line.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from bettercompute.errors import Unavailable
 
 EXIT_CODE: Final = "exit-code"
 SHELL_EXIT_CODES: Final[Mapping[str, int]] = {"no-program": 127, "not-executable": 126}
-# So many lines of output a terminal gets in all, and each output at least so many of them.
+# The total number of output lines shown on a terminal, and the minimum for each output.
 LINES_MAX: Final = 1_000
 LINES_MIN: Final = 5
 
@@ -38,7 +38,7 @@ class Stream:
 
     @property
     def text(self) -> str:
-        """The text, without what a terminal would obey."""
+        """The text without control characters."""
         return _COLOURS.sub("", self.data.decode(errors="replace"))
 
 
@@ -49,7 +49,7 @@ def stream_of(command: Mapping[str, Any], name: str) -> Stream:
 
 
 def exit_code_of(command: Mapping[str, Any]) -> int | None:
-    """Return the program's exit code, or a shell's where there was none to run; None: it did not run to its end."""
+    """Return the program's exit code, or a shell's code if it could not start. None: it did not finish."""
     if command["reason"] in SHELL_EXIT_CODES:
         return SHELL_EXIT_CODES[command["reason"]]
     if command["result"] is None or command["reason"] not in {"", EXIT_CODE}:
@@ -92,7 +92,7 @@ def _note_dropped(dropped_bytes: int, *, what: str = "") -> None:
 
 
 def with_kept_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield up to `FOLLOWED_MAX` commands; one that was cut short has no result, but its live output as `stdout`."""
+    """Yield up to `FOLLOWED_MAX` commands. An interrupted one has no result, so its live output becomes `stdout`."""
     offsets = {command["id"]: 0 for command in commands if command["result"] is None and command["state"] in TERMINAL}
     written: dict[str, Stream] = {}
     while offsets:
@@ -123,7 +123,7 @@ class LiveStreams:
         self.has_printed = False
 
     def show(self, batch_id: str, waiting: Mapping[str, str]) -> None:
-        """Print what is new. An API that is away is asked later."""
+        """Print new output. If the API is unreachable, a later call catches up."""
         for command_id in waiting:
             while True:
                 try:
@@ -143,7 +143,7 @@ class LiveStreams:
                 self.has_printed = True
 
     def end(self, command_id: str) -> None:
-        """Nothing is held back."""
+        """Do nothing: no output is buffered."""
 
 
 @dataclass(slots=True)
@@ -159,7 +159,7 @@ class Report:
 
     @property
     def succeeded(self) -> int:
-        """How many did."""
+        """The number of nodes that succeeded."""
         return len(self._endings.get("", ()))
 
     def add(self, command: Mapping[str, Any]) -> None:
@@ -174,8 +174,8 @@ class Report:
                 self._outputs.setdefault((ending, name, stream), []).append(command["node_id"])
 
     def print(self) -> None:
-        """Print the outputs, those of the most nodes first and failures last; then who failed."""
-        # Failures stand last, where people look first.
+        """Print the outputs, the most common first and failures last. Then list the failed nodes."""
+        # Failures come last, where people look first.
         ordered = sorted(self._outputs.items(), key=lambda item: (item[0][0] != "", -len(item[1]), item[1][0]))
         lines_max = max(LINES_MIN, LINES_MAX // max(1, len(ordered))) if output.on_terminal() else None
         for (ending, name, stream), node_ids in ordered:
@@ -208,5 +208,5 @@ class Report:
 
 
 def _shown(line: str) -> str:
-    """Return a line as a terminal would leave it: of what was written over itself, the last."""
+    """Return a line as a terminal would leave it: only the last version of overwritten text."""
     return output.printable(line.rstrip("\r").rpartition("\r")[2])

@@ -1,4 +1,4 @@
-"""What a script command would run, or ran, in words: for `approve` and `commands show`."""
+"""Describe a script command's payload, for `approve` and `commands show`."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ KINDS: Final = frozenset({"script.run", "script.root"})
 
 
 def describe(payload: Mapping[str, Any]) -> dict[str, str]:
-    """Return each part of the payload with all of its text. No part of it passes for a line of ours.
+    """Return each part of the payload in full, formatted so that it cannot pose as the CLI's own output.
 
-    Its lines are marked where there are several, and what a terminal would obey or hide is replaced.
+    Multi-line values get a marker on each line. Control and invisible characters are replaced.
     """
     words, script = payload.get("argv", []), payload.get("script", "")
     variables = [

@@ -21,7 +21,7 @@ VALUE_BYTES_MAX = 64 * 1024
 app = typer.Typer(no_args_is_help=True, help="Secrets that commands refer to, as secret://NAME.")
 
 
-# Further arguments are taken, because the usual error would print them, and they are probably the value.
+# Accept extra arguments, because the usual error would print them, and they are probably the secret.
 @app.command("set", context_settings={"allow_extra_args": True})
 def set_secret(
     context: typer.Context,
@@ -91,7 +91,7 @@ def reseal(api: Api = None) -> None:
 
 
 def _path(name: str) -> str:
-    """Return the route of a secret, by its name or its reference. The API judges all names that a route can carry."""
+    """Return the API path for a secret's name or reference. The API validates any name that fits in a path."""
     name = name.strip().removeprefix("secret://")
     if "/" in name or not name.strip("."):
         output.fail(
@@ -111,7 +111,7 @@ def _value(name: str, file: Path | None) -> bytes:
         value = getpass.getpass(f"value of {name}: ").encode()
     else:
         value = sys.stdin.buffer.read(VALUE_BYTES_MAX + 3)
-        # `echo` and editors end a line that is no part of a password.
+        # `echo` and editors add a newline that is not part of the password.
         value = value.removesuffix(b"\n").removesuffix(b"\r")
     if not value:
         output.fail(f"the value of {name} is empty: pipe it in, or name a --file", code=output.EXIT_USAGE)

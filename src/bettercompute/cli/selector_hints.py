@@ -1,4 +1,4 @@
-"""What a selector that means no node was probably meant to be."""
+"""Suggest a correction for a selector that matches no node."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Status
 from bettercompute.text.spelling import hint, nearest
 
-# The labels of a few hundred nodes are those of the fleet, nearly always.
+# A few hundred nodes nearly always cover all labels in the fleet.
 NODES_SEEN: Final = 500
 
 
 def post(client: ApiClient, path: str, body: dict[str, Any], *, idempotency_key: str | None = None) -> Any:
-    """Return the answer to a run. Raises `Refused` with the likely label where the selector means no node."""
+    """Post a run request. If the selector matches no node, raise `Refused` with the likely label."""
     try:
         return client.post(path, body, idempotency_key=idempotency_key)
     except Refused as refusal:
@@ -26,8 +26,8 @@ def post(client: ApiClient, path: str, body: dict[str, Any], *, idempotency_key:
 
 
 def likely_label(client: ApiClient, selector: str) -> str:
-    """Return a clause about the first label or value of a selector that no node has; empty: each is there."""
-    # Late: cryptography comes with it, and few commands need it.
+    """Return a hint about the selector's first label or value that no node has, or "" if all exist."""
+    # Imported lazily: it pulls in cryptography, which few commands need.
     from bettercompute.delivery import selectors
 
     page = client.get("/v1/nodes", limit=NODES_SEEN)
@@ -45,7 +45,7 @@ def likely_label(client: ApiClient, selector: str) -> str:
         name, known, what = (wanted.values or ("",))[0], sorted(held), f"values of {wanted.key}"
         if not held:
             name, known, what = wanted.key, sorted(values), "labels"
-        # Of a part of the fleet it cannot be said what there is not.
+        # A sample of the fleet cannot prove that a label does not exist.
         if page["next"] is None or nearest(name, known):
             return hint(name, known, what=what)
     return ""

@@ -52,7 +52,7 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     config = load(config_path)
     configure(level=log_level)
     if needs_service_keys(roles, config):
-        # Before the database is created, so that the next command is named at once.
+        # Check the keys before creating the database, so that the user learns at once which command to run.
         shown = Role.GATEWAY in roles or not config.gateway.advertise_url
         check_installation(KeyFolder(config.pki_path), with_gateway=shown, options=same_options(config_path))
     structlog.get_logger("bettercompute.server").info(

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 
 
 def interrupt_by_signals() -> None:
-    """Let each of the signals end the command as Ctrl-C does, so that what was begun is removed."""
+    """Make each stop signal act like Ctrl-C, so that cleanup runs."""
     for number in _signals():
         signal.signal(number, signal.default_int_handler)
 
 
 def stop_event() -> asyncio.Event:
-    """Return what the first of the signals sets, for a command with an event loop that ends in order."""
+    """Return an event that the first stop signal sets, for the graceful shutdown of an async command."""
     stop = asyncio.Event()
     for number in _signals():
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -24,14 +24,14 @@ def stop_event() -> asyncio.Event:
 
 
 def _signals() -> list[signal.Signals]:
-    # Under nohup the end of the terminal is ignored, and stays so.
+    # Under nohup SIGHUP is ignored. Keep it that way.
     hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
     return [signal.SIGINT, signal.SIGTERM, *hangup]
 
 
 @contextlib.contextmanager
 def termination_interrupts() -> Iterator[None]:
-    """Let SIGTERM do what Ctrl-C does within the block. Other threads than the main one cannot set that."""
+    """Make SIGTERM act like Ctrl-C within the block. This works only in the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

@@ -1,4 +1,4 @@
-"""`better-compute spec`: what is desired of a node, how far the node is, and what changed from when to when.
+"""`better-compute spec`: get, set and compare a node's desired state, and show its progress.
 
 See docs/desired-state.md.
 """
@@ -30,7 +30,7 @@ Generation = Annotated[int | None, typer.Option(min=1, help="An older generation
 
 @app.command("get")
 def get(node_id: str, generation: Generation = None, api: Api = None, json: Json = False) -> None:
-    """Show the desired state of a node, and how far each section is."""
+    """Show the desired state of a node, and the status of each section."""
     shown = output.run(lambda: ApiClient.from_environment(api).get(_path(node_id), generation=generation))
     if json:
         output.print_json(shown)
@@ -180,7 +180,7 @@ def _named(side: dict[str, Any]) -> str:
 
 
 def _wait(client: ApiClient, node_id: str, generation: int, *, timeout_s: float) -> dict[str, Any]:
-    """Return how the node stands once this generation is settled there, or when the time is over."""
+    """Wait until this generation has settled on the node or the time is up, and return the node's status."""
     deadline = time.monotonic() + timeout_s
     while True:
         shown: dict[str, Any] = client.get(_path(node_id))

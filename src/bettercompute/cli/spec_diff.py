@@ -27,7 +27,7 @@ class SpecChange:
 
 
 def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[SpecChange]:
-    """Return what differs, in the order of the paths; entries of lists are compared by their place."""
+    """Return the differences, in the order of the paths; entries of lists are compared by index."""
     return list(_compare("", before, after))
 
 

@@ -1,6 +1,6 @@
-"""`better-compute ssh`: the SSH of this machine, through a tunnel to a node's SSH server.
+"""`better-compute ssh`: run the local ssh client through a tunnel to a node's SSH server.
 
-The host key is kept under the node's id, so that neither a new address nor another machine's old one matters.
+The host key is stored under the node's id, so changed or reused addresses do not matter.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from bettercompute.protocol.tunnel_requests import SshRequest
 from bettercompute.session.tunnels import FAILED_EXIT_CODE, TunnelReason
 
 SUFFIX: Final = ".bc"
-"""Behind a node's id, it makes the name by which ssh, scp and others know that they go through a tunnel."""
+"""Appended to a node id, it forms a host name that ssh, scp and similar tools route through a tunnel."""
 
-# The tunnel leads to the node that the control plane knows, so its key can be believed when it is first seen.
+# The control plane has authenticated the node behind the tunnel, so its host key can be trusted on first use.
 _FIRST_KEY: Final = "accept-new"
 
 CONFIG: Final = """\
@@ -52,7 +52,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the configuration, be ssh's connection, or start ssh."""
+    """Print the configuration, act as ssh's ProxyCommand, or start ssh."""
     proxy = _proxy_command(options)
     if options.config:
         sys.stdout.write(CONFIG.format(suffix=SUFFIX, proxy=proxy, first_key=_FIRST_KEY))

@@ -1,7 +1,7 @@
-"""How rows become lines: for people as much as fits the terminal, for programs everything, separated by tabs.
+"""Format tables: fitted to the terminal for people, or complete and tab-separated for programs.
 
-A terminal gets the columns in the order in which they matter. One that does not fit is left out, and so is one in which
-nothing stands; no cell is broken over two lines. Wide characters count as the two places that they take.
+On a terminal, columns appear in order of importance. Columns that are empty or do not fit are left out, and cells never
+wrap. Wide characters count as two cells.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from rich.text import Text
 
-# A long listing is laid out and printed by so many rows.
+# A long listing is laid out and printed in pages of this many rows.
 PAGE_ROWS: Final = 500
 GAP: Final = 2
 # A text is cut to fit, but not to less than this.
 TEXT_CELLS_MIN: Final = 16
 
-# What a spreadsheet would take for a formula; a number or a lone dash is none.
+# Matches text that a spreadsheet would treat as a formula. Numbers and a lone dash do not match.
 _FORMULA = re.compile(r"[=+\-@](?![\d.]*$).")
 
 _STATES: Final[Mapping[str, str]] = {
@@ -32,15 +32,15 @@ _STATES: Final[Mapping[str, str]] = {
 
 
 def printable(text: str, *, keep: str = "\t") -> str:
-    """Return a text in which nothing is left for a terminal to obey: what nodes and other people wrote is only shown.
+    """Replace control characters, so that untrusted text is safe to print on a terminal.
 
-    An escape sequence in it could hide, above all from an approver, what stands beside it.
+    An escape sequence could hide the surrounding text, which matters most for approvers.
     """
     return "".join(one if one.isprintable() or one in keep else "\ufffd" for one in text)
 
 
 def one_line(text: str) -> str:
-    """Return a printable text without line breaks, so that nothing in it passes for a line of ours."""
+    """Return printable text without line breaks, so that it cannot fake a line of output."""
     return printable(" ".join(text.splitlines()), keep="")
 
 
@@ -50,7 +50,7 @@ def _plain(value: Any) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """A column whose cells people read differently than programs do."""
+    """A column that is formatted differently on a terminal."""
 
     name: str
     show: Callable[[Any], str] = _plain
@@ -74,7 +74,7 @@ class _Layout:
 
 
 class Table:
-    """Columns as programs get them, and those that people see, the most important first."""
+    """All columns for piped output, and the columns for a terminal in order of importance."""
 
     def __init__(self, columns: Sequence[str | Column], *, order: Sequence[str] = ()) -> None:
         self._columns = [Column(name=one) if isinstance(one, str) else one for one in columns]
@@ -86,7 +86,7 @@ class Table:
         """Yield a header and each row with all columns, their cells separated by tabs."""
         yield "\t".join(column.name for column in self._columns)
         for row in rows:
-            yield "\t".join(_guarded(printable(_plain(value), keep="")) for value in row)
+            yield "\t".join(_escape_formula(printable(_plain(value), keep="")) for value in row)
 
     def fitted(self, rows: Iterable[Sequence[object]], *, room: int | None) -> Iterator[Text]:
         """Yield a header and each row as they fit into `room` cells; None: with all columns.
@@ -147,6 +147,6 @@ def _line(cells: Sequence[str], layout: _Layout, *, styles: Mapping[int, str]) -
     return line
 
 
-def _guarded(text: str) -> str:
-    """Return a cell that a spreadsheet takes for text: an apostrophe before what it would compute."""
+def _escape_formula(text: str) -> str:
+    """Prefix a formula-like cell with an apostrophe, so that spreadsheets treat it as text."""
     return "'" + text if _FORMULA.match(text) else text

@@ -39,7 +39,7 @@ class Terminal:
         return self.rich.width
 
     def print(self, *objects: Any, end: str = "\n", **options: Any) -> None:
-        """Print like rich, but keep control characters in texts from the terminal."""
+        """Print like rich, but never send a text's control characters to the terminal."""
         shown = [printable(one, keep="\t\n") if isinstance(one, str) else one for one in objects]
         stream = sys.stderr if self._stderr else sys.stdout
         plain = not stream.isatty() and not any(environment().get(name) for name in _AS_TERMINAL)

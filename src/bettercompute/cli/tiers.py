@@ -1,4 +1,4 @@
-"""What people call the tiers of destructiveness."""
+"""Display names for the tiers of destructiveness."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ WORDS = MappingProxyType(
 
 
 def tier_names(numbers: Iterable[int]) -> str:
-    """Return the tiers in words; one of a later release by its number."""
+    """Return the names of the tiers. A tier from a later release is shown as its number."""
     return "; ".join(WORDS.get(number, f"tier {number}") for number in numbers)

@@ -1,6 +1,6 @@
-"""Points in time: as people name them (`1h`, `10:00`, `2026-12-24T10:00`), and as they read them (`3m ago`, `in 23h`).
+"""Parse times (`1h`, `10:00`, `2026-12-24T10:00`) and format them (`3m ago`, `in 23h`).
 
-A time without a zone is the operator's own.
+A time without a zone is local time.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _SLACK_MS_MAX: Final = 60_000
 
 
 def parse_past(text: str, *, now: datetime) -> datetime:
-    """Return the moment in the past that `text` names; `now` has the zone of the answer.
+    """Parse `text` as a time in the past, in the time zone of `now`.
 
-    Raises `typer.BadParameter` with the forms that there are.
+    Raises `typer.BadParameter` with the accepted formats.
     """
     text = text.strip()
     if text.lower() in _DAYS_AGO:
@@ -40,7 +40,7 @@ def parse_past(text: str, *, now: datetime) -> datetime:
 
 
 def _clock_time(text: str, *, now: datetime) -> datetime:
-    """Return when it was last so late."""
+    """Return the most recent occurrence of this time of day."""
     found = datetime.combine(date(now.year, now.month, now.day), time.fromisoformat(text.zfill(5)), tzinfo=now.tzinfo)
     return found if found <= now else found - timedelta(days=1)
 
@@ -57,10 +57,10 @@ def relative(moment: str | None) -> str:
 
 
 def dated(moment: str | None) -> str | None:
-    """Return an RFC 3339 moment by the operator's clock with its distance from now."""
+    """Format an RFC 3339 timestamp in local time, with its distance from now."""
     return f"{local(moment)} ({relative(moment)})" if moment else None
 
 
 def local(moment: str | None) -> str:
-    """Return an RFC 3339 moment by the operator's clock, to the second."""
+    """Format an RFC 3339 timestamp in local time, to the second."""
     return datetime.fromisoformat(moment).astimezone().strftime("%Y-%m-%d %H:%M:%S") if moment else "-"

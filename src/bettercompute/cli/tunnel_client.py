@@ -36,21 +36,21 @@ from bettercompute.transport.calls import DialFailed
 
 SUBPROTOCOL: Final = Subprotocol("bc.tunnel.v1")
 CONNECT_S: Final = 30.0
-# After the API may have published the node's keys, and the gateway has waited for the node.
+# Long enough for the API to publish keys to the node, and for the gateway to wait for the node.
 OPEN_S: Final = 60.0
-# What has arrived and is not read yet. Beyond it the API has to wait.
+# The limit on received but unread bytes. Beyond it the API has to wait.
 HELD_BYTES_MAX: Final = 256 * KIB
 MESSAGE_BYTES_MAX: Final = DATA_BYTES_MAX + 4 * KIB
 
-# The kernel of a living API acknowledges something at least every 120 s, which is how far it lets its probes of a full
-# window drift apart. Without this limit, the kernel gives up a dead connection after 15 minutes.
+# A live API host acknowledges something at least every 120 s, the longest interval between TCP zero-window probes.
+# Without this limit, the kernel gives up on a dead connection after 15 minutes.
 UNACKNOWLEDGED_S_MAX: Final = 150
 _LAST_ACK_OFFSET: Final = 56
-"""Of `tcpi_last_ack_recv`, in milliseconds, in Linux's `struct tcp_info`."""
+"""The offset of `tcpi_last_ack_recv`, in milliseconds, in Linux's `struct tcp_info`."""
 
 
 class TunnelLost(Unavailable):
-    """The connection ended, and the API has not said how the program or connection ended."""
+    """The connection to the API ended before it reported the tunnel's outcome."""
 
 
 class Tunnel:
@@ -60,14 +60,14 @@ class Tunnel:
         self._link = link
 
     async def receive(self) -> Frame:
-        """Return the next frame; `Closed` is the last one. Raises `TunnelLost` where it does not come."""
+        """Return the next frame; `Closed` is the last one. Raises `TunnelLost` if it never arrives."""
         while True:
             frame = tunnel_frames.decode_frame(await self._link.receive())
             if frame is not None:
                 return frame
 
     async def send(self, data: bytes) -> None:
-        """Send at most `DATA_BYTES_MAX`, and wait while the API takes no more."""
+        """Send at most `DATA_BYTES_MAX` bytes, waiting under backpressure."""
         self._link.send(tunnel_frames.encode_data(data))
         await self._link.drained()
 
@@ -80,7 +80,7 @@ class Tunnel:
         self._link.send(tunnel_frames.INPUT_END)
 
     def close(self) -> None:
-        """Let go of the tunnel. What still runs in it is ended by the node."""
+        """Close the tunnel. The node stops anything that still runs in it."""
         self._link.close()
 
 
@@ -122,7 +122,7 @@ async def open_tunnel(
 
 
 class _WebSocketLink(asyncio.Protocol):
-    """Carries messages over the WebSocket protocol of `websockets`, and holds few of them back."""
+    """Carries messages over the WebSocket protocol of `websockets`, with a small buffer."""
 
     def __init__(self, api: ApiClient, path: str, *, alive_interval_s: float) -> None:
         self._api = api
@@ -140,19 +140,19 @@ class _WebSocketLink(asyncio.Protocol):
         self._arrived, self._writable = asyncio.Event(), asyncio.Event()
         self._writable.set()
         self._end = ""
-        """Why nothing more arrives. Empty: more may."""
+        """Why the connection ended. Empty while it is open."""
 
     # The caller's side.
 
     async def upgraded(self) -> None:
-        """Wait until the API has accepted the WebSocket. Raises what its refusal means, and `OSError`."""
+        """Wait until the API has accepted the WebSocket. Raises the API's error if it refuses, or `OSError`."""
         while self._answer is None:
             if self._end or self._protocol.handshake_exc is not None:
                 raise ConnectionResetError(self._end or "its answer is not HTTP")
             await self._next_arrival()
         failure = self._protocol.handshake_exc
         if failure is None:
-            self._schedule_sign()
+            self._schedule_keep_alive()
             return
         if isinstance(failure, InvalidStatus):
             headers = Message()
@@ -212,7 +212,7 @@ class _WebSocketLink(asyncio.Protocol):
     # The connection's side, called by asyncio.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Ask for the WebSocket."""
+        """Send the WebSocket handshake."""
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=HELD_BYTES_MAX)
         request = self._protocol.connect()
@@ -222,7 +222,7 @@ class _WebSocketLink(asyncio.Protocol):
         self._flush()
 
     def data_received(self, data: bytes) -> None:
-        """Take the messages out of what has come."""
+        """Parse the received bytes into messages."""
         self._protocol.receive_data(data)
         self._take_events()
         self._flush()
@@ -236,7 +236,7 @@ class _WebSocketLink(asyncio.Protocol):
         self._take_events()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Wake whoever waits."""
+        """Wake all waiting tasks."""
         self._protocol.receive_eof()
         self._take_events()
         close = self._protocol.close_rcvd
@@ -271,19 +271,19 @@ class _WebSocketLink(asyncio.Protocol):
         for data in self._protocol.data_to_send():
             if data:
                 self._transport.write(data)
-            else:  # the protocol's sign that all is said
+            else:  # the protocol's end-of-stream marker
                 self._transport.close()
 
     def _keep_alive(self) -> None:
-        """Show the API that this client lives, whatever becomes of its output."""
+        """Send keep-alives to the API, even while local output is blocked."""
         if self._is_silent():
             self._end = f"the API at {self._api.address} has not answered for {UNACKNOWLEDGED_S_MAX} s"
             self._arrived.set()
             return
         self.send(tunnel_frames.ALIVE)
-        self._schedule_sign()
+        self._schedule_keep_alive()
 
-    def _schedule_sign(self) -> None:
+    def _schedule_keep_alive(self) -> None:
         self._alive = asyncio.get_running_loop().call_later(self._alive_interval_s, self._keep_alive)
 
     def _is_silent(self) -> bool:

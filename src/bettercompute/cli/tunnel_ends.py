@@ -1,4 +1,4 @@
-"""How a tunnel's end becomes a sentence and an exit code."""
+"""Map a tunnel's outcome to a message and an exit code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bettercompute.session.tunnels import FAILED_EXIT_CODE, SHELL_EXIT_CODES, Tu
 _R = TunnelReason
 _NODE_CONFIG: Final = "root on {node} can change this in [access] of bcd's configuration"
 
-# For an end whose message is empty. Each sentence says what the reader can do, or who can.
+# Used when the closing frame has no message. Each says what the user can do, or who can help.
 SENTENCES: Final[Mapping[TunnelReason, str]] = {
     _R.ACCESS_DENIED: "this token may not open {node}: an admin can make another by `better-compute api-token create`",
     _R.LOGIN_DENIED: "this token may run no program as that user: an admin can make one by `better-compute api-token "

@@ -1,7 +1,7 @@
 """Connect a tunnel with descriptors of this process: standard input and output, or pipes.
 
-Each descriptor has a thread, which may block. O_NONBLOCK is no way: it would apply to every other process that has the
-same pipe or terminal. So a reader that pauses, such as `less`, holds up neither keystrokes nor signs of life.
+Each descriptor has a thread, which may block. O_NONBLOCK is not an option: it would apply to every other process that
+has the same pipe or terminal. So a reader that pauses, such as `less`, holds up neither keystrokes nor keep-alives.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ class LocalStreams:
     """The descriptors at this end of a tunnel."""
 
     input: int | None = 0
-    """None: the program gets an input that has ended."""
+    """None: the program reads EOF at once."""
     output: int = 1
     errors: int = 2
     edit_input: Callable[[bytes], bytes] | None = None
-    """Sees what was read, and returns what is sent."""
+    """Transforms input before it is sent."""
     watch_output: Callable[[memoryview], None] | None = None
 
 
 class BlockingThread:
-    """Calls functions that may block, one after the other, in a thread that does not keep the process from ending."""
+    """Runs blocking functions one at a time in a daemon thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ def _settle(answer: asyncio.Future[Any], result: Any, error: Exception | None) -
 
 
 async def attach(tunnel: Tunnel, streams: LocalStreams) -> Closed:
-    """Carry bytes both ways until the tunnel is closed, and return its end.
+    """Carry bytes both ways until the tunnel is closed, and return its closing frame.
 
     Raises:
         TunnelLost: it ended without one.
@@ -89,7 +89,7 @@ async def attach(tunnel: Tunnel, streams: LocalStreams) -> Closed:
 
 
 async def both_ways(receive: Coroutine[Any, Any, Closed], send: Coroutine[Any, Any, None]) -> Closed:
-    """Return the end of the tunnel, which `receive` returns. `send` may end before it. Raises what either raises."""
+    """Run both directions and return the result of `receive`. `send` may finish first. Errors of both propagate."""
     receiving, sending = asyncio.create_task(receive), asyncio.create_task(send)
     try:
         await asyncio.wait({receiving, sending}, return_when=asyncio.FIRST_COMPLETED)
@@ -129,7 +129,7 @@ async def _receive(tunnel: Tunnel, streams: LocalStreams) -> Closed:
                 descriptor, data = (streams.errors if frame.channel else streams.output), frame.data
                 await writer.call(lambda descriptor=descriptor, data=data: write_all(descriptor, data))  # type: ignore[misc]
             elif isinstance(frame, InputEnd):
-                # The reader of a connection learns that no more comes. Its number stays taken.
+                # Signal EOF to the reader, but keep the descriptor number in use.
                 await writer.call(lambda: _end(streams.output))
     finally:
         writer.close()
@@ -148,7 +148,7 @@ def _read(descriptor: int) -> bytes:
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write everything, also where another process has set O_NONBLOCK."""
+    """Write everything, even if another process has set O_NONBLOCK."""
     rest = memoryview(data)
     while rest:
         try:

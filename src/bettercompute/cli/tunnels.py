@@ -1,4 +1,4 @@
-"""`better-compute tunnels`: who is, or was, in which node."""
+"""`better-compute tunnels`: list, inspect and end tunnels into nodes."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def end(
 
 
 def _what(tunnel: Mapping[str, Any]) -> str:
-    """Return what runs in a tunnel, as a command line has it."""
+    """Return what runs in a tunnel, formatted as a command line."""
     request = tunnel["request"]
     if tunnel["op"] == "exec":
         argv = request.get("argv", ())

@@ -1,6 +1,6 @@
-"""Make this installation a service of systemd: its unit, its folders, its first configuration, its byte code.
+"""Install this program as a systemd service: unit, folders, initial configuration and byte code.
 
-Imports no part of the command lines: both `better-compute` and `bcd` use it.
+Both `better-compute` and `bcd` use this module, so it imports neither.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from typing import Final
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
 
-# What only the machine's own systemd can do, or only a machine's service needs.
-_OF_THE_MACHINE: Final = re.compile(
+# Directives that only system units support or need.
+_SYSTEM_ONLY: Final = re.compile(
     r"(Wants|After|User|StateDirectory\w*|Protect\w+|MemoryMax|TasksMax|LimitNOFILE|OOMScoreAdjust)="
 )
 # Folders that `ProtectHome=yes` hides from a service.
@@ -43,11 +43,11 @@ class Places:
     units: Path
     config: Path
     state: Path
-    own: bool  # run by a user's own systemd, not by the machine's
+    own: bool  # run by a user's systemd instance, not the system's
 
 
 def places(name: str, *, own: bool, config: Path | None, variables: Mapping[str, str]) -> Places:
-    """Return the folders of the machine, or those of the user who asks; `config` names another configuration file."""
+    """Return the system's folders, or the current user's. `config` overrides the configuration file."""
     config = config and config.absolute()
     if not own:
         return Places(
@@ -85,7 +85,7 @@ def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "
     for line in template[template.index("[Unit]") :].splitlines():
         if line.startswith("ExecStart="):
             module, *arguments = command
-            # -P: what lies in the working folder is no module of ours.
+            # -P: do not import modules from the working directory.
             start = [str(program(name))] if _is_release() else [sys.executable, "-P", "-m", module]
             words = [*start, *arguments, "--config", str(where.config)]
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))
@@ -93,7 +93,7 @@ def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "
             lines.append("EnvironmentFile=-" + str(_environment_file(where)).replace("%", "%%"))
         elif where.own and line.startswith("WantedBy="):
             lines.append("WantedBy=default.target")
-        elif not (where.own and (line.startswith("#") or _OF_THE_MACHINE.match(line))):
+        elif not (where.own and (line.startswith("#") or _SYSTEM_ONLY.match(line))):
             lines.append(line)
     return "\n".join(lines) + "\n"
 
@@ -101,8 +101,8 @@ def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "
 def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "") -> list[Path]:
     """Write units by their names, and the folders and configuration that they need; return the files written.
 
-    `user` is the account of the service, if not root. It is created if it is missing. A configuration that is
-    there stays. Raises `Refused` where this user or this installation cannot have such a service.
+    `user` is the account of the service, if not root. It is created if it is missing. An existing configuration is
+    kept. Raises `Refused` if this user or this installation cannot have such a service.
     """
     if not where.own and os.geteuid() != 0:
         raise refuse(Reason.INVALID_CONFIG, f"{where.units} is root's: run this as root, or with --user")
@@ -136,7 +136,7 @@ def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "
 
 
 def install_accounts(name: str, *, root: Path = Path("/")) -> Path:
-    """Have systemd make the accounts that programs of a service run as, and return the file that lists them.
+    """Have systemd create the accounts under which a service runs programs. Return the file that lists them.
 
     Raises `Refused` if they cannot be made.
     """
@@ -153,11 +153,11 @@ def install_accounts(name: str, *, root: Path = Path("/")) -> Path:
 
 
 def compile_byte_code() -> None:
-    """Have Python write its byte code: services may not, and without it each of their starts takes seconds.
+    """Precompile the byte code. Services cannot write it, and without it every start takes seconds.
 
-    Importing every module compiles what is used, of other packages and of the standard library, too.
+    Importing every module also compiles the parts of dependencies and of the standard library that are used.
     """
-    if _is_release():  # it has its byte code, and not every module
+    if _is_release():  # a release is precompiled, and lacks some modules
         return
     writing = {name: value for name, value in environment().items() if name != "PYTHONDONTWRITEBYTECODE"}
     subprocess.run([sys.executable, "-P", "-c", _IMPORT_ALL], env=writing, check=False)
@@ -174,7 +174,7 @@ def _environment_file(where: Places) -> Path:
 
 
 def _first_configuration(name: str, where: Places) -> str:
-    """Return the example with every key as a comment, so that a default that changes changes here, too."""
+    """Return the example with every key commented out, so that later changes to the defaults take effect."""
     example = shared(f"{name}.toml")
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
     if where.own:
@@ -183,7 +183,7 @@ def _first_configuration(name: str, where: Places) -> str:
 
 
 def _quoted(word: str) -> str:
-    """Return a word of ExecStart as systemd reads it back."""
+    """Quote an argument for systemd's ExecStart."""
     if _PLAIN.fullmatch(word):
         return word
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")

@@ -1,4 +1,4 @@
-"""What the command line answers to a mistyped one: a sentence with the word that is wrong, the likely one, and a cure.
+"""Usage errors in one sentence: the wrong word, the likely correction, and what to do.
 
 typer answers with the usage and a frame, in which the one word that matters is hard to find.
 """
@@ -32,7 +32,7 @@ _REWORDED: Final = (
     (re.compile(r"is not in the range (\d+)<=x<=(\d+)\.$"), r"is not from \1 to \2"),
 )
 
-# The command that lists what an argument may be.
+# The command that lists the valid values of an argument.
 _LISTED_BY: Final[Mapping[str, str]] = {
     "node_id": "nodes list",
     "command_id": "commands list",
@@ -43,7 +43,7 @@ _LISTED_BY: Final[Mapping[str, str]] = {
 
 
 def guarded(main: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Run a click command's `main`; as a program, end the process, with a usage error as one sentence."""
+    """Run a click command's `main`. In standalone mode, print usage errors as one sentence and exit."""
     if not options.pop("standalone_mode", True):
         return main(*arguments, standalone_mode=False, **options)
     try:
@@ -62,7 +62,7 @@ def guarded(main: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
 
 
 def unknown_command(name: str, command: Any) -> str:
-    """Return the sentence about a name that no command of a group has."""
+    """Return the error message for an unknown subcommand."""
     if name.startswith("-"):
         return f"{name} stands before the command: write it behind"
     return f"there is no command {name}; {spelling.hint(name, command.commands, what='commands')}"
@@ -75,7 +75,7 @@ def sentence(error: Any) -> str:
     path, command = error.ctx.command_path, error.ctx.command
     if hasattr(error, "possibilities"):
         return f"{path} has no option {error.option_name}: {_meant(error.option_name, command, path)}"
-    if hasattr(error, "param_type"):  # of MissingParameter alone
+    if hasattr(error, "param_type"):  # only MissingParameter has it
         return f"{path}: {_missing(error, path)}"
     extra = _EXTRA.search(error.format_message())
     if extra is not None:
