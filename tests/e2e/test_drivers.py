@@ -150,8 +150,8 @@ def test_a_payload_that_no_driver_could_take_is_refused(stack, provisioned, give
 @pytest.mark.foreign
 def test_the_driver_in_go_answers(stack, tmp_path):
     tools = all(map(shutil.which, ("go", "protoc-gen-go", "protoc-gen-go-grpc")))
-    if not tools or not (DEBIAN_GO_PATH / "src/google.golang.org/grpc").exists():
-        pytest.skip("needs Debian's golang-go, golang-google-grpc-dev, protoc-gen-go and protoc-gen-go-grpc")
+    if not tools or not all((DEBIAN_GO_PATH / "src/google.golang.org" / one).exists() for one in ("grpc", "protobuf")):
+        pytest.skip("needs Debian's golang-{go,google-grpc-dev,github-golang-protobuf-1-5-dev}, protoc-gen-go{,-grpc}")
     source = tmp_path / "src/pdu"
     source.mkdir(parents=True)
     shutil.copy(PROTO / "driver.proto", source)

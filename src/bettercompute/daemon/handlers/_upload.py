@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import re
+import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -130,9 +131,10 @@ async def send(
     # Imported late: an idle daemon does not carry it.
     import httpx
 
+    context: ssl.SSLContext | bool = False
     try:
-        # Reading the host's CAs costs far more than a small request.
-        context = target.scheme == "https" and await asyncio.to_thread(https.context_for, ca_file, environment())
+        if target.scheme == "https":  # reading the host's CAs costs far more than a small request
+            context = await asyncio.to_thread(https.context_for, ca_file, environment())
     except Refused as refusal:
         raise HandlerFailed("upload-failed", refusal.message) from None
     url = f"{target.scheme}://{authority_of(await _answering(target), target.port)}{target.path}"
