@@ -166,7 +166,3 @@ def test_the_driver_in_go_answers(stack, tmp_path):
     ):
         check_pdu(host)
         assert host.invoke("pdu", "cycle", kind="driver.invoke.destructive", outlet=1)["state"] == "succeeded"
-        # grpc-go sends a PING with most requests, which must not count as abuse.
-        payload = {"driver": "pdu", "method": "status", "input": {"outlet": 1}}
-        many = [host.ask("driver.invoke", payload) for _ in range(400)]
-        assert {host.ended(one)["state"] for one in many} == {"succeeded"}

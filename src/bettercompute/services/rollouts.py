@@ -25,7 +25,7 @@ from bettercompute.rollouts.windows import parse_window, starts_at
 from bettercompute.rollouts.workflows import CONVERGE_MS, UNCHANGED, WorkflowState, WorkflowType
 from bettercompute.services import releases, scripts
 from bettercompute.services.commands import cancel as cancelling
-from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in, plan_run
+from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, plan_run
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.rules import check_host_units, check_references
@@ -462,12 +462,7 @@ async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id:
 def _wait_for_away_nodes(request: RolloutRequest) -> int:
     default_ms = MAX_NOT_AFTER_MS if request.window else DEFAULT_NOT_AFTER_MS
     not_after_ms = default_ms if request.not_after_in_ms is None else request.not_after_in_ms
-    if request.not_before_in_ms >= not_after_ms:
-        raise refuse(
-            Reason.BAD_REQUEST,
-            f"not_before_ms {request.not_before_in_ms} leaves no time before not_after_ms {not_after_ms}: both count "
-            "from now, so let not_after_ms be the greater one",
-        )
+    check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=not_after_ms)
     return not_after_ms
 
 

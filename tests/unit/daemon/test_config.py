@@ -25,7 +25,7 @@ def test_the_example_shows_every_key() -> None:
     names |= {key for key, value in shown.items() if not isinstance(value, dict)}
     with pytest.raises(Refused) as caught:
         parse({"zzzzz": 1}, path=Path("x"))
-    assert names == set(caught.value.message.rpartition("the keys are ")[2].split(", "))
+    assert names | {"drivers.NAME"} == set(caught.value.message.rpartition("the keys are ")[2].split(", "))
 
 
 def test_every_key_is_taken() -> None:
