@@ -21,9 +21,9 @@ from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 OPS: Final = ("script", "exec", "ssh", "tcp")
 ORDINARY_USER: Final = "bcd-run"
 LOCAL_TCP: Final = ("127.0.0.1:*", "[::1]:*")
-# Where `bcd-run` was never made, as on a host that got bcd by pip.
+# The fallback where the user `bcd-run` was never created, as after an installation by pip.
 _NOBODY: Final = "nobody"
-# Administrators' programs, such as `ip` and `lsblk`, lie in the sbin folders.
+# Administrators' programs, such as `ip` and `lsblk`, are in the sbin folders.
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _NO_LOGIN: Final = frozenset({"", "nologin", "false", "sync"})
 _SHELLS: Final = ("/bin/bash", "/usr/bin/bash")
@@ -46,7 +46,7 @@ class TcpRule:
 
 
 def parse_tcp_rule(text: str) -> TcpRule:
-    """Return the rule in ADDRESS:PORT or NETWORK:PORT. `*` is every port; an IPv6 address may stand in brackets.
+    """Return the rule in ADDRESS:PORT or NETWORK:PORT. `*` is every port; an IPv6 address may be in brackets.
 
     Raises:
         ValueError: it is neither.
@@ -82,21 +82,21 @@ class HostUser:
     uid: int
     gid: int
     groups: tuple[int, ...]
-    """All of its groups, `gid` too."""
+    """All of its groups, including `gid`."""
     home: str
     shell: str
-    """A shell that starts, also for a user that must not log in."""
+    """A working shell, even for a user whose login is disabled."""
 
 
 def check_op(settings: AccessSettings, op: str) -> None:
-    """Refuse `not-allowed` where the host's owner does not allow `op`, one of `OPS`."""
+    """Refuse with `not-allowed` unless the host's owner allows `op`, one of `OPS`."""
     if op not in settings.ops:
         allowed = ", ".join(settings.ops) or "nothing"
         raise _not_allowed(f"this host allows {allowed}, not {op}", f"add {op!r} to `ops`")
 
 
 def check_tcp(settings: AccessSettings, address: str, port: int) -> None:
-    """Refuse `not-allowed` where no entry of `tcp` names an address. The caller has resolved the name already."""
+    """Refuse with `not-allowed` unless an entry of `tcp` matches the address. The caller resolves names first."""
     found = ipaddress.ip_address(address.partition("%")[0])
     found = getattr(found, "ipv4_mapped", None) or found
     if not any(rule.allows(found, port) for rule in settings.tcp):
@@ -152,7 +152,7 @@ def _user(entry: pwd.struct_passwd) -> HostUser:
 def _present_user() -> HostUser:
     try:
         return _user(pwd.getpwuid(os.geteuid()))
-    except KeyError:  # a container may run as a number that no file names
+    except KeyError:  # a container may run under a uid that has no passwd entry
         return HostUser(
             name=str(os.geteuid()),
             uid=os.geteuid(),

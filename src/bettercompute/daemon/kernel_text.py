@@ -23,28 +23,28 @@ def lines(text: str) -> list[str]:
 
 
 def fields(line: str) -> list[str]:
-    """Return what stands between blanks."""
+    """Split a text at ASCII blanks."""
     return _FIELD.findall(line)
 
 
 @dataclass(frozen=True, slots=True)
 class MountPoint:
-    """One line of mountinfo. Names that are not UTF-8 are as the functions of `os` take them."""
+    """One line of mountinfo. Names that are not UTF-8 are escaped as the `os` functions expect."""
 
     top: str
-    """Which folder of the file system is shown: `/` for all of it."""
+    """The folder of the file system that is mounted: `/` for all of it."""
     path: str
     read_only: bool
     kind: str
     source: str
     options: tuple[str, ...]
-    """Those of the file system, not of this mount."""
+    """The options of the file system, not of this mount."""
 
 
 def mount_points(mountinfo: Iterable[bytes]) -> Iterator[MountPoint]:
     """Yield the mounts of /proc/PID/mountinfo, given by its lines; a later one hides an earlier one on the same path.
 
-    The kernel writes one blank between two fields, and blanks inside of one in octal. A field may be empty.
+    The kernel separates fields by one space and escapes blanks within a field in octal. A field may be empty.
     """
     for line in mountinfo:
         before, _, after = line.rstrip(b"\n").partition(b" - ")

@@ -1,8 +1,8 @@
 """Which `bcd` runs: the installed one, or a release that an upgrade has put in its place.
 
 Every `bcd` command begins here. `releases/switch.json` in the state folder names a release, and the installed `bcd`
-executes that in its own place. The process id stays, so systemd sees no restart. A new release is on trial. If it ends
-three times, or holds no session in time, the version before runs again.
+executes that in its own place. The process id stays, so systemd sees no restart. A new release is on trial. If it exits
+three times, or holds no session in time, the previous version runs again.
 
 This module needs only the standard library. The installed `bcd` may be years older than the release that wrote
 `switch.json`, so that file only gains fields.
@@ -33,7 +33,7 @@ DEFAULT_CONFIG: Final = Path("/etc/bcd/config.toml")
 
 _DEFAULT_STATE: Final = "/var/lib/bcd"
 _VARIABLE: Final = "BCD_LAUNCHED"
-# These are about the program that was called, and not about the one that is in use.
+# These commands apply to the binary that was invoked, not to the active release.
 _OWN_COMMANDS: Final = frozenset({"check", "install-unit"})
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ class Launch:
     build: str
     """Differs after each installation."""
     release: str = ""
-    """The folder of the release that this process is. Empty: it is the installed `bcd`."""
+    """The folder of the release that this process runs. Empty: it is the installed `bcd`."""
     folder: str = ""
     """The folder of releases."""
     trial: bool = False
@@ -59,7 +59,7 @@ class Launch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """An upgrade whose release has not proved itself yet."""
+    """An upgrade whose release is still on trial."""
 
     command_id: str
     version: str
@@ -68,10 +68,10 @@ class Trial:
     """On the host's clock."""
     starts: int = 0
     failure: str = ""
-    """Why the version before is back."""
+    """Why the upgrade was rolled back."""
 
     def left_ms(self, now_ms: int) -> int:
-        """Return how long it may still take. The host's clock may have been set meanwhile."""
+        """Return the remaining trial time. The host's clock may have been changed meanwhile."""
         return min(self.ends_at_ms - now_ms, self.timeout_ms)
 
 
@@ -80,7 +80,7 @@ class Switch:
     """The content of `switch.json`."""
 
     installed: str
-    """`Launch.build` of the `bcd` that it is for. Another one was installed by a person since, and runs itself."""
+    """`Launch.build` of the `bcd` that this switch applies to. A `bcd` installed later ignores the switch."""
     release: str
     before: str
     """The release that ran before. Empty: the installed `bcd`."""
@@ -92,7 +92,7 @@ def launch(arguments: Sequence[str]) -> Launch:
     handed = _handed_over()
     if handed is not None:
         return handed
-    signal.setitimer(signal.ITIMER_REAL, 0)  # that of a process which had to end for this one
+    signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the timer inherited from before the exec
     own = Launch(
         command=(sys.executable, *sys.orig_argv[1:]), version=bettercompute.__version__, build=_installed_build()
     )
@@ -107,7 +107,7 @@ def launch(arguments: Sequence[str]) -> Launch:
         return own
     left_ms = trial.left_ms(now_ms)
     if command == "node" and not trial.failure and trial.starts < STARTS_MAX and left_ms > 0:
-        # A start that cannot be counted is not made: it could be repeated for ever.
+        # Do not start the release if the attempt cannot be counted, or it could be retried for ever.
         with contextlib.suppress(OSError):
             write_switch(folder, replace(switch, trial=replace(trial, starts=trial.starts + 1)))
             _execute(folder, replace(own, release=switch.release, trial=True), arguments, left_ms=left_ms)
@@ -135,12 +135,12 @@ def restart(launched: Launch) -> NoReturn:
 
 
 def on_trial(launched: Launch) -> bool:
-    """Return whether this process is a release that has not proved itself yet: then its timer runs."""
+    """Return whether this process is a release on trial, in which case its trial timer is running."""
     return launched.trial and signal.getitimer(signal.ITIMER_REAL)[0] > 0
 
 
 def note_error(launched: Launch, sentence: str) -> None:
-    """Keep the last error of a release on trial, for the version that comes back."""
+    """Store the last error of a release on trial, for the previous version to report after a rollback."""
     if on_trial(launched):
         with contextlib.suppress(OSError):
             Path(launched.folder, ERROR_FILE).write_text(sentence, encoding="utf-8")
@@ -184,7 +184,7 @@ def _handed_over() -> Launch | None:
     """Return what the installed `bcd` handed to this process when it executed this release in its place."""
     try:
         content = json.loads(environment().get(_VARIABLE, "null"))
-        if content is None or content["pid"] != os.getpid():  # inherited by a process of its own
+        if content is None or content["pid"] != os.getpid():  # a child process merely inherited it
             return None
         return _made(Launch, {**content, "command": tuple(content["command"])})
     except (ValueError, TypeError, KeyError):
@@ -192,7 +192,7 @@ def _handed_over() -> Launch | None:
 
 
 def _releases_folder(arguments: Sequence[str]) -> Path | None:
-    """Return the folder of releases that the configuration places. None: the configuration cannot be read.
+    """Return the configured folder of releases. None: the configuration cannot be read.
 
     Only `state_dir` is read: a newer release may have keys that this version does not know.
     """

@@ -21,10 +21,10 @@ from typing import BinaryIO
 from bettercompute.daemon.inventory.host import MALFORMED, PERMISSION_DENIED, Unreadable, unreadable
 
 FILES_MAX = 64
-# A day of a busy host's journal compresses to a tenth of this; more belongs into a log pipeline.
+# A day of a busy host's journal compresses to a tenth of this; more belongs in a log pipeline.
 SIZE_DEFAULT_BYTES = 64 << 20
 SIZE_LIMIT_BYTES = 1 << 30
-# A longer line is read in pieces of this, so that a file without line ends costs no more memory.
+# A longer line is read in pieces of this size, so that a file without line ends costs no more memory.
 LINE_MAX_BYTES = 1 << 20
 # How often files are opened again if a rotation happens at the same moment.
 ROTATIONS_MAX = 5
@@ -49,7 +49,7 @@ class LogsSettings:
 
 @dataclass(slots=True)
 class Packing:
-    """Writes lines into `target`, compressed or not, up to a bound; the figures are the result's."""
+    """Writes lines into `target`, optionally compressed, up to a limit. Its counters go into the command's result."""
 
     target: BinaryIO
     limit_bytes: int
@@ -59,15 +59,15 @@ class Packing:
     read_bytes: int = 0
     truncated: bool = False
     stopped: bool = False
-    """Set by another thread: take no more."""
+    """Set by another thread to stop the reading."""
     _sink: BinaryIO = field(init=False)
     _unended: bool = False
-    """Whether the last line came without its end."""
+    """Whether the last line had no newline."""
 
     def __post_init__(self) -> None:
         self._sink = self.target
         if self.compress:
-            # Without a name and a time in it, equal lines make equal uploads.
+            # Omit the name and timestamp, so that the same lines give the same upload.
             packed = gzip.GzipFile(filename="", mode="wb", fileobj=self.target, mtime=0)
             self._sink = packed  # type: ignore[assignment]  # only `write` and `close` are used
 
@@ -121,27 +121,27 @@ class Packing:
 
 @dataclass(slots=True)
 class LastLines:
-    """Keeps the last lines, within a bound of lines and one of bytes; each ends with a newline."""
+    """Keeps the last lines, limited in number and in bytes. Each ends with a newline."""
 
     limit_bytes: int
     lines_max: int
     contains: bytes = b""
     kept: deque[bytes] = field(default_factory=deque)
     stopped: bool = False
-    """Set by another thread: take no more."""
+    """Set by another thread to stop the reading."""
     _size_bytes: int = 0
     _line_cut: bool = False
     _lines_left_out: bool = False
 
     @property
     def truncated(self) -> bool:
-        """Whether the bound of bytes left out something that was asked for."""
+        """Whether the byte limit cut off requested lines."""
         return self._line_cut or (self._lines_left_out and len(self.kept) < self.lines_max)
 
     def add(self, source: BinaryIO) -> None:
         """Take the lines of a file that contain the text."""
         if not self.contains and source.seek(0, os.SEEK_END) > self.limit_bytes:
-            # Nothing before can be among the last.
+            # Earlier data cannot be among the last lines.
             source.seek(-self.limit_bytes - 1, os.SEEK_END)
             source.readline(self.limit_bytes)
             self._lines_left_out = True
@@ -187,7 +187,7 @@ def close_all(files: Iterable[BinaryIO | Unreadable]) -> None:
 
 
 def was_cut(file: BinaryIO) -> bool:
-    """Say whether a file was truncated behind the place up to which it was read: logrotate's `copytruncate` does it."""
+    """Say whether a file was truncated below the read position, as logrotate's `copytruncate` does."""
     return os.fstat(file.fileno()).st_size < file.tell()
 
 
@@ -227,7 +227,7 @@ def _open_steps(folder: str, names: Sequence[str], *, shown: str) -> BinaryIO:
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY | os.O_NONBLOCK
     held = -1
     try:
-        # The folder itself is the operator's word and may be a link.
+        # The operator configured the folder itself, so it may be a symlink.
         held = os.open(folder, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
         for step, name in enumerate(names, start=1):
             more = os.O_DIRECTORY if step < len(names) else 0

@@ -1,4 +1,4 @@
-"""The daemon's log: one line an event, for people on a terminal, JSON for everything else."""
+"""The daemon's log, one line per event: readable text on a terminal, JSON elsewhere."""
 
 from __future__ import annotations
 

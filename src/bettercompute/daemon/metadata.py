@@ -1,8 +1,8 @@
 """The metadata service: gives instances that run on this host their identity tokens, by HTTP.
 
-An instance is known by its address, as the node's signed spec has it. The header `Metadata` and the refusal of
-`X-Forwarded-For` keep a proxy or a web page from asking in an instance's name. See docs/secrets.md, "Tokens of
-instances".
+An instance is identified by its address in the node's signed spec. The header `Metadata` and the refusal of
+`X-Forwarded-For` keep a proxy or a web page from asking in an instance's name. See
+docs/secrets.md, "Tokens of instances".
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ log = structlog.get_logger("bcd.metadata")
 PATH: Final = "/v1/identity/token"
 REQUEST_S: Final = 10.0
 REQUEST_BYTES_MAX: Final = 16 << 10
-# Instances are not trusted: they must not use up bcd's file descriptors, nor one of them the room of all.
+# Instances are untrusted: they must not exhaust bcd's file descriptors, and none may take all the connections.
 CONNECTIONS_MAX: Final = 256
 CONNECTIONS_PER_ADDRESS_MAX: Final = 32
 # From <linux/in.h>; Python 3.11 has no name for it.
@@ -70,7 +70,7 @@ class MetadataService:
         self._open = Counter[str]()
 
     async def start(self, address: str) -> None:
-        """Listen on ADDRESS:PORT. Refuses one that cannot be had, with INVALID_CONFIG."""
+        """Listen on ADDRESS:PORT. Refuses with INVALID_CONFIG if it cannot be bound."""
         host, _, port = address.rpartition(":")
         try:
             listener = _bind(host.strip("[]"), int(port))
@@ -139,7 +139,7 @@ class MetadataService:
 
 
 def _bind(host: str, port: int) -> socket.socket:
-    """Bind also an address that the host lacks so far: the instances' bridge may come up after bcd."""
+    """Bind even to an address that the host does not have yet: the instances' bridge may come up after bcd."""
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

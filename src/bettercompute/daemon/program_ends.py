@@ -1,4 +1,4 @@
-"""Why a program did not start, and how it ended, as a shell has it."""
+"""Why a program did not start, and how it ended, following the shell's conventions."""
 
 from __future__ import annotations
 
@@ -33,5 +33,5 @@ def not_started(error: OSError) -> tuple[TunnelReason, str]:
 
 
 def exit_status(returncode: int) -> int:
-    """Return an exit code as a shell has it: 128 and the signal's number for a program that a signal ended."""
+    """Return the exit code as a shell reports it: 128 plus the signal number if a signal ended the program."""
     return returncode if returncode >= 0 else 128 - returncode

@@ -41,14 +41,14 @@ MANIFEST_FILE: Final = "release.json"
 ARCHIVE_FILE: Final = "release.tar.gz"
 # The file, its content, and room for what other programs write meanwhile.
 ROOM_FACTOR: Final = 5
-# If the daemon does not end in order within this time, it is killed. The next start makes the switch.
+# If the daemon does not shut down within this time, it is killed. The next start makes the switch.
 END_WITHIN_S: Final = 60
 _POLL_S: Final = 0.5
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class ReleaseRefused(Refused):
-    """A release that this host does not take. `reason` is the reason of the failed command."""
+    """A release that this host does not accept. `reason` is the reason of the failed command."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message, status=Status.FAILED_PRECONDITION, reason=reason)
@@ -56,7 +56,7 @@ class ReleaseRefused(Refused):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """The content of `release.json`. It counts, and not the command: else an old release could pass for a new one."""
+    """The content of `release.json`. It is trusted over the command, or an old release could pass for a new one."""
 
     version: str
     platform: str
@@ -76,11 +76,11 @@ class Releases:
 
     @property
     def on_trial(self) -> bool:
-        """Return whether this process is a release that has not proved itself yet."""
+        """Return whether this process is a release that is still on trial."""
         return launcher.on_trial(self.started)
 
     def begun(self) -> BegunUpgrade | None:
-        """Return the last upgrade, if its command may still need its end. Remove releases that nothing needs."""
+        """Return the last upgrade, if its command may still be unfinished. Remove releases that nothing needs."""
         switch = launcher.read_switch(self.folder)
         if switch is None or switch.trial is None:
             self._remove_others(switch)
@@ -112,11 +112,11 @@ class Releases:
     def remove(self, place: Path) -> None:
         """Remove a release that was refused."""
         shutil.rmtree(place, ignore_errors=True)
-        with contextlib.suppress(OSError):  # others are there
+        with contextlib.suppress(OSError):  # it still holds other releases
             self.folder.rmdir()
 
     def check_manifest(self, place: Path, *, version: str, minimum: str) -> None:
-        """Refuse a release that is not what the command names, or from which there is no way back."""
+        """Refuse a release that differs from the one in the command, or that could not be rolled back."""
         manifest = read_manifest(place)
         if (manifest.version, manifest.platform) != (version, PLATFORM):
             raise ReleaseRefused(
@@ -135,7 +135,7 @@ class Releases:
             )
 
     def switch_to(self, place: Path, *, version: str, command_id: str, timeout_ms: int) -> None:
-        """Have the daemon end and the release run, on trial for `timeout_ms`."""
+        """Stop the daemon so that the release runs, on trial for `timeout_ms`."""
         now_ms = self._clock.now_ms()
         (self.folder / ERROR_FILE).unlink(missing_ok=True)
         launcher.write_switch(
@@ -153,7 +153,7 @@ class Releases:
         self.switched.set()
 
     async def until_proved(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
-        """Wait until a session has held for `for_s`, and keep the release for good. Note why there is no session."""
+        """Wait until a session has lasted `for_s`, then keep the release. While there is no session, record why."""
         since_ms, noted = None, ""
         while True:
             await asyncio.sleep(_POLL_S)
@@ -198,7 +198,7 @@ class Releases:
         return (f"{message}; its last error: {said}" if said else f"{message}; its log says why")[:MAX_SENTENCE_CHARS]
 
     def _remove_others(self, switch: Switch | None) -> None:
-        """Remove every release that neither runs nor is the way back."""
+        """Remove every release except the running one and the rollback target."""
         kept = {self.started.release}
         if switch is not None and switch.installed == self.started.build:
             kept |= (
@@ -228,7 +228,7 @@ def read_manifest(place: Path) -> Manifest:
 
 
 def unpack(place: Path, *, stopped: Callable[[], bool]) -> None:
-    """Unpack the archive in `place` durably, and remove it. `stopped` is asked between two files."""
+    """Unpack the archive in `place` durably, and remove it. `stopped` is checked between files."""
     archive = place / ARCHIVE_FILE
     # Older versions of Python 3.11 have no filter. The archive is signed by a key that this host pins.
     data_filter = getattr(tarfile, "data_filter", None)

@@ -38,7 +38,7 @@ class ExecutorParts:
     report: Callable[[CommandReport], None]
     """Passes a report to the session."""
     secret: Callable[[str, messages.CommandBody], Awaitable[bytes]]
-    """Returns the value of a reference that a command was signed with."""
+    """Resolves a secret reference that is part of a signed command."""
     busy: Callable[[], bool] = lambda: False
     """Whether the session has so many inputs to process that progress should wait."""
 

@@ -2,8 +2,8 @@
 
 The session (`session.node.state_machine`) has already decided which commands run, on which lane and with which credit,
 and the start of a command is durable in the journal before `start` is called. The end is reported when the handler has
-ended *and* every process that it started has been reaped, so that a freed credit never stands for work that goes on. A
-daemon that stops reports nothing: the next process judges the unfinished commands.
+ended *and* every process that it started has been reaped, so that a freed credit always means that the work has
+stopped. A daemon that stops reports nothing: the next process judges the unfinished commands.
 """
 
 from __future__ import annotations

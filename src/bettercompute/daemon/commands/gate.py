@@ -1,11 +1,11 @@
-"""The gate: what each program of a command or tunnel is before it is the program.
+"""The gate: a wrapper that starts each program of a command or tunnel once the journal has recorded it.
 
-`programs.py` starts this file with `python -I -S`. It waits on a socket for its order, which is sent when the journal
-has its process id. Then it becomes the user, enters the directory and executes the program. If that works, the socket
-closes without an answer; otherwise the answer is the step that failed, its errno and its path.
+`programs.py` starts this file with `python -I -S`. It waits on a socket for its launch order, which is sent once the
+journal has its process id. Then it switches to the user, enters the directory and executes the program. If that works,
+the socket closes without an answer; otherwise the answer is the step that failed, its errno and its path.
 
-A program of its own, because neither code between fork and exec in a process with threads, nor uvloop's subprocesses,
-can do this. It costs about 20 ms of CPU, and no memory once the program runs.
+It is a separate program, because neither code between fork and exec in a process with threads, nor uvloop's
+subprocesses, can do this. It costs about 20 ms of CPU, and no memory once the program runs.
 """
 
 import errno
@@ -16,7 +16,7 @@ import sys
 
 
 def main(control: int) -> None:
-    """Carry out the order that comes on the socket `control`."""
+    """Carry out the launch order that arrives on the socket `control`."""
     os.set_inheritable(control, False)
     pieces = []
     while piece := os.read(control, 1 << 16):
@@ -43,7 +43,7 @@ def main(control: int) -> None:
 
 
 def _be_ordinary() -> None:
-    """Undo what the program would inherit of a daemon: ignored signals, and protection from the kernel's OOM killer."""
+    """Reset what the program would inherit from the daemon: ignored signals, and protection from the OOM killer."""
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -64,7 +64,7 @@ def _become(uid: int, gid: int, groups: tuple[int, ...]) -> None:
 
 
 def _enter(directories: tuple[bytes, ...]) -> None:
-    """Enter the first of these that can be entered."""
+    """Change to the first accessible directory."""
     for directory in directories[:-1]:
         try:
             return os.chdir(directory)
@@ -74,7 +74,7 @@ def _enter(directories: tuple[bytes, ...]) -> None:
 
 
 def _execute(argv: list[bytes], login: bool, environment: dict[bytes, bytes]) -> None:
-    """Execute the program as a shell does: it is looked for in PATH, and a text without `#!` is one for /bin/sh."""
+    """Execute the program as a shell does: search PATH, and run a script without `#!` with /bin/sh."""
     folders = [b""] if b"/" in argv[0] else environment.get(b"PATH", os.fsencode(os.defpath)).split(b":")
     refused = OSError(errno.ENOENT, "", argv[0])
     for folder in folders:

@@ -1,7 +1,7 @@
 """The process groups of a program: finding the live ones, and ending all of them.
 
 A program is the leader of a POSIX session. Whatever it starts stays in that session, also the background jobs of a
-shell, which have process groups of their own. Only what calls `setsid` leaves it, as tmux and daemons do.
+shell, which have process groups of their own. Only a process that calls `setsid` leaves it, as tmux and daemons do.
 
 There is no polling. /proc is read once for the members of a session, and their pidfds report when they end. Then /proc
 is read again, for processes that they may have started meanwhile. A group is signalled only when one of its members was
@@ -65,10 +65,10 @@ async def end_session(
     """End all members of the session: with `signals`, and with KILL after `grace_s`.
 
     Waits for a member that hangs in the kernel. The caller has checked that the session is its own: its leader has not
-    been reaped, or its mark fits.
+    been reaped, or its `ProcessMark` matches.
     """
     members = await asyncio.to_thread(_live_members, session_id)
-    # A stopped job takes a signal only after it was continued.
+    # A stopped job handles a signal only after SIGCONT.
     for number in (*signals, signal.SIGCONT):
         _signal(members, number)
     try:
@@ -140,7 +140,7 @@ async def _ended(session_id: int, members: Sequence[_Member]) -> None:
             await asyncio.sleep(_POLL_S)
             return
         try:
-            # The id may belong to another process since it was read.
+            # The pid may have been reused since it was read.
             if member in _live_members(session_id, among=(member.process_id,)):
                 await _readable(descriptor)
         finally:

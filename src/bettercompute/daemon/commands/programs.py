@@ -22,8 +22,9 @@ A handler calls `context.run_program`. A tunnel starts its program itself:
         code = exit_status(await running.finish())
         ...  # wait for the tasks that read: they end after the last byte
 
-Each `read` returns what is there, and each `write` returns when the kernel has taken the data. So neither needs a
-buffer in bcd, and a slow peer slows the program. Whatever ends the block ends the program and all that it started.
+Each `read` returns the available data, and each `write` returns when the kernel has taken the data. So neither needs a
+buffer in bcd, and a slow peer slows the program. Leaving the block, for any reason, ends the program and all its
+descendants.
 """
 
 from __future__ import annotations
@@ -61,10 +62,10 @@ from bettercompute.text.secret_mask import SecretMask
 
 _GATE: Final = str(Path(__file__).with_name("gate.py"))
 
-# As much as one read returns, which is what a pipe holds.
+# The size of one read, which equals a pipe's capacity.
 _READ_BYTES: Final = 64 * 1024
 
-# What Linux reads of a script's first line.
+# How much of a script's `#!` line Linux reads.
 _FIRST_LINE_BYTES: Final = 256
 
 # How long the children of an ended program may still write its output, as the filter of `exec > >(tee log)` does.
@@ -87,7 +88,7 @@ class Ending:
 
 TERMINATE: Final = Ending((signal.SIGTERM,), TERM_GRACE_S)
 HANG_UP: Final = Ending((signal.SIGHUP,), HANGUP_GRACE_S)
-"""For what a person uses: an interactive shell ignores TERM."""
+"""For interactive programs, because an interactive shell ignores TERM."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,12 +108,12 @@ class Program:
     terminal: TerminalSize | None = None
     """The size of its terminal. None: its streams are pipes."""
     inherited: tuple[int, ...] = ()
-    """File descriptors that it has under the same numbers."""
+    """File descriptors that it inherits under the same numbers."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProgramStarter:
-    """Starts programs that are in the journal."""
+    """Starts programs and records them in the journal."""
 
     space: str
     """`process_groups.process_space` of this process."""
@@ -123,7 +124,7 @@ class ProgramStarter:
     async def run(
         self, program: Program, *, owner_id: str, ending: Ending = TERMINATE
     ) -> AsyncIterator[RunningProgram]:
-        """Start a program; end it and all that it started with the block. `owner_id` is its command or tunnel.
+        """Start a program, and end it with its descendants when the block exits. `owner_id` is its command or tunnel.
 
         Raises:
             OSError: it cannot be started; `program_ends.not_started` explains it.
@@ -141,7 +142,8 @@ class ProgramStarter:
                 try:
                     await running.close()
                 finally:
-                    # Refused when the daemon stops without room: the next one finds that the session has ended.
+                    # This fails if the daemon stops with a full journal. The next daemon finds that the session has
+                    # ended.
                     with contextlib.suppress(Unavailable):
                         await asyncio.shield(self.write(DropProcess(running.process_id)))
 
@@ -164,7 +166,7 @@ class _Stream:
         self._wake: Callable[[], None] = lambda: None
 
     def program_ended(self) -> None:
-        """Note that the program and all that it started has ended: it writes and reads no more."""
+        """Record that the program and its descendants have ended, so they no longer read or write."""
         self._program_ended = True
         self._wake()
 
@@ -180,7 +182,7 @@ class _Stream:
         descriptor, ready = self._descriptor, asyncio.Event()
 
         def wake() -> None:
-            # At once: after `close` the number may be another file's.
+            # Unregister at once: after `close` the descriptor may be reused.
             unwatch(descriptor)
             self._wake = lambda: None
             ready.set()
@@ -194,7 +196,7 @@ class _Stream:
 
 
 class ProgramOutput(_Stream):
-    """What a program writes."""
+    """An output stream of a program."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor)
@@ -212,9 +214,9 @@ class ProgramOutput(_Stream):
             await asyncio.sleep(_LINGER_POLL_S)
 
     async def read(self) -> bytes:
-        """Return what is there, at most 64 KiB; wait if it is nothing. Empty: the program has ended, and this is all.
+        """Wait for output and return up to 64 KiB. Empty: the program has ended and all its output was read.
 
-        Something that has left the program's session may hold the stream open. It is not waited for.
+        A process that has left the program's session may hold the stream open. It is not waited for.
         """
         loop = asyncio.get_running_loop()
         self._reader_ready.set()
@@ -222,7 +224,7 @@ class ProgramOutput(_Stream):
             at_end, data = self._take()
             if data:
                 self._reader_ready.clear()
-                await asyncio.sleep(0)  # a program that writes all the time must leave the loop to others
+                await asyncio.sleep(0)  # yield, so that constant output cannot starve the event loop
                 return data
             if at_end or self._program_ended:
                 return b""
@@ -247,7 +249,7 @@ class ProgramOutput(_Stream):
 
 
 class ProgramInput(_Stream):
-    """What a program reads."""
+    """The input stream of a program."""
 
     def __init__(self, descriptor: int, *, terminal: bool) -> None:
         super().__init__(descriptor)
@@ -278,7 +280,7 @@ class ProgramInput(_Stream):
         """Let the program read the end of its input. On a terminal that is Ctrl-D, and the terminal stays open."""
         if self._terminal:
             with contextlib.suppress(BrokenPipeError):
-                # Within a line, the first Ctrl-D only hands that line over.
+                # In the middle of a line, the first Ctrl-D only flushes that line.
                 await self.write(_END_OF_TERMINAL_INPUT * (2 if self._in_line else 1))
         else:
             self.close()
@@ -286,7 +288,7 @@ class ProgramInput(_Stream):
 
 @dataclass(slots=True, kw_only=True)
 class RunningProgram:
-    """A program, its streams, and the session of all that it started."""
+    """A program, its streams, and the POSIX session that contains its descendants."""
 
     input: ProgramInput
     output: ProgramOutput
@@ -307,7 +309,7 @@ class RunningProgram:
 
     @property
     def exited(self) -> bool:
-        """Whether the program has ended. What it started may run on."""
+        """Whether the program has ended. Its descendants may still be running."""
         return self._child.exited.is_set()
 
     @property
@@ -324,7 +326,7 @@ class RunningProgram:
             await asyncio.gather(self.output.linger(), self.errors.linger())
 
     async def finish(self) -> int:
-        """Wait for the program, end what it left behind, and return its `returncode`."""
+        """Wait for the program, end its remaining descendants, and return its `returncode`."""
         await self.wait()
         await self.end()
         return self.returncode
@@ -335,7 +337,7 @@ class RunningProgram:
             termios.tcsetwinsize(self._terminal, (size.rows, size.columns))
 
     async def end(self) -> None:
-        """End the program and all that it started. Returns when that is done, however often this is interrupted."""
+        """End the program and its descendants. Returns only when they have ended, even if cancelled repeatedly."""
         self._ended = self._ended or asyncio.create_task(self._end())
         interrupted: asyncio.CancelledError | None = None
         while not self._ended.done():
@@ -402,7 +404,7 @@ async def _spawn(program: Program, control: int, ending: Ending) -> RunningProgr
             start_new_session=True,
             cwd="/",
         )
-        # Copies: the stack closes all that it opened, the program's ends too.
+        # Pass duplicates, because the stack closes every descriptor that it opened, including the program's ends.
         return RunningProgram(
             input=ProgramInput(os.dup(our_input), terminal=terminal is not None),
             output=ProgramOutput(os.dup(our_output)),
@@ -444,7 +446,7 @@ async def _open_gate(control: socket.socket, program: Program) -> None:
     loop = asyncio.get_running_loop()
     control.setblocking(False)
     answer = b""
-    with contextlib.suppress(ConnectionError):  # the gate was ended, as by the kernel: the exit code tells
+    with contextlib.suppress(ConnectionError):  # the gate was killed; its exit code shows that
         await loop.sock_sendall(control, marshal.dumps(order))
         control.shutdown(socket.SHUT_WR)
         while piece := await loop.sock_recv(control, _READ_BYTES):
@@ -469,7 +471,7 @@ def _failure(program: Program, step: str, code: int, path: bytes) -> OSError:
 
 
 def _unstartable(script: Path) -> str:
-    """Return why the kernel does not find a script's interpreter, or nothing: its own error names the script."""
+    """Explain a missing script interpreter, if that is the cause. The kernel's own error names only the script."""
     try:
         with script.open("rb") as file:
             first = file.readline(_FIRST_LINE_BYTES)
@@ -515,7 +517,7 @@ class Programs:
         inherited: tuple[int, ...] = (),
         secrets: Sequence[bytes] = (),
     ) -> ProgramOutcome:
-        """Run a program to the end of all that it started, and return how it ended."""
+        """Run a program until it and its descendants have ended, and return the outcome."""
         if self.cancelled.is_set():
             raise HandlerCancelled
         program = Program(argv=argv, environment=environment, user=user, directory=directory, inherited=inherited)
@@ -548,7 +550,7 @@ class Programs:
             )
 
     async def _wait(self, running: RunningProgram, *, timeout_s: float) -> tuple[bool, bool]:
-        """Wait for the program, its time limit or a cancel. Return whether it runs still, and whether by a cancel."""
+        """Wait for exit, timeout or cancel. Return whether the program still runs, and whether it was cancelled."""
         exited = asyncio.ensure_future(running.wait())
         stopped = asyncio.ensure_future(self.cancelled.wait() if self.interruptible else asyncio.Event().wait())
         try:
@@ -559,7 +561,7 @@ class Programs:
         return not running.exited, not running.exited and self.interruptible and self.cancelled.is_set()
 
     async def _keep(self, stream: ProgramOutput, kept: _Kept, *, live: bool, mask: SecretMask) -> None:
-        """Keep what a program writes, without its secrets. Everything that keeps or sends output gets it from here."""
+        """Capture a program's output with secrets masked. All stored or sent output passes through here."""
         ended = False
         while not ended:
             data = await stream.read()
@@ -598,7 +600,7 @@ async def _feed(stream: ProgramInput, data: bytes) -> None:
 async def end_left_running(
     marks: Iterable[ProcessMark], *, space: str, grace_s: float = TERM_GRACE_S
 ) -> tuple[ProcessMark, ...]:
-    """End the programs that an earlier process of the daemon left running; return the marks of those that lived."""
+    """End the programs that an earlier process of the daemon left running; return the marks of those still alive."""
     alive = tuple(
         mark for mark in marks if mark.boot_id == space and session_started_at(mark.process_group, mark.start_ticks)
     )

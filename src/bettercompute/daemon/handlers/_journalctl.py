@@ -16,9 +16,9 @@ ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:
 _STDERR_BYTES = 4_096
 _NO_FILES = "No journal files"
 
-# The last program keeps the first or the last bytes; one more than the bound tells that there were more. Each program's
-# failure counts, as with `pipefail`, which not every /bin/sh has. Ended by SIGPIPE (141) is who had more than was
-# wanted, and grep ends with 1 where nothing matches.
+# The last program in the pipeline keeps the first or the last bytes, plus one to detect truncation. A failure of any
+# program counts, as with `pipefail`, which not every /bin/sh has. Two exit codes are not failures: 141 (SIGPIPE, the
+# output exceeded the limit), and grep's 1 (no match).
 _READ = """
 spool=$1 end=$2 limit=$3 text=$4; shift 4
 told() { [ "$1" = 141 ] || echo "$1" >&3; }
@@ -41,11 +41,11 @@ async def read(
     options: tuple[str, ...] = (),
     end: str = "head",
 ) -> list[messages.Unreadable]:
-    """Write the lines that are asked for into `raw`: the first `limit_bytes` and one more, or with `tail` the last.
+    """Write the requested lines into `raw`: the first `limit_bytes` + 1 bytes, or the last ones with `tail`.
 
     Return what journalctl left out, such as a damaged file of the journal.
     """
-    # The file has no name; the program opens it through ours.
+    # The file has no name; the program opens it through our descriptor.
     name = f"/proc/{os.getpid()}/fd/{raw.fileno()}"
     outcome = await context.run_program(
         ["/bin/sh", "-c", _READ, "sh", name, end, str(limit_bytes + 1), payload.contains, *_argv(payload, *options)],
@@ -62,7 +62,7 @@ async def read(
 
 
 async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, *, lines_max: int) -> None:
-    """Write the last lines and all that come as the command's output, until it is cancelled."""
+    """Stream the last lines, then all new ones, as the command's output until it is cancelled."""
     if (notice := await _notice(context)).startswith(_NO_FILES):
         raise HandlerFailed("no-journal", f"journalctl says: {notice} Ask for files")
     argv = _argv(payload, f"--lines={lines_max}", "--follow")
@@ -75,7 +75,7 @@ async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, 
 
 
 async def _notice(context: HandlerContext) -> str:
-    """Return why journalctl may find nothing on this host: that there is no journal, or that this user may not read it.
+    """Return why journalctl may find nothing: the host has no journal, or this user may not read it.
 
     `--quiet` hides it; without that option journalctl adds lines of its own to the logs.
     """

@@ -28,7 +28,7 @@ Reading = Callable[[LastLines, Callable[[], None]], Coroutine[None, None, None]]
 async def write(
     context: HandlerContext, payload: messages.LogsCollectPayload, *, reading: Reading
 ) -> messages.LogsCollectResult:
-    """Write what is asked for as the command's output; `reading` runs what reads, as long as the command lives."""
+    """Write the requested lines as the command's output. `reading` runs a blocking read until the command ends."""
     if payload.follow and payload.units and payload.files:
         raise HandlerFailed("invalid-payload", "follow either the journal or files")
     lines_max = payload.lines_max or MAX_OUTPUT_BYTES
@@ -70,7 +70,7 @@ async def _add_journal(
             left_out = await read(options=(f"--lines={min(lines.lines_max, JOURNAL_LINES_MAX)}",), end="tail")
             lines.add(raw)
             return left_out
-        # The newest first, so that a text which is often there does not cost a reading of the whole journal.
+        # Read newest first, so that a search for a common text does not scan the whole journal.
         left_out = await read(options=("--reverse",))
         raw.seek(0)
         found = raw.read().removesuffix(b"\n").split(b"\n")
@@ -83,13 +83,13 @@ class _Followed:
     path: str
     file: BinaryIO
     rest: bytes = b""
-    """The beginning of a line whose end has not come."""
+    """The start of an incomplete line."""
 
 
 async def _follow(
     context: HandlerContext, payload: messages.LogsCollectPayload, files: Sequence[BinaryIO | Unreadable]
 ) -> None:
-    """Write what is added to files, also to those that take their place, until the command is cancelled."""
+    """Follow files across rotations and write their new lines, until the command is cancelled."""
     folders, contains = context.config.value.logs.folders, payload.contains.encode()
     followed = [
         _Followed(path, file)
@@ -113,7 +113,7 @@ async def _follow(
 
 
 def _added(one: _Followed, folders: Sequence[str], opened: contextlib.ExitStack) -> bytes:
-    """Return what came since the last look; at the end of a file that was rotated away, go on with its successor."""
+    """Return the data added since the last read. At the end of a rotated file, continue with its successor."""
     if log_sources.was_cut(one.file):
         one.file.seek(0)
     data = one.file.read(MAX_OUTPUT_BYTES)

@@ -86,7 +86,7 @@ def _add_processes(nvml: Any, handle: Any, question: str, found: GpuProcesses) -
             found.memory_bytes |= {
                 process.pid: process.usedGpuMemory for process in getattr(nvml, question + version)(handle)
             }
-        except nvml.NVMLLibraryMismatchError:  # how the newest one says that the driver is older
+        except nvml.NVMLLibraryMismatchError:  # the driver is too old for this version of the function
             continue
         except nvml.NVMLError as error:
             if error.value == nvml.NVML_ERROR_FUNCTION_NOT_FOUND:

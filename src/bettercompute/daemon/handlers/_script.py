@@ -37,7 +37,7 @@ class Script:
         self._authority = authority
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Run the program; returns the serialized `ScriptResult`, which a failure by exit code has too."""
+        """Run the program and return the serialized `ScriptResult`. A failure by exit code also carries that result."""
         payload = context.payload
         assert isinstance(payload, messages.ScriptPayload), "the kind table names the payload"
         user = await self._user(context)
@@ -53,7 +53,7 @@ class Script:
                 outcome = await context.run_program(
                     argv,
                     environment=environment,
-                    timeout_ms=MAX_TIMEOUT_MS,  # the command's own ends it first
+                    timeout_ms=MAX_TIMEOUT_MS,  # the command's timeout expires first
                     limit_bytes=MAX_OUTPUT_BYTES,
                     live=True,
                     keep_last=True,
@@ -99,7 +99,7 @@ class Script:
         )
         encoded = encode_result(KINDS[self.kind], result)
         if exit_code:
-            # What it wrote is for those who may run scripts. Everybody may read this sentence.
+            # Do not quote the output: only users who may run scripts may see it, and anyone can read this message.
             raise HandlerFailed("exit-code", f"the program ended with exit code {exit_code}", result=encoded)
         return encoded
 
@@ -124,16 +124,16 @@ async def _variables(payload: messages.ScriptPayload, context: HandlerContext) -
 
 @contextlib.contextmanager
 def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None]:
-    """Provide the text as a file of the user's without a name, so that nothing of it is left; None without a text.
+    """Provide the script as an unnamed file that the user owns, so that it leaves no trace. None without a script.
 
-    Its interpreter reads it, so it may lie on a file system that is mounted `noexec`. It is not executed from memory,
-    because security tools take that for an attack.
+    Its interpreter reads it, so it may be on a file system that is mounted `noexec`. It is not executed from memory,
+    because security tools treat that as an attack.
     """
     if not text:
         yield None
         return
     clean = text.removeprefix("\ufeff")
-    # As Windows saves it, it would fail in its first line. Where only a later line ends so, that is meant.
+    # A script with Windows line ends would fail on its first line. A CR on later lines only is intentional.
     if clean.partition("\n")[0].endswith("\r"):
         clean = clean.replace("\r\n", "\n")
     try:

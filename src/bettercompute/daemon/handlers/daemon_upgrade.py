@@ -1,7 +1,7 @@
 """`daemon.upgrade`: fetch a release from the gateway, check it, and let it take the place of this process.
 
-What is refused leaves the running `bcd` and the disk as they were. The command does not end here: the new version ends
-it when it has proved itself, or the version before says why it is back. See docs/daemon.md, "Upgrades".
+A refused release leaves the running `bcd` and the disk as they were. The command does not end here: the new version
+ends it when it has passed its trial, or the previous version reports the rollback. See docs/daemon.md, "Upgrades".
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from bettercompute.transport.client import raise_for_status
 
 CHECK_TIMEOUT_MS: Final = 120_000
 RETRY_S: Final = 5.0
-# What is left of the command's time when it gives up, so that it can say why.
+# Give up this long before the command's timeout, to have time to report the reason.
 MARGIN_S: Final = 2.0
 SHA256_BYTES: Final = 32
 _OUTPUT_BYTES: Final = 4_096
 _ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
-# The gateway is busy or ends: another attempt may succeed.
+# The gateway is busy or shutting down: another attempt may succeed.
 _PASSING: Final = frozenset({Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED})
 
 T = TypeVar("T")
@@ -62,11 +62,11 @@ class DaemonUpgrade:
         self._busy = asyncio.Lock()
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Switch to the release; returns only if this is that version already."""
+        """Switch to the release. Returns only if this process already runs that version."""
         payload, releases, began = context.payload, self._releases, asyncio.get_running_loop().time()
         assert isinstance(payload, messages.DaemonUpgradePayload), "the kind table names the payload"
         self._check_allowed(context, payload)
-        # Also if this is the version asked for: it may be gone in a moment.
+        # This applies even if the requested version is running, because it may be about to be replaced.
         if (releases is not None and releases.on_trial) or self._busy.locked():
             raise HandlerFailed("conflict", "another upgrade of this node is under way: wait for its end")
         if payload.target_version == __version__:
@@ -130,7 +130,7 @@ class DaemonUpgrade:
             raise
 
     async def _fetch(self, context: HandlerContext, payload: messages.DaemonUpgradePayload, archive: Path) -> None:
-        """Write the release's file, and check its hash. A connection that is cut is no reason to give up."""
+        """Download the release's file and check its hash. Retry after a lost connection."""
         while True:
             await context.progress(f"fetching {payload.target_version}", 0)
             connection, pause_s = self._connection(), RETRY_S

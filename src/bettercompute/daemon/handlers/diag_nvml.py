@@ -33,7 +33,7 @@ class DiagNvml:
         self._load = load
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Ask; returns the serialized `DiagNvmlResult`."""
+        """Query the GPUs and return the serialized `DiagNvmlResult`."""
         payload = context.payload
         assert isinstance(payload, messages.DiagNvmlPayload), "the kind table names the payload"
         result = await asked(partial(self._read, list(payload.gpu_uuids), processes=payload.processes))

@@ -187,5 +187,5 @@ async def _unless_cancelled(context: HandlerContext, sending: Coroutine[None, No
 
 
 async def _secret(context: HandlerContext, ref: str) -> str:
-    # A header's value ends before the line's end that a file of one secret often has.
+    # Strip the trailing newline that secret files often have, because a header value cannot contain it.
     return (await context.secret(ref)).decode("latin-1").strip()

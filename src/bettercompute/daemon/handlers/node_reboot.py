@@ -20,7 +20,7 @@ from bettercompute.daemon.inventory.held import HeldInventory
 from bettercompute.protocol import messages
 
 SYSTEMD = ("systemctl", "--no-wall", "reboot")
-# systemd hands the request on and returns; a command of the operator's may take its time to sync disks.
+# systemd returns at once, but an operator's reboot command may first sync the disks.
 REQUEST_TIMEOUT_MS = 120_000
 REASON_MAX_CHARS = 256
 _ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
@@ -36,7 +36,7 @@ class NodeReboot:
         self._inventory = inventory
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Request the reboot; returns never, unless by an exception."""
+        """Request the reboot. Never returns normally."""
         payload, settings = context.payload, context.config.value.reboot
         assert isinstance(payload, messages.NodeRebootPayload), "the kind table names the payload"
         if not can_reboot(self._inventory.sections, settings):
@@ -47,7 +47,7 @@ class NodeReboot:
         if payload.delay_ms:
             await context.progress(f"rebooting in {payload.delay_ms} ms")
             await _wait(context, payload.delay_ms)
-            # What began meanwhile counts as well.
+            # Check again for commands that have started meanwhile.
             _inhibited(context, force=payload.force)
         if context.cancelled.is_set():
             raise HandlerCancelled

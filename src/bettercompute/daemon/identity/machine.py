@@ -20,7 +20,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 
-# What the control plane takes.
+# The control plane's limit.
 MAC_ADDRESSES_MAX = 256
 
 log = structlog.get_logger("bcd.machine")
@@ -31,7 +31,7 @@ _BOOT_ID = "proc/sys/kernel/random/boot_id"
 
 
 def read_machine(root: HostRoot) -> Machine:
-    """Return what the host says; what it does not let this user read is None."""
+    """Return the machine's ids. An id that this user may not read is None."""
     return Machine(
         machine_id=_line(root, "etc/machine-id"),
         dmi_uuid=(_line(root, f"{DMI}/product_uuid") or "").lower() or None,
@@ -51,7 +51,7 @@ def read_boot_id(root: HostRoot, boot_id_file: Path | None) -> str:
 
 
 def hardware_claims(root: HostRoot, *, boot_id: str) -> messages.HardwareClaims:
-    """Return what the machine says of itself when it joins; what this user may not read is empty."""
+    """Return the hardware claims for a join. Values that this user may not read are empty."""
     return messages.HardwareClaims(
         machine_id=_line(root, "etc/machine-id") or "",
         dmi_uuid=(_line(root, f"{DMI}/product_uuid") or "").lower(),
@@ -92,7 +92,7 @@ def another_machine(node_id: str, differs: str) -> Refused:
 def lost_at_reboot(config: DaemonConfig, *, role: str) -> str:
     """Return a warning if the state folder is in memory and the configuration does not say that this is intended."""
     kind = file_system_of(config.state_dir, Path("/proc/self/mountinfo"))
-    # Of a machine that runs a ramdisk nothing is left anyhow.
+    # A machine that runs from a ramdisk keeps nothing across reboots anyway.
     if kind not in MEMORY_FILE_SYSTEMS or config.volatile_state or role == ROLE_RAMDISK:
         return ""
     return (
@@ -103,9 +103,9 @@ def lost_at_reboot(config: DaemonConfig, *, role: str) -> str:
 
 
 def _mac_addresses(root: HostRoot) -> list[str]:
-    """Return the addresses of interfaces that are hardware: those that a device stands behind.
+    """Return the MAC addresses of the interfaces that are backed by a hardware device.
 
-    Virtual functions are left out: a host for guests has hundreds, whose addresses are the guests'.
+    Virtual functions are left out: a hypervisor has hundreds, whose addresses are the guests'.
     """
     try:
         names = root.entries(_NET)
@@ -113,7 +113,7 @@ def _mac_addresses(root: HostRoot) -> list[str]:
         return []
     hardware = [name for name in names if root.exists(f"{_NET}/{name}/device")]
     ports = [name for name in hardware if not root.exists(f"{_NET}/{name}/device/physfn")]
-    # A port of a bond shows the bond's address, and keeps its own beside it.
+    # A bond member reports the bond's address, and has its permanent address in a separate file.
     places = [f"{_NET}/{name}/{place}" for name in ports for place in ("address", "bonding_slave/perm_hwaddr")]
     found = sorted({address for place in places if (address := _line(root, place)) is not None})
     if len(found) > MAC_ADDRESSES_MAX:

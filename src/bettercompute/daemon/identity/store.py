@@ -156,7 +156,7 @@ class IdentityStore:
             return self._load()
 
     def settle(self) -> None:
-        """Finish what a crash interrupted, at start: point `current` right and drop what no identity uses."""
+        """Recover from a crash at startup: repair the `current` link and delete what no identity uses."""
         with self._lock:
             identity = self._load()
             if identity is not None:
@@ -210,7 +210,7 @@ class IdentityStore:
             return identity
 
     def import_folder(self, folder: Path, *, machine: Machine) -> LoadedIdentity:
-        """Take over the identity that `better-compute nodes provision` made in `folder`, if it is whole."""
+        """Take over the identity that `better-compute nodes provision` made in `folder`, if it is complete."""
         with self._lock:
             record = _read_record(self._disk, folder / IDENTITY_FILE)
             if record is None:
@@ -322,7 +322,7 @@ class IdentityStore:
             key = read_key(key_pem, name=str(folder / KEY_FILE), tpm=self.tpm)
             matches = certificates.check_csr(csr_der) == key.public_key()
             if isinstance(key, TpmKey):
-                key.check()  # the request of an image was made by another machine's TPM
+                key.check()  # a request in a copied disk image belongs to another machine's TPM
         except Refused:
             return None
         return PendingRequest(key=key, csr_der=csr_der) if matches else None

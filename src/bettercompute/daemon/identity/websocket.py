@@ -33,7 +33,7 @@ class NodeHandshake:
         self._nonce = base64url(world.ids.random_bytes(NONCE_BYTES))
 
     def request_headers(self, first_message: bytes) -> Mapping[str, str]:
-        """Prove this node, for this gateway and this first message."""
+        """Return this node's proof, bound to this gateway and this first message."""
         claims = NodeClaims(
             node_id=self._identity.record.node_id,
             host=self._host,
@@ -65,7 +65,7 @@ def by_websocket(
     handshake: Handshake | None,
     world: World,
 ) -> WebSocketConnection:
-    """Return the way to the gateway that the configuration names. Nothing is dialed before the first call."""
+    """Return a connection to the configured gateway. Nothing is dialed before the first call."""
     target = WebSocketTarget(
         url=settings.url,
         serving_ca_pins=tuple(map(bytes.fromhex, serving_ca_pins)),

@@ -18,7 +18,7 @@ _ADDRESS = struct.Struct("=BBBBI")  # ifaddrmsg: family, prefix length, flags, s
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 _DONE, _ERROR, _NEW_ADDRESS, _GET_ADDRESS = 3, 2, 20, 22
 _REQUEST_DUMP = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
-# Where both are there, the first is the peer of a point-to-point link and the second is ours.
+# If both attributes are present, the first is the peer of a point-to-point link and the second is ours.
 _PEER_OR_OWN, _OWN = 1, 2
 _ANSWER_BYTES = 64 * 1024  # more than the kernel puts into one datagram
 _ANSWER_TIMEOUT_S = 5.0
@@ -26,14 +26,14 @@ _ANSWER_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True, order=True)
 class InterfaceAddress:
-    """One IPv4 address of an interface, as the kernel tells it: `address` with its prefix length, `192.0.2.7/24`."""
+    """One IPv4 address of an interface. `address` includes the prefix length, as in `192.0.2.7/24`."""
 
     interface: str
     address: str
 
 
 def ipv4_addresses() -> Sequence[InterfaceAddress]:
-    """Return every interface's addresses; raises OSError where the kernel does not tell them."""
+    """Return every interface's addresses. Raises OSError if the kernel query fails."""
     names = dict(socket.if_nameindex())
     found: list[InterfaceAddress] = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as link:
@@ -88,5 +88,5 @@ def _attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _aligned(length: int) -> int:
-    """Return where the next one begins: at a multiple of four bytes."""
+    """Round up to a multiple of four bytes, where the next item begins."""
     return (length + 3) & ~3

@@ -34,8 +34,8 @@ SECTION_CLASSES: Mapping[str, type[messages.ProtoMessage]] = MappingProxyType(
 )
 assert len(SECTION_NAMES) <= MAX_INVENTORY_SECTIONS, "a Hello carries a hash for each"
 
-# A list by `message.field`: the fields of its members that it is sorted by, SELF for a list of plain values, AS_GIVEN
-# where the order has a meaning of its own.
+# The sort order of each list, by `message.field`: the member fields to sort by, SELF for a list of plain values, or
+# AS_GIVEN if the order is significant.
 SELF: tuple[str, ...] = ()
 AS_GIVEN = None
 LIST_ORDER: Mapping[str, tuple[str, ...] | None] = MappingProxyType(
@@ -68,7 +68,7 @@ LIST_ORDER: Mapping[str, tuple[str, ...] | None] = MappingProxyType(
 # Every section has a list of gaps, and a GPU has one of its own.
 _GAPS_FIELD = "unreadable"
 _GAPS_ORDER = ("what", "reason")
-_GAP_BYTES = 256  # what the statement of a cut takes at most
+_GAP_BYTES = 256  # the maximum size of the note that reports a truncation
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def canonical_section(name: str, section: messages.ProtoMessage) -> CanonicalSec
 
 
 def bounded_section(name: str, section: messages.ProtoMessage) -> CanonicalSection:
-    """Return the section's canonical form; one that is over the bound loses the end of its longest list, and says so.
+    """Return the section's canonical form. If it is too large, truncate its longest list and record that.
 
     `section` is cut in place.
     """
@@ -128,7 +128,7 @@ def changed_sections(
 
 
 def list_order(field: FieldDescriptor) -> tuple[str, ...] | None:
-    """Return by what a list is sorted. Raises KeyError for a list that has no entry in the table."""
+    """Return a list's sort order. Raises KeyError for a list that has no entry in the table."""
     if field.name == _GAPS_FIELD:
         return _GAPS_ORDER
     container = field.containing_type

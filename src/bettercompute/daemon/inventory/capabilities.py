@@ -19,8 +19,7 @@ DEVICE_KIND = "device"
 class RebootSettings:
     """How this node is rebooted where the daemon cannot tell by itself: the `[reboot]` table.
 
-    `command` and `boot_id_file` go together: who reboots by a command of its own must also say where the new boot
-    shows.
+    `command` and `boot_id_file` go together: a custom reboot command also needs a file that identifies the boot.
     """
 
     command: tuple[str, ...] = ()

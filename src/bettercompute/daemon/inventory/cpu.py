@@ -56,7 +56,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
         members = [number for number, place in places.items() if place[0] == socket]
         section.sockets.append(_socket(findings, socket, members, places, processors))
     section.cores = len(set(places.values()))
-    # Of processors with two kinds of cores, only the fast ones may have two threads.
+    # On hybrid processors, only the fast cores may have two threads.
     section.threads_per_core = max(Counter(places.values()).values(), default=0)
     flags = processors.first.get("flags") or processors.first.get("Features", "")
     section.flags.extend(set(fields(flags)))
@@ -72,7 +72,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
 
 @dataclass(slots=True)
 class _Processors:
-    """What cpuinfo says of the first processor, of the wanted ones by number, and of all together."""
+    """Data from cpuinfo: for the first processor, for the requested ones by number, and for all together."""
 
     counted: int = 0
     first: dict[str, str] = field(default_factory=dict)
@@ -106,10 +106,10 @@ def _listed(findings: Findings, path: str) -> list[int]:
 
 
 def _place(findings: Findings, number: int) -> tuple[int, str]:
-    """Return a processor's socket and what names its core: the processors that share it.
+    """Return a processor's socket and its core, identified by the processors that share the core.
 
-    The kernel's number of a core counts within a die on one machine and within a cluster on another. One without a
-    topology, as in some virtual machines, is a core of its own in socket 0.
+    The kernel numbers cores per die on some machines and per cluster on others. A processor without a topology, as in
+    some virtual machines, counts as its own core in socket 0.
     """
     topology = f"{CPUS}/cpu{number}/topology"
     socket = findings.number(f"{topology}/physical_package_id") or 0
@@ -144,12 +144,12 @@ def _socket(
 
 
 def _arm_name(keys: Mapping[str, str]) -> str:
-    """Return the name of an ARM core, of which the kernel tells only who made it and a number."""
+    """Return the name of an ARM core. The kernel reports only its implementer and part number."""
     return _ARM_CORES.get((_whole(keys.get("CPU implementer", "")), _whole(keys.get("CPU part", ""))), "")
 
 
 def _whole(text: str) -> int:
-    """Return a number of cpuinfo, which writes some in hexadecimal; 0 for none."""
+    """Parse a decimal or hexadecimal number from cpuinfo. Return 0 if there is none."""
     try:
         return int(text, 0) & 0xFFFF_FFFF
     except ValueError:

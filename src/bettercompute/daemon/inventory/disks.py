@@ -15,16 +15,16 @@ from bettercompute.daemon.kernel_text import MOUNTINFO, MountPoint, mount_points
 from bettercompute.protocol import messages
 
 BLOCK = "sys/block"
-# sysfs counts in these whatever the disk's block size is.
+# sysfs counts 512-byte sectors, whatever the disk's block size.
 SECTOR_BYTES = 512
-# The last are volumes of ZFS and of networks, which guests get, and parts of an eMMC that hold boot code and keys.
+# The last patterns match ZFS and network volumes, which belong to guests, and the boot and key partitions of an eMMC.
 _NO_DISKS = re.compile(r"(?:loop|ram|zram|dm-|fd|zd|nbd|rbd|drbd|ublkb)\d+|mmcblk\d+(?:boot\d+|rpmb)")
-# What an optical drive without a medium says, in sectors.
+# The size, in sectors, that an empty optical drive reports.
 _NO_MEDIUM = ("sr", 0x1FFFFF)
 # With native multipath, `nvme0n1` is a namespace of subsystem 0 and `nvme0c1n1` the path to it by controller 1.
 _NVME_NAMESPACE = re.compile(r"nvme(\d+)n(\d+)")
 _NVME_CONTROLLER = re.compile(r"nvme\d+")
-# Which part of the way through the buses tells how a disk is attached; the first that matches.
+# Maps a part of the sysfs device path to the disk's transport. The first match wins.
 _TRANSPORTS = (
     ("/usb", "usb"),
     ("/session", "iscsi"),
@@ -36,7 +36,7 @@ _TRANSPORTS = (
     ("/vmbus", "vmbus"),
     ("/vbd-", "xen"),
 )
-# What is mounted below these comes and goes with guests, images and sessions.
+# Mounts below these paths come and go with guests, images and sessions.
 _MOUNTS_OF_GUESTS = re.compile(
     r"(?:/run|/snap|/var/run|/var/snap|/var/lib/(?:docker|containerd|containers|snapd|lxc|lxd|incus|flatpak))/"
     r"|/kubelet/(?:pods|plugins)/|^/var/lib/kubelet/"
@@ -65,7 +65,7 @@ def collect(root: HostRoot) -> messages.DisksInventory:
 
 
 def _links(findings: Findings, folder: str) -> dict[str, str]:
-    """Return the first link of udev's that leads to each kernel name."""
+    """Return the first udev symlink to each kernel name."""
     found: dict[str, str] = {}
     for link in findings.entries(folder, expected=False):
         found.setdefault(findings.root.link_name(f"{folder}/{link}"), link)
@@ -73,7 +73,7 @@ def _links(findings: Findings, folder: str) -> dict[str, str]:
 
 
 def _way(findings: Findings, name: str, names: list[str]) -> str:
-    """Return the way through the buses to a disk; to an NVMe one under native multipath, its first path's."""
+    """Return a disk's sysfs device path. With native NVMe multipath, use the disk's first path."""
     way = findings.root.device_path(f"{BLOCK}/{name}")
     namespace = _NVME_NAMESPACE.fullmatch(name)
     if namespace is None or "/nvme-subsystem/" not in f"/{way}":
@@ -137,7 +137,7 @@ def _serial(findings: Findings, name: str) -> str:
 
 def _transport(findings: Findings, name: str, way: str) -> str:
     if name.startswith("nvme"):
-        # Beside the path of a namespace, or on the way to it, is its controller.
+        # The controller is a sibling or an ancestor of the namespace's path.
         beside = (f"{BLOCK}/{name}/device", way, f"{way}/device", way.rpartition("/")[0])
         fabric = next(filter(None, (findings.optional(f"{folder}/transport") for folder in beside)), "")
         return "nvme" if fabric in ("", "pcie") else f"nvme-{fabric}"
@@ -170,8 +170,8 @@ def _partitions(findings: Findings, disk: str, by_uuid: dict[str, str]) -> list[
 def _mounts(findings: Findings) -> list[messages.Mount]:
     """Return the file systems of this machine, each once: binds, images and what guests mount are left out.
 
-    A file system is known by its source, and a subvolume of btrfs by its name in it. The root is always one, whatever
-    it is made of: an overlay, a folder of a deployment, or memory.
+    A file system is identified by its source, and a btrfs subvolume also by its name. The root is always included, even
+    if it is an overlay, a deployment's folder, or in memory.
     """
     found: dict[tuple[str, str], MountPoint] = {}
     root: MountPoint | None = None
@@ -192,7 +192,7 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
 def _is_whole(mount: MountPoint) -> bool:
     """Return whether a mount shows a whole file system of a disk, or a whole subvolume or dataset of one."""
     if mount.kind == "zfs":
-        return mount.top == "/" and "@" not in mount.source  # a snapshot is mounted while somebody looks at it
+        return mount.top == "/" and "@" not in mount.source  # snapshots are mounted only while in use
     if not mount.source.startswith("/dev/") or mount.source.startswith(("/dev/loop", "/dev/fuse")):
         return False
     return mount.top == "/" or (mount.kind == "btrfs" and f"subvol={mount.top}" in mount.options)

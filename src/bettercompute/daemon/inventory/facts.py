@@ -70,14 +70,14 @@ class RunFact(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _FactFile:
-    """A file that is believed: its content, or None for a program that must be run for it."""
+    """A trusted fact file with its content. The content is None for a program, which must be run."""
 
     path: Path
     content: bytes | None
 
 
 async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
-    """Return the section of a folder of facts. What is refused or fails is stated in it; only cancelling raises.
+    """Collect the section from a facts folder. Refusals and failures are recorded in it; only a cancel raises.
 
     Programs run one after the other, by name.
     """
@@ -96,7 +96,7 @@ async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
 
 
 def keep_facts(state_dir: Path, section: CanonicalSection) -> None:
-    """Keep the section for the daemon's next start, which must not run programs before it may say Hello."""
+    """Store the section for the daemon's next start, which must not run programs before its Hello."""
     with tempfile.NamedTemporaryFile(dir=state_dir, prefix=KEPT_FILE, delete=False) as file:
         try:
             file.write(section.body)
@@ -108,7 +108,7 @@ def keep_facts(state_dir: Path, section: CanonicalSection) -> None:
 
 
 def kept_facts(state_dir: Path) -> CanonicalSection | None:
-    """Return the section kept last; None when there is none, or none that can be believed."""
+    """Return the last stored section, or None if it is missing or cannot be trusted."""
     try:
         body = read_file(state_dir / KEPT_FILE, shown=KEPT_FILE, limit_bytes=MAX_INVENTORY_SECTION_BYTES)
         return canonical_section(FACTS, messages.FactsInventory.FromString(body))
@@ -181,8 +181,9 @@ def _parsed(content: bytes, name: str) -> Mapping[str, str]:
 
 
 def _json_object(text: str) -> Mapping[str, Any]:
-    """Return an object as Python reads it, with NaN and with the last of two values; raises `ValueError` that names
-    the line and the cause.
+    """Parse a JSON object leniently: NaN is allowed, and the last of duplicate keys wins.
+
+    Raises `ValueError` with the line and the cause.
     """
     try:
         value = json.loads(text)

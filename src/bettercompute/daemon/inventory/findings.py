@@ -98,7 +98,7 @@ class Findings:
         return self._text(path, state_missing=True)
 
     def optional(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> str:
-        """Return a file's text, or an empty one; a missing file, or one that this device does not fill, is no gap."""
+        """Return a file's text, or "". A file that is missing, or that this device does not support, is not a gap."""
         return self._text(path, state_missing=False, limit_bytes=limit_bytes)
 
     def firmware(self, path: str) -> str:
@@ -110,7 +110,7 @@ class Findings:
         return text
 
     def number(self, path: str, *, radix: int = 10, largest: int = MAX_SMALL_NUMBER) -> int | None:
-        """Return an optional file's whole number, 0 to `largest`; -1, which the kernel writes for none, is None."""
+        """Return the integer in an optional file, from 0 to `largest`. The kernel's -1 ("none") becomes None."""
         text = self.optional(path)
         if not text:
             return None
@@ -148,7 +148,7 @@ class Findings:
             self._state_failure(error, state_missing=expected)
 
     def byte_lines(self, path: str) -> Iterator[bytes]:
-        """Yield the lines of a file that most machines have, as they are."""
+        """Yield the raw lines of a file that most machines have."""
         try:
             yield from self.root.byte_lines(path)
         except Unreadable as error:

@@ -50,7 +50,7 @@ def collect(root: HostRoot) -> messages.GpusInventory:
 
 
 def _on_the_bus(findings: Findings) -> list[messages.Gpu]:
-    """Return the GPUs that the PCI bus shows, screens of management controllers and of processors left out."""
+    """Return the GPUs on the PCI bus, without integrated graphics and the displays of management controllers."""
     found: list[messages.Gpu] = []
     kinds: list[tuple[int, int]] = []
     for address in findings.entries(PCI, expected=False):
@@ -107,7 +107,7 @@ def _from_nvml(findings: Findings, section: messages.GpusInventory, nvml: Any) -
 
 
 def nvml_reason(nvml: Any, error: Any) -> Reason:
-    """Return the reason that stands for an error of NVML."""
+    """Return the reason code for an NVML error."""
     if error.value in (nvml.NVML_ERROR_LIBRARY_NOT_FOUND, nvml.NVML_ERROR_DRIVER_NOT_LOADED):
         return NO_DRIVER
     return PERMISSION_DENIED if error.value == nvml.NVML_ERROR_NO_PERMISSION else READ_FAILED
@@ -120,7 +120,7 @@ def _fabric_manager_version(findings: Findings) -> str:
 
 
 class _Reading:
-    """Asks NVML of one GPU. What a model does not have is no gap; what fails is, and the rest is still asked."""
+    """Queries NVML for one GPU. A failed query is a gap and does not stop the others; an unsupported one is no gap."""
 
     def __init__(self, nvml: Any, index: int) -> None:
         self._nvml = nvml
@@ -134,7 +134,7 @@ class _Reading:
             handle = nvml.nvmlDeviceGetHandleByIndex(self._index)
             gpu.pci_address = kernel_address(nvml.nvmlDeviceGetPciInfo(handle).busId)
         except nvml.NVMLError as error:
-            # A GPU that fell off the bus: the others are still served.
+            # This GPU fell off the bus. The others are still collected.
             gpu.unreadable.add(what=f"{NVML} index {self._index}", reason=f"{nvml_reason(nvml, error)}: {error}")
             return gpu
         gpu.uuid = self._ask(nvml.nvmlDeviceGetUUID, handle) or ""
@@ -176,7 +176,7 @@ class _Reading:
             try:
                 device = nvml.nvmlDeviceGetMigDeviceHandleByIndex(handle, index)
             except nvml.NVMLError:
-                continue  # a place that no device takes
+                continue  # an unused slot
             memory = self._ask(nvml.nvmlDeviceGetMemoryInfo, device)
             found.append(
                 messages.MigDevice(

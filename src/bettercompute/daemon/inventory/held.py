@@ -78,5 +78,5 @@ class HeldInventory:
 
 def _give_memory_back() -> None:
     """Return freed memory to the kernel: package databases alone take a quarter of an idle daemon's size."""
-    with contextlib.suppress(AttributeError):  # a C library that is not GNU's does it by itself
+    with contextlib.suppress(AttributeError):  # C libraries other than glibc do this themselves
         ctypes.CDLL(None).malloc_trim(0)

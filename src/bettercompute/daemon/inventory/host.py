@@ -17,9 +17,9 @@ from typing import Any, NewType
 from bettercompute.daemon.inventory.addresses import InterfaceAddress, ipv4_addresses
 from bettercompute.daemon.kernel_text import BLANKS
 
-# What is one value or one device's. Files that grow with the machine are read by lines instead.
+# The limit for a file about one value or one device. Files that grow with the machine are read line by line.
 MAX_FILE_BYTES = 1024 * 1024
-# The kernel's longest lines are those of overlays with hundreds of layers. Of a longer one only the beginning is read.
+# The kernel's longest lines are those of overlays with hundreds of layers. Longer lines are truncated.
 MAX_LINE_BYTES = 1024 * 1024
 
 Reason = NewType("Reason", str)
@@ -37,8 +37,7 @@ PROGRAM_FAILED = Reason("program-failed")
 
 _ABSENT_ERRNOS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO})
 _DENIED_ERRNOS = frozenset({errno.EACCES, errno.EPERM})
-# sysfs answers these where a device has no such property: the speed of a link that is down, the carrier of a downed
-# one.
+# sysfs returns these errors if a device lacks a property, such as the speed or carrier of a link that is down.
 _NO_PROPERTY_ERRNOS = frozenset({errno.EINVAL, errno.EOPNOTSUPP})
 _ERRNO_REASONS = {
     **dict.fromkeys(_ABSENT_ERRNOS, NOT_FOUND),
@@ -48,7 +47,7 @@ _ERRNO_REASONS = {
 
 
 class Unreadable(Exception):
-    """A file, folder or library that gave nothing, with the reason that the section will state."""
+    """A file, folder or library that could not be read, with the reason to report in the section."""
 
     def __init__(self, path: str, reason: Reason, detail: str = "") -> None:
         super().__init__(f"{path}: {reason}{f' ({detail})' if detail else ''}")
@@ -63,7 +62,7 @@ class Unreadable(Exception):
 
 
 def unreadable(path: str, error: OSError) -> Unreadable:
-    """Return the reason that stands for a failed system call."""
+    """Return the reason for a failed system call."""
     reason = _ERRNO_REASONS.get(error.errno or 0)
     if reason is not None:
         return Unreadable(path, reason)
@@ -80,7 +79,7 @@ def read_file(file: Path, *, shown: str, limit_bytes: int) -> bytes:
 
 
 def _open_regular(file: Path, shown: str) -> int:
-    # Non-blocking: a named pipe in a file's place must not hold the collector.
+    # Non-blocking: a named pipe in a file's place must not block the collector.
     descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY)
     if stat.S_ISREG(os.fstat(descriptor).st_mode):
         return descriptor
@@ -89,7 +88,7 @@ def _open_regular(file: Path, shown: str) -> int:
 
 
 def _load_nvml() -> Any:
-    # Looked for first: `pynvml` takes 10 MB, which a daemon without a driver would carry for nothing.
+    # Check for the driver first: `pynvml` takes 10 MB, which would be wasted on a host without one.
     import ctypes
 
     try:
@@ -104,7 +103,7 @@ def _load_nvml() -> Any:
 def _libc_version() -> str:
     try:
         return os.confstr("CS_GNU_LIBC_VERSION") or ""
-    except ValueError:  # a C library that is not GNU's does not know the name
+    except ValueError:  # only glibc knows this name
         return ""
 
 
@@ -115,7 +114,7 @@ def _file_system_bytes(mount_point: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class SystemCalls:
-    """What no file tells. `nvml` returns the module `pynvml` or one that answers like it."""
+    """Sources of data other than files. `nvml` returns the module `pynvml` or a stand-in for it."""
 
     nvml: Callable[[], Any]
     ipv4_addresses: Callable[[], Sequence[InterfaceAddress]]
@@ -127,7 +126,7 @@ class SystemCalls:
 
 @dataclass(frozen=True, slots=True)
 class HostRoot:
-    """A machine: files below `folder`, and what only system calls tell. Paths are given without a leading slash."""
+    """A machine: files below `folder`, and its system calls. Paths are given without a leading slash."""
 
     folder: Path
     calls: SystemCalls
@@ -152,14 +151,14 @@ class HostRoot:
         return read_file(self.folder / path, shown=path, limit_bytes=limit_bytes)
 
     def text(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> str:
-        """Return a file's text without surrounding blanks; NULs become blanks, bytes that are not UTF-8 U+FFFD.
+        """Return a file's stripped text. NULs become spaces, and invalid UTF-8 becomes U+FFFD.
 
         No section holds a NUL: PostgreSQL stores none.
         """
         return self.data(path, limit_bytes=limit_bytes).decode(errors="replace").replace("\0", " ").strip(BLANKS)
 
     def byte_lines(self, path: str) -> Iterator[bytes]:
-        """Yield a file's lines, however many there are: what grows with a machine is never held whole.
+        """Yield any number of lines without holding the whole file in memory.
 
         Raises `Unreadable`.
         """
@@ -179,7 +178,7 @@ class HostRoot:
             yield line.decode(errors="replace").replace("\0", " ").rstrip("\r\n")
 
     def entries(self, path: str) -> list[str]:
-        """Return the sorted names in a folder; raises `Unreadable`. One that is not UTF-8 is as `os` takes it."""
+        """Return the sorted names in a folder, with invalid UTF-8 escaped as `os` does. Raises `Unreadable`."""
         try:
             return sorted(os.listdir(self.folder / path))  # noqa: PTH208 - names only
         except OSError as error:
@@ -190,7 +189,7 @@ class HostRoot:
         return os.path.exists(self.folder / path)  # noqa: PTH110 - Path.exists raises where this says no
 
     def link_target(self, path: str) -> str:
-        """Return what a symbolic link points at, as it is written in it. Empty if it is none."""
+        """Return a symlink's target without resolving it. Empty if the path is not a symlink."""
         try:
             target = os.readlink(self.folder / path)  # noqa: PTH115 - a path would lose how it is written
             return os.fsencode(target).decode(errors="replace")
@@ -202,13 +201,13 @@ class HostRoot:
         return self.link_target(path).rpartition("/")[2]
 
     def device_path(self, path: str) -> str:
-        """Return where links lead, relative to the folder: the way through the buses that sysfs encodes in it."""
+        """Return the resolved path, relative to the folder. In sysfs it encodes the device's bus topology."""
         folder = os.path.realpath(self.folder)
         return os.path.relpath(os.path.realpath(self.folder / path), folder)
 
 
 def _read_bounded(read: Callable[[int], bytes | None], path: str, limit_bytes: int) -> bytes:
-    """Read to the end: sysfs and procfs files tell no size, and give short reads."""
+    """Read to the end: sysfs and procfs files report no size, and give short reads."""
     pieces = []
     left = limit_bytes + 1
     while left > 0 and (piece := read(left)):

@@ -11,11 +11,11 @@ from bettercompute.protocol import messages
 
 
 def node_load(root: HostRoot, *, running_commands: int, pending_events: int, journal_bytes: int) -> messages.NodeLoad:
-    """Return the load; what the kernel does not tell stays 0."""
+    """Return the load. Values that the kernel does not report stay 0."""
     load = messages.NodeLoad(
         running_commands=running_commands, pending_events=pending_events, journal_bytes=journal_bytes
     )
-    # A heartbeat is a sign of life first, with or without a load.
+    # A heartbeat must go out even if the load cannot be read.
     with contextlib.suppress(Unreadable, ValueError):
         load.load1, load.load5, load.load15 = map(float, fields(root.text("proc/loadavg"))[:3])
     with contextlib.suppress(Unreadable, ValueError, IndexError):

@@ -20,7 +20,7 @@ _NO_LIMIT_BYTES = 1 << 62
 
 
 def collect(root: HostRoot) -> messages.MemoryInventory:
-    """Return the memory; the modules are in a table that only root may read, and else a stated gap."""
+    """Return the memory section. Only root may read the table of modules; for other users it is a gap."""
     findings = Findings(root)
     meminfo = key_values(findings.expected("proc/meminfo"), separator=":")
     section = messages.MemoryInventory(
@@ -53,7 +53,7 @@ def _chosen(text: str) -> str:
 
 
 def _cgroup_limit_bytes(findings: Findings) -> int:
-    """Return the limit at the root of the daemon's view: a container's own; the host's root group has none."""
+    """Return the limit of the topmost visible cgroup. That is a container's limit; the host's root cgroup has none."""
     text = findings.optional("sys/fs/cgroup/memory.max") or findings.optional(
         "sys/fs/cgroup/memory/memory.limit_in_bytes"
     )
@@ -77,7 +77,7 @@ def _numa_node(findings: Findings, number: int, block_bytes: int | None) -> mess
     distances = fields(findings.optional(f"{folder}/distance"))
     node.distances.extend(int(distance) for distance in distances if distance.isdecimal() and len(distance) <= 3)
     node.huge_pages.extend(_huge_pages(findings, f"{folder}/hugepages"))
-    # Blocks first: a kernel that initializes memory late tells a MemTotal that still grows.
+    # Prefer the block count: MemTotal keeps growing on a kernel that initializes memory late.
     blocks = sum(name.startswith("memory") for name in findings.entries(folder))
     if block_bytes and blocks > 0:
         node.memory_bytes = blocks * block_bytes

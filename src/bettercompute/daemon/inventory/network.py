@@ -43,7 +43,7 @@ def collect(root: HostRoot) -> messages.NetworkInventory:
             continue
         interface = _interface(findings, name)
         if not findings.root.exists(f"{NET}/{name}/ifindex"):
-            continue  # it went while it was read
+            continue  # it was removed while being read
         interface.addresses.extend(addresses.get(name, set()))
         if interface.addresses or interface.kind not in _FOR_GUESTS:
             section.interfaces.append(interface)
@@ -83,7 +83,7 @@ def _interface(findings: Findings, name: str) -> messages.NetworkInterface:
 
 
 def _kind(findings: Findings, name: str) -> str:
-    """Return what an interface is, by the type that its driver declares or by what only such a one has."""
+    """Return an interface's kind, from the type that its driver declares or from attributes unique to that kind."""
     folder = f"{NET}/{name}"
     declared = key_values(findings.optional(f"{folder}/uevent"), separator="=").get("DEVTYPE")
     if declared:
@@ -103,7 +103,7 @@ def _kind(findings: Findings, name: str) -> str:
 
 
 def _addresses(findings: Findings) -> dict[str, set[str]]:
-    """Return each interface's addresses, without link-local, temporary and unproven ones."""
+    """Return each interface's addresses, without link-local, temporary and tentative ones."""
     found: defaultdict[str, set[str]] = defaultdict(set)
     try:
         for entry in findings.root.calls.ipv4_addresses():
@@ -138,7 +138,7 @@ def _default_routes(findings: Findings) -> Iterator[messages.DefaultRoute]:
 
 
 def _ipv4_default_route(route: list[str]) -> messages.DefaultRoute | None:
-    """Return the route of one line, None for one of another destination and for the heading."""
+    """Parse one line as a default route. Return None for other destinations and for the header."""
     if route[1] != "00000000" or route[7] != "00000000" or not _usable(int(route[3], 16)):
         return None
     # The kernel prints the four bytes as a number of its own byte order, which is little-endian where we run.
@@ -148,7 +148,7 @@ def _ipv4_default_route(route: list[str]) -> messages.DefaultRoute | None:
 
 
 def _ipv6_default_route(route: list[str]) -> messages.DefaultRoute | None:
-    """Return the route of one line, None for one of another destination and for the kernel's own that refuses."""
+    """Parse one line as a default route. Return None for other destinations and for the kernel's reject route."""
     interface = route[9]
     if int(route[0], 16) != 0 or route[1] != "00" or interface == LOOPBACK or not _usable(int(route[8], 16)):
         return None

@@ -16,14 +16,14 @@ PACMAN = "var/lib/pacman/local"
 
 
 def installed_versions(findings: Findings) -> dict[str, str]:
-    """Return the version of every installed package by its name; empty where no known database is."""
+    """Return the version of every installed package by its name; empty if no known database exists."""
     return _dpkg(findings.lines(DPKG)) or _apk(findings.lines(APK)) or _pacman(findings.entries(PACMAN, expected=False))
 
 
 def _dpkg(lines: Iterable[str]) -> dict[str, str]:
     found = {}
     for keys in _paragraphs(lines, {"Package", "Version", "Status"}):
-        # What is wanted, whether it is broken, and what is: a removed package leaves its configuration behind.
+        # Status has three words: selection, error flag and state. A removed package stays listed for its configuration.
         if "Package" in keys and keys.get("Status", "").endswith(" installed"):
             found[keys["Package"]] = keys.get("Version", "")
     return found
@@ -48,7 +48,7 @@ def _paragraphs(lines: Iterable[str], wanted: Container[str]) -> Iterator[dict[s
 
 
 def _pacman(folders: list[str]) -> dict[str, str]:
-    """Return what the folders' names say: name-version-release."""
+    """Return the versions from the folder names, which have the form name-version-release."""
     found = {}
     for folder in folders:
         name, _, rest = folder.rpartition("-")

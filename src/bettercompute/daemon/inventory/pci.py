@@ -78,7 +78,7 @@ def names(findings: Findings, wanted: set[tuple[int, int]]) -> tuple[dict[int, s
             if vendor in wanted_vendors:
                 vendors[vendor] = match[2]
         elif line.startswith("C "):
-            break  # the classes: the same form with another meaning
+            break  # device classes follow, in the same format
         elif vendor in wanted_vendors and (match := _DEVICE_LINE.fullmatch(line)):
             key = (vendor, int(match[1], 16))
             if key in wanted:

@@ -32,7 +32,7 @@ class PressureMeter:
         self._before = self._ticks()
 
     def read(self) -> messages.HostPressure:
-        """Return the pressure in percent; absent is what the kernel does not tell, as one without PSI."""
+        """Return the pressure in percent. Values that the kernel does not report, as without PSI, are absent."""
         pressure = messages.HostPressure()
         cpu, memory, io = self._some_avg10("cpu"), self._some_avg10("memory"), self._some_avg10("io")
         if cpu is not None:

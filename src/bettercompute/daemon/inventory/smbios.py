@@ -17,7 +17,7 @@ _SIZE_IN_KIBIBYTES = 0x8000
 _SIZE_UNKNOWN = 0xFFFF
 _SIZE_IS_EXTENDED = 0x7FFF
 _SPEED_IS_EXTENDED = 0xFFFF
-# Table 76 and 78 of DSP0134, those that servers and laptops of this age have.
+# From tables 76 and 78 of DSP0134: the types found in current servers and laptops.
 _TYPES = {
     0x18: "DDR3",
     0x1A: "DDR4",

@@ -18,7 +18,7 @@ from bettercompute.protocol import messages
 
 FOLDERS = ("usr/bin", "usr/sbin", "bin", "sbin", "usr/local/bin", "usr/local/sbin")
 _FOLDER_BY_HAND = "usr/local/"
-# Each program with the packages that bring it, as the distributions name them. `*` stands for a version in the name.
+# Each program with the packages that provide it, as the distributions name them. `*` stands for a version in the name.
 PROGRAMS: dict[str, tuple[str, ...]] = {
     "chronyd": ("chrony",),
     "cloud-hypervisor": ("cloud-hypervisor",),
@@ -81,7 +81,10 @@ _SECRET_PARAMETER = re.compile(
 
 
 def collect(root: HostRoot) -> messages.SoftwareInventory:
-    """Return the software; the daemon's own version is this process's, whatever machine the files are of."""
+    """Return the software section.
+
+    The daemon's version is this process's, even when reading another machine's files.
+    """
     findings = Findings(root)
     versions = installed_versions(findings)
     release = _os_release(findings)
@@ -127,7 +130,7 @@ def _cgroup_version(root: HostRoot) -> int:
 
 
 def _version(versions: dict[str, str], package: str) -> str:
-    """Return the version of a package; of several that a pattern fits, the last one's by name."""
+    """Return a package's version. If a pattern matches several packages, use the last by name."""
     if "*" not in package:
         return versions.get(package, "")
     return versions.get(max(fnmatch.filter(versions, package), default=""), "")

@@ -17,14 +17,15 @@ SECURE_BOOT_VARIABLE = "sys/firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-a
 FIRST_PID_NAMESPACE = "pid:[4026531836]"
 UNNAMED_CONTAINER = "container"
 UNNAMED_HYPERVISOR = "vm"
-# Container technologies by what they leave in their file system; `run/systemd/container` holds the name itself.
+# Container technologies by the marker files that they leave in their file system; `run/systemd/container` holds the
+# name itself.
 _CONTAINER_MARKS = (
     (".dockerenv", "docker"),
     ("run/.containerenv", "podman"),
     ("var/run/secrets/kubernetes.io", "kubernetes"),
     ("proc/vz", "openvz"),
 )
-# What the kernel of the Windows Subsystem for Linux has in its release, and LXC in its first process' environment.
+# Markers in the kernel release of the Windows Subsystem for Linux, and in the environment of LXC's first process.
 _WSL_RELEASE = "microsoft"
 _LXC_VARIABLE = "container="
 _HYPERVISORS_BY_DMI = (
@@ -45,7 +46,7 @@ _TPM_VERSIONS = {1: "1.2", 2: "2.0"}
 
 
 def collect(root: HostRoot) -> messages.SystemInventory:
-    """Return the machine's identity; serial numbers are readable by root only and else stated as gaps."""
+    """Return the machine's identity. Only root can read serial numbers; for other users they are gaps."""
     findings = Findings(root)
     section = messages.SystemInventory(
         hostname=findings.expected("proc/sys/kernel/hostname"),
@@ -63,7 +64,8 @@ def collect(root: HostRoot) -> messages.SystemInventory:
 def container(root: HostRoot) -> str:
     """Return the container technology that this process runs in, empty for none.
 
-    The pid namespace decides and the marks only name: an image copied onto a disk keeps the marks of its making.
+    The pid namespace decides whether this is a container. Marker files only name the technology, because an image
+    copied to a disk keeps the markers of the container that built it.
     """
     if root.link_name("proc/self/ns/pid") == FIRST_PID_NAMESPACE:
         return ""
@@ -80,7 +82,7 @@ def _wsl_or_lxc(root: HostRoot) -> str:
     with contextlib.suppress(Unreadable):
         if _WSL_RELEASE in root.text("proc/sys/kernel/osrelease").lower():
             return "wsl"
-    with contextlib.suppress(Unreadable):  # root's only
+    with contextlib.suppress(Unreadable):  # only root may read it
         variables = fields(root.text("proc/1/environ"))
         return next((one.removeprefix(_LXC_VARIABLE) for one in variables if one.startswith(_LXC_VARIABLE)), "")
     return ""
@@ -110,7 +112,7 @@ def virtualization(findings: Findings, *, vendor: str, product: str) -> str:
 def _dmi(findings: Findings, section: messages.SystemInventory) -> None:
     if not findings.root.exists(DMI):
         findings.gap(f"/{DMI}", NOT_FOUND, "this machine's firmware has no DMI table")
-        # Boards say in their device tree what servers say in DMI.
+        # Embedded boards have this in the device tree instead of DMI.
         section.product = findings.optional(f"{DEVICE_TREE}/model")
         section.serial = findings.optional(f"{DEVICE_TREE}/serial-number")
         return

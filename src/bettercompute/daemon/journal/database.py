@@ -54,7 +54,8 @@ _FAULTS = (sqlite3.Error, OSError, MemoryError)
 
 _META_COLUMNS = tuple(column.name for column in fields(JournalMeta))
 _meta_columns = attrgetter(*_META_COLUMNS)
-# SQLite's own check does not see a bit that has flipped in a name; every statement would fail, after each start again.
+# SQLite's integrity check misses a flipped bit in a table or column name. Every statement would then fail, even after a
+# restart.
 _NAMES_FOUND = """
 SELECT t.name, c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' ORDER BY t.name, c.cid
 """
@@ -74,7 +75,7 @@ class JournalDatabase:
     def open(self, *, new_journal_id: Callable[[], str], new_birth: Callable[[], bytes], stamp: str) -> JournalContents:
         """Open and check the journal, or set a damaged one aside as `stamp` and create a new one.
 
-        Raise `Unavailable` when the disk does not let it be opened at all, `Refused` when that cannot pass by itself.
+        Raises `Unavailable` if a disk error prevents opening it, and `Refused` if that error is permanent.
         """
         why = ""
         if any(path.exists() for path in companions(self.path)):
@@ -89,27 +90,27 @@ class JournalDatabase:
             return replace(self._create(journal_id=new_journal_id(), birth=new_birth()), set_aside=why)
         except _FAULTS as error:
             self.close()
-            remove(self.path)  # half made, it promised nothing
+            remove(self.path)  # it was never fully created, so it holds no data
             raise self._unavailable(error) from error
 
     def check(self) -> JournalContents:
-        """Open a journal that exists and check all of it; raise `JournalDamagedError`, the files still unchanged.
+        """Open an existing journal and check all of it. Raises `JournalDamagedError` with the files unchanged.
 
-        Closing changes them: SQLite then writes the log into the database and removes it. `set_aside` comes before.
+        Closing changes them: SQLite then writes the log into the database and removes it. So call `set_aside` first.
         """
         try:
             return self._load()
         except Refused:
             self.close()
             raise
-        except (*_FAULTS, UnicodeError) as error:  # a name in the schema that is no text any more
+        except (*_FAULTS, UnicodeError) as error:  # a name in the schema is no longer valid UTF-8
             if isinstance(error, sqlite3.Error | UnicodeError) and errors.is_damage_at_open(errors.code_of(error)):
                 raise JournalDamagedError(f"SQLite says: {error}") from error
             self.close()
             raise self._unavailable(error) from error
 
     def set_aside(self, stamp: str) -> str:
-        """Keep the files under other names as they are, and close the journal; return what was done, in words."""
+        """Preserve the files under other names and close the journal. Return a description of what was done."""
         try:
             kept = keep_aside(self.path, stamp=stamp)
             self.close()
@@ -145,7 +146,7 @@ class JournalDatabase:
             raise
 
     def room_bytes(self) -> int:
-        """Return how much may still be accepted before new entries must be refused; none when that cannot be read."""
+        """Return how many more bytes can be accepted before new entries are refused; 0 if that cannot be read."""
         try:
             pages = self._pragma("page_count") - self._pragma("freelist_count")
         except sqlite3.Error:
@@ -169,7 +170,7 @@ class JournalDatabase:
             found.append(entry)
         return found
 
-    # Boundaries of one transaction, apart so that a test can end the process between any two.
+    # Transaction steps, as separate methods so that a test can kill the process between any two.
 
     def _begin(self) -> None:
         self._connection.execute("BEGIN IMMEDIATE")
@@ -208,7 +209,7 @@ class JournalDatabase:
         self._begin()
         self._connection.execute(f"CREATE TABLE meta (id INTEGER PRIMARY KEY, {', '.join(_META_COLUMNS)}, crc)")
         for table, columns in TABLES.items():
-            # Without a row id the key and the row are one tree: no second one can disagree with it unseen.
+            # WITHOUT ROWID keeps key and row in one B-tree, so no separate index can silently disagree.
             key = f"{columns[0]} PRIMARY KEY NOT NULL, {', '.join(columns[1:])}, crc"
             self._connection.execute(f"CREATE TABLE {table} ({key}) WITHOUT ROWID")
         self._connection.execute(f"PRAGMA user_version = {FORMAT}")
@@ -220,7 +221,7 @@ class JournalDatabase:
 
     def _load(self) -> JournalContents:
         promised = self._seal.read()
-        # The seal is made last, and whole: what never had one was killed while it was made, or has lost it.
+        # The seal is created last and atomically. Without one, creation was interrupted or the seal was lost.
         sealed = self._seal.path.exists()
         if not self.path.exists() or not self.path.stat().st_size:  # SQLite would remove the log of an empty database
             only = [path for path in companions(self.path) if path.exists()] == [self.path]
@@ -248,7 +249,7 @@ class JournalDatabase:
             raise JournalDamagedError("the meta row is missing")
         self.meta = meta = JournalMeta(*self._checked("meta", row[1:]))  # type: ignore[arg-type]  # the CRC covers them
         if promised is None and meta.commits == 0 and not sealed:
-            self._seal.create(meta.birth, 0)  # ended between the two halves of `_create`: nothing was promised yet
+            self._seal.create(meta.birth, 0)  # `_create` was interrupted halfway, before any write was confirmed
         elif promised is None or promised[0] != meta.birth:
             raise JournalDamagedError("the seal is missing, damaged or of another journal")
         elif meta.commits < promised[1]:
@@ -344,7 +345,7 @@ class JournalDatabase:
             case node_effects.RememberCancelled(command_id, mark_ms):
                 self._insert("cancelled", (command_id, mark_ms))
             case records.NoteProcess(mark):
-                self._delete("processes", mark.process_group)  # the kernel gave a reaped group's id out again
+                self._delete("processes", mark.process_group)  # the kernel has reused a reaped group's id
                 self._insert("processes", (mark.process_group, mark.command_id, mark.start_ticks, mark.boot_id))
             case records.DropProcess(process_group):
                 self._delete("processes", process_group)
@@ -389,13 +390,13 @@ class JournalDatabase:
         return int(self._connection.execute(f"PRAGMA {name}").fetchone()[0])
 
     def judged(self, error: Exception, writes: Sequence[Write] = ()) -> Exception:
-        """Return what an error of a write, or of a read, means."""
+        """Classify the error of a write or a read."""
         if isinstance(error, OSError):
             return JournalFullError(f"the seal of {self.path} cannot be written: {error.strerror}", disk=True)
         code = errors.code_of(error)
         if errors.is_unwritable(code):
-            # SQLite says the same of its page bound and of the disk: judge by what the writes could have needed.
-            with contextlib.suppress(sqlite3.Error):  # what cannot be read either is the disk's fault
+            # SQLite reports its page limit and a full disk alike. Tell them apart by the size of the writes.
+            with contextlib.suppress(sqlite3.Error):  # if reading fails too, blame the disk
                 needed_bytes = (self._pragma("page_count") + 16) * PAGE_BYTES + 2 * sum(map(weight_bytes, writes))
                 if errors.is_full(code) and needed_bytes >= self.limits.max_bytes:
                     return JournalFullError.at_bound(self.path, self.limits)

@@ -1,4 +1,4 @@
-"""Classifies errors of SQLite and of the disk: damage to the journal, or a fault that passes or that a person corrects.
+"""Classify SQLite and disk errors as journal damage, transient faults, or faults that a person must correct.
 
 Only damage may set a journal aside, because the unsent results and events go with it. Every other error, even an
 unexpected one, is reported with its cure. See docs/daemon.md, "After a crash".

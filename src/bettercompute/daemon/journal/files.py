@@ -17,7 +17,7 @@ import zlib
 from dataclasses import dataclass
 from pathlib import Path
 
-# A damaged journal is evidence, and 256 MiB: two of them are kept.
+# Damaged journals help with diagnosis, but each can take 256 MiB, so only two are kept.
 KEPT_SET_ASIDE = 2
 
 _SEAL = struct.Struct(">8s16sQI")
@@ -34,7 +34,7 @@ class Seal:
         self._descriptor = -1
 
     def read(self) -> tuple[bytes, int] | None:
-        """Return the journal's birth bytes and the highest reported commit, or None if no slot is valid."""
+        """Return the journal's `JournalMeta.birth` and the highest reported commit, or None if no slot is valid."""
         try:
             data = self.path.read_bytes()
         except FileNotFoundError:
@@ -153,8 +153,8 @@ def occupied_bytes(path: Path) -> int:
 def keep_aside(database: Path, *, stamp: str) -> list[Path]:
     """Keep the journal's files as `<name>.damaged-<stamp>`, and no more than the newest few sets; return the new names.
 
-    They are kept as they are only before SQLite closes the database: what it would then write goes into the file that
-    stays behind under the old name, and the log that it would remove has another one.
+    Call this before SQLite closes the database. Closing then writes only to the file under the old name, and cannot
+    remove the preserved log, which has a new name.
     """
     kept = []
     for path in companions(database):
@@ -172,7 +172,7 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
 
 
 def _copied(path: Path, target: Path) -> bool:
-    """Copy a file; leave nothing where there is no room for it. The log beside it then still holds every change."""
+    """Copy a file, or leave no copy if the disk is full. In that case the log still holds every change."""
     try:
         _copy(path, target)
     except OSError:
@@ -200,7 +200,7 @@ def companions(database: Path) -> tuple[Path, ...]:
 
 
 def remove(database: Path) -> None:
-    """Remove what a making that failed or was killed left behind, also what SQLite makes before there is a log."""
+    """Remove the files of a failed or interrupted creation, including those that SQLite makes before the log."""
     seal = database.with_name(database.name + "-seal.new")
     for path in (*companions(database), database.with_name(database.name + "-journal"), seal):
         with contextlib.suppress(OSError):
@@ -217,7 +217,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def never_opens(database: Path) -> bool:
-    """Say whether a journal stays shut until a person acts: a file of it is a folder, or not this user's to write.
+    """Say whether opening needs a person's help: one of the journal's files is a folder or is not writable.
 
     The daemon waits for a read-only file system, which may be mounted again.
     """

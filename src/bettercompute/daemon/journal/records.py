@@ -97,7 +97,7 @@ class JournalFullError(Exception):
         return cls(f"{path} has reached its bound of {limits.max_bytes} bytes", disk=False)
 
 
-# Conditions of a node whose journal takes nothing new.
+# Conditions of a node whose journal accepts no new entries.
 JOURNAL_FULL = "JournalFull"
 JOURNAL_DISK_FULL = "JournalDiskFull"
 
@@ -141,10 +141,10 @@ class JournalContents:
 
 
 # The tables with their columns in order. The first column is the key. A row of `commands` is a `JournalEntry`; its
-# delivered `Command` is dropped when it is done. A change of the tables needs a new `FORMAT`, and a new
-# `FORMAT` changes a name in them: else it looks like a flipped bit.
+# delivered `Command` is dropped when it is done. A change of the tables needs a new `FORMAT`, and a new `FORMAT` must
+# change a table or column name, or it would look like a flipped bit.
 FORMAT = 1
-# One release reads a format before the next one writes it. Otherwise a failed upgrade would have no way back.
+# One release reads a format before the next one writes it. Otherwise a failed upgrade could not be rolled back.
 READABLE_FORMATS = frozenset({FORMAT})
 TABLES: dict[str, tuple[str, ...]] = {
     "commands": (

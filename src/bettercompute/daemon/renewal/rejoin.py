@@ -1,4 +1,4 @@
-"""Joining again by an expired certificate: a Join with the attestor `x509pop`, without an operator.
+"""Joining again with an expired certificate: a Join with the attestor `x509pop`, without an operator.
 
 The new key and its request are on disk before they are sent. After a crash or a lost answer the daemon sends the same
 request again and gets the same certificate. Each attempt makes a new proof. It is dated by the server's time, from a
@@ -42,7 +42,7 @@ class X509PopEvidence:
     """Returns the time for a proof, from the server time in the last refusal if there was one."""
     reported: ReportedServerTime
     key_attestation: bytes = b""
-    """That the TPM has made the new key, if it has made the present one."""
+    """Proof that the TPM generated the new key, if it also generated the current one."""
     attestor: str = X509POP
 
     def show(self, request: messages.JoinRequest) -> None:
@@ -80,7 +80,7 @@ class RejoinParts:
 
 
 async def rejoin(identity: LoadedIdentity, parts: RejoinParts) -> LoadedIdentity:
-    """Join again by the expired `identity`, store the new one and return it.
+    """Join again with the expired `identity`, store the new one and return it.
 
     Waits as long as no gateway can be reached. Raises errors that waiting does not cure.
     """

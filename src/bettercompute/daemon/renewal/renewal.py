@@ -1,10 +1,10 @@
-"""Renewing this node's certificate in time, and joining again by it when it has expired.
+"""Renewing this node's certificate in time, and joining again with it when it has expired.
 
 The certificate is renewed at two thirds of its life, with jitter, by the server's time. The request is for a new key,
-which is on disk before it is sent, and the present key proves it. After a lost answer the same request is sent again.
+which is on disk before it is sent, and the present key signs it. After a lost answer the same request is sent again.
 The session is then dialed again under the new certificate, because the gateway ends it when the old one expires. If the
-certificate has expired, by the server's time or by a gateway's refusal, the node joins again by it (`renewal.rejoin`).
-Only if JoinService refuses that, an operator must act. See docs/joining.md, "Renewal and return".
+certificate has expired, by the server's time or by a gateway's refusal, the node joins again with it
+(`renewal.rejoin`). An operator must act only if JoinService refuses that. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class RenewalParts:
     """Returns the time for a proof, from the server time in the last refusal if there was one."""
     renewed: Callable[[LoadedIdentity], None]
     rejoin: Callable[[LoadedIdentity], Coroutine[None, None, LoadedIdentity]]
-    """Joins again by an expired certificate, and stores the new identity."""
+    """Joins again with an expired certificate, and stores the new identity."""
     needs_rejoin: Callable[[str, str], None] = lambda _, __: None
     """Called with a reason and a message when only a new token helps."""
     refused: Callable[[str], None] = lambda _: None
@@ -82,7 +82,7 @@ class CertificateRenewal:
         self._replaced = asyncio.Event()
 
     def expired(self, serial: str) -> None:
-        """Join again by this certificate, if it is the present one, because a gateway says that it has expired."""
+        """Join again with this certificate, if it is the present one, because a gateway says that it has expired."""
         self._expired_serial = serial
         self._woken.set()
 
@@ -134,7 +134,7 @@ class CertificateRenewal:
         return refused or self._parts.server_time_ms(None) >= identity.not_after_ms
 
     async def _replacement(self, identity: LoadedIdentity) -> LoadedIdentity:
-        """Renew the certificate or join again by it. Tries until that succeeds."""
+        """Renew the certificate or join again with it. Tries until that succeeds."""
         while True:
             expired = self._has_expired(identity)
             try:

@@ -12,7 +12,7 @@ Answer = TypeVar("Answer")
 
 
 class Answers(Generic[Answer]):
-    """The requests of one kind that wait."""
+    """The pending requests of one kind."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, asyncio.Future[Answer]] = {}
@@ -31,7 +31,7 @@ class Answers(Generic[Answer]):
             del self._waiting[request_id]
 
     def deliver(self, request_id: str, answer: Answer) -> None:
-        """Take an answer. One to nothing is ignored."""
+        """Deliver an answer to its request. An unsolicited answer is ignored."""
         waiting = self._waiting.get(request_id)
         if waiting is not None and not waiting.done():
             waiting.set_result(answer)

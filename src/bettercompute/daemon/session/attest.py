@@ -1,4 +1,4 @@
-"""Signatures of this node: on the ends of commands of an attested kind, and on the statement in its status report.
+"""Signatures of this node: on the results of commands of an attested kind, and on the statement in its status report.
 
 They are made with the key of the present identity, so that no gateway can forge them. See docs/security.md, "Attested
 results".
@@ -43,7 +43,7 @@ class NodeAttestor:
     def update(
         self, kind: CommandKind, command_id: str, state: CommandState, result: bytes
     ) -> messages.Signature | None:
-        """Sign the end of a command; None for a kind that is not attested."""
+        """Sign the result of a command; None for a kind that is not attested."""
         if not kind.attested:
             return None
         covered = command_update_input(command_id=command_id, state=state, result=result)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.transport.streams import DialKind
 
-# Reasons after which the node joins again by its expired certificate.
+# Reasons after which the node joins again with its expired certificate.
 EXPIRED = frozenset({Reason.CERTIFICATE_EXPIRED, DialKind.CERTIFICATE_EXPIRED})
 # Reasons after which this identity is of no use.
 IDENTITY_LOST = frozenset(

@@ -161,7 +161,7 @@ class Driver:
         except Exception as error:
             if not isinstance(item, ServerFrameReceived):
                 raise
-            # A bug of the daemon that a frame of the gateway has met. The frame had no effect; end the session only.
+            # A frame triggered a bug in the daemon. The frame had no effect, so end only the session.
             log.exception("a frame could not be judged")
             produced = (node_effects.EndSession(Reason.BUG, f"{type(error).__name__}: {error}"),)
         refused = await self._run_all(produced)

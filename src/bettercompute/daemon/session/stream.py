@@ -41,7 +41,7 @@ log = structlog.get_logger("bcd.session")
 
 NEEDS_REJOIN = "NeedsRejoin"
 
-# How long the gateway may take to acknowledge the end of a stream that closes in order.
+# How long the gateway may take to acknowledge the end of a stream that closes gracefully.
 CLOSE_TIMEOUT_S = 2.0
 
 
@@ -158,7 +158,7 @@ class SessionStream:
         self._conditions.set(NEEDS_REJOIN, holds=True, reason=reason, message=f"{message}; {cure}")
 
     async def close(self) -> None:
-        """End the stream in order, so that the gateway does not take it for a lost connection."""
+        """Close the stream gracefully, so that the gateway does not mistake it for a lost connection."""
         tasks = [task for task in (self._dialing, self._reader) if task is not None]
         for task in tasks:
             task.cancel()

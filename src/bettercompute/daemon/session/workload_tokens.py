@@ -29,7 +29,7 @@ class WorkloadToken:
 
 
 class WorkloadTokenClient:
-    """One per daemon."""
+    """Fetches workload tokens over the session. A daemon has one."""
 
     def __init__(
         self,
@@ -68,5 +68,5 @@ class WorkloadTokenClient:
         return WorkloadToken(token=str(claims.get("token", "")), expires_at_ms=response.expires_at_ms)
 
     def deliver(self, response: messages.WorkloadTokenResponse) -> None:
-        """Take an answer. One to nothing is ignored."""
+        """Deliver an answer to its request. An unsolicited answer is ignored."""
         self._answers.deliver(response.request_id, response)

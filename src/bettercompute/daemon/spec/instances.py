@@ -1,4 +1,4 @@
-"""Which instance of this node has an address, by the node's spec."""
+"""Look up an instance by its address in the node's spec."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Intervals:
         self._changed = asyncio.Event()
 
     async def regularly(self, interval_s: Callable[[], float | None], act: Callable[[], Awaitable[object]]) -> None:
-        """Call `act` after each interval until cancelled. With the interval None it waits for another one."""
+        """Call `act` after each interval until cancelled. While the interval is None, wait for one to be set."""
         interval: float | None = None
         due_at: float | None = None
         while True:

@@ -34,7 +34,7 @@ class _Held:
 
 
 class Conditions:
-    """The present conditions. Their begin and end are logged, and `changed` is called after each change."""
+    """The present conditions. Raising and clearing them is logged, and `changed` is called after each change."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.changed: Callable[[], None] = lambda: None
@@ -42,7 +42,7 @@ class Conditions:
         self._held: dict[str, _Held] = {}
 
     def set(self, name: str, *, holds: bool, reason: str = "", message: str = "") -> None:
-        """Raise or clear a condition. A new reason or message keeps the time since when it holds."""
+        """Raise or clear a condition. A new reason or message keeps its start time."""
         held = self._held.get(name)
         if not holds:
             if held is None:

@@ -35,7 +35,7 @@ class SystemdNotifier:
         self._send(f"RELOADING=1\nMONOTONIC_USEC={monotonic_us}")
 
     def stopping(self) -> None:
-        """The daemon ends in order."""
+        """The daemon is shutting down gracefully."""
         self._send("STOPPING=1")
 
     def status(self, sentence: str) -> None:

@@ -94,7 +94,7 @@ async def _connect(addresses: Sequence[_Address], *, where: str) -> socket.socke
 
 
 async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.TunnelClosed:
-    """Relay bytes until both ends have sent everything. Each half ends for itself, as TCP has it."""
+    """Relay bytes until both ends have sent everything. Each direction closes independently, as in TCP."""
     loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
 
     async def send_input() -> None:
@@ -108,7 +108,7 @@ async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.Tu
                         connection.shutdown(socket.SHUT_WR)
                         input_ended.set()
             except OSError:
-                # The server reads no more. What it has sent before still comes.
+                # The server has stopped reading. Data that it has already sent is still relayed.
                 input_ended.set()
 
     async def send_output() -> messages.TunnelClosed:
@@ -124,7 +124,7 @@ async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.Tu
     try:
         closed = await run_beside(send_output(), send_input())
     except BaseException:
-        # A reset, not an orderly end: the server must not take a part of the input for all of it.
+        # Reset the connection, so that the server does not mistake partial input for complete input.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         raise
     finally:

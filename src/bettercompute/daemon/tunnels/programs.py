@@ -27,7 +27,7 @@ STDOUT, STDERR = 0, 1
 
 
 async def find_user(settings: AccessSettings, request: ExecRequest, *, approvers: bool) -> HostUser:
-    """Return the user of a request's program. Refuse root where approvers must sign what is destructive."""
+    """Return the user of a request's program. Refuse root if destructive commands need approval."""
     user = await asyncio.to_thread(user_for, settings, root=request.root)
     if user.uid == 0 and approvers:
         raise refuse_tunnel(
@@ -49,7 +49,7 @@ async def tunnel_exec(
 ) -> messages.TunnelClosed:
     """Run a program until it has ended and all of its output is sent. Without `argv` it is the user's login shell."""
     allowed = set(allowed_environment) or EXEC_ENVIRONMENT
-    # Clients send those of the default list without being asked, so they may be left out in silence.
+    # Clients send the default variables automatically, so these may be dropped silently.
     for name in sorted(request.environment.keys() - allowed - set(EXEC_ENVIRONMENT)):
         raise refuse_tunnel(
             TunnelReason.NOT_ALLOWED,
@@ -75,7 +75,7 @@ async def tunnel_exec(
 
 
 async def _send_output(stream: TunnelStream, running: RunningProgram) -> None:
-    """Return when the program has ended and its last byte has left."""
+    """Return when the program has ended and its last byte is sent."""
 
     async def send(output: ProgramOutput, channel: int) -> None:
         while data := await output.read():

@@ -1,4 +1,4 @@
-"""What this host grants of a tunnel's request, by the node's spec and by `[access]` of bcd's configuration."""
+"""Authorize tunnel requests against the node's spec and the `[access]` table of bcd's configuration."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class HostRequests:
     starter: ProgramStarter
 
     async def __call__(self, stream: TunnelStream, ticket: Ticket) -> messages.TunnelClosed:
-        """Run a ticket's request to its end. Raises `refuse_tunnel` with who can allow it."""
+        """Run a ticket's request to its end. Raises a `refuse_tunnel` error that says who can allow it."""
         request, access, settings = ticket.request, self.access(), self.settings()
         if request.op not in access.ops:
             allowed = ", ".join(access.ops) or "nothing"

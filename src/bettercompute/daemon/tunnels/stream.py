@@ -30,7 +30,7 @@ class TunnelStream:
         return frame
 
     async def send(self, frame: messages.TunnelFrame) -> None:
-        """Send a frame, and return when it has left. So a reader that stands still holds up whatever is read here."""
+        """Send a frame and wait until it is written. A stalled client thus applies backpressure to the source."""
         self._queue(frame)
         await self._call.drained()
 

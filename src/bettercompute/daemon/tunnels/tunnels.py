@@ -1,8 +1,8 @@
 """Opens tunnels for valid tickets, and ends them.
 
 The gateway only relays tickets, so each is verified here again: by the keys in the `access` section that a command root
-has signed, and by the session's time. Anything else opens nothing and is counted. What the host does not grant after a
-valid ticket is answered: the tunnel opens, and closes with the reason. See docs/tunnels.md, "How a tunnel runs".
+has signed, and by the session's time. Invalid tickets are only counted. If the ticket is valid but the host denies the
+request, the tunnel opens and closes with the reason. See docs/tunnels.md, "How a tunnel runs".
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.tunnels")
 
-# How long the other end may take to read the rest of a tunnel that was ended here. Otherwise it has all the time.
+# How long the other end may take to read the rest of a tunnel that was ended here. Other tunnels have no such limit.
 FAREWELL_S: Final = 2.0
 
 OpenRequest: TypeAlias = Callable[[TunnelStream, Ticket], Coroutine[None, None, messages.TunnelClosed]]
@@ -55,7 +55,7 @@ class TunnelParts:
     """Returns the section `access` of a spec that a command root has signed; an empty one if there is none."""
     open_request: OpenRequest
     refused: Callable[[str], None]
-    """Counts a ticket that opened nothing, by its reason."""
+    """Counts a refused ticket, by reason."""
 
 
 class Tunnels:
@@ -121,7 +121,7 @@ class Tunnels:
         parts, ticket = self._parts, tunnel.ticket
         key = parts.world.ids.random_bytes(KEY_BYTES)
         try:
-            async with asyncio.timeout(OPEN_S):  # then the gateway waits no more
+            async with asyncio.timeout(OPEN_S):  # the gateway stops waiting after this time
                 await parts.used.use(ticket)
                 call = await connection.call(service.TUNNEL)
             opened = offer_key(
@@ -161,7 +161,7 @@ class Tunnels:
 
 
 class _TicketNotTaken(Exception):
-    """A ticket that opens nothing here, with the reason that is counted."""
+    """A refused ticket, with the reason to count."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -182,7 +182,7 @@ class _Tunnel:
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
         self.granted = False
-        """Whether it counts among those that run at once."""
+        """Whether it counts towards the limit of concurrent tunnels."""
         self._ended: asyncio.Future[TunnelReason] = asyncio.get_running_loop().create_future()
         self._log = log.bind(tunnel_id=ticket.tunnel_id, op=ticket.request.op, by=ticket.opened_by)
 
@@ -192,7 +192,7 @@ class _Tunnel:
             self._ended.set_result(reason)
 
     async def run(self, stream: TunnelStream, open_request: OpenRequest, *, gone: Coroutine[None, None, None]) -> None:
-        """Run until the request has ended, the other end is `gone`, or `end` is called. Nothing of it runs on."""
+        """Run until the request has ended, the other end is `gone`, or `end` is called. Leaves nothing running."""
         self._log.info("a tunnel begins")
         work, lost = asyncio.ensure_future(open_request(stream, self.ticket)), asyncio.ensure_future(gone)
         ends: set[asyncio.Future[Any]] = {work, lost, self._ended}
@@ -201,7 +201,7 @@ class _Tunnel:
             if not work.done():
                 work.cancel()
                 await asyncio.wait({work})
-            self.granted = False  # the API gives its place away as soon as it has the last frame
+            self.granted = False  # the API frees the tunnel's slot as soon as it has the last frame
             closed = self._last_frame(work)
             self._log.info("a tunnel ended", exit_code=closed.exit_code, reason=closed.reason or None)
             if not lost.done():
