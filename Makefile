@@ -97,7 +97,7 @@ bench: $(VENV)/.dev  ## the figures of docs/performance.md, as JSON lines; QUICK
 docs: $(VENV)/.dev  ## the generated pages of docs/
 	$(BIN)/python -m docs.generate
 
-pictures: $(VENV)/.dev  ## the pictures of the web console in docs/; needs chromium
+pictures: $(VENV)/.dev  ## the picture of the web console in docs/; needs chromium, and the font Inter
 	$(BIN)/python -m docs.pictures
 
 lock:  ## compile the hash locks anew from the ranges in pyproject.toml
