@@ -16,8 +16,8 @@ pytestmark = pytest.mark.foreign
 
 EMPTY = {
     "runs": "Select nodes in the fleet",
-    "runs/01234567-0000-7000-8000-000000000000": "there is no",
-    "nodes/web-7": "there is no node",
+    "runs/01234567-0000-7000-8000-000000000000": "no batch 01234567",
+    "nodes/web-7": "no node",
     "approvals": "Nothing waits for approval",
     "events?node=web-7": "No event is about web-7",
     "health": "Gateways",

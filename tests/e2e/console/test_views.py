@@ -122,10 +122,8 @@ def test_every_view_is_accessible_and_shows_markup_as_text(stack, views, signed_
     for _ in tour(page, views, with_axe=True):
         assert page.locator("img").count() == 0
 
-    def with_markup(route):
-        route.fulfill(json=route.fetch().json() | {"inventory": {"cpu": {"sockets": [{"model_name": MARKUP}]}}})
-
-    page.route("**/v1/nodes/spare-11", with_markup, times=1)
+    marked = stack.client.get("/v1/nodes/spare-11") | {"inventory": {"cpu": {"sockets": [{"model_name": MARKUP}]}}}
+    page.route("**/v1/nodes/spare-11", lambda route: route.fulfill(json=marked))
     show(page, "nodes/spare-11?tab=inventory")
     expect(page.get_by_role("cell")).to_have_text(MARKUP)
     [script] = [view for view, says in views.items() if says == "1 succeeded"]

@@ -23,7 +23,7 @@ export const withCode = (text) => text.split("`").map((part, index) => index % 2
 
 /** What stands in for an answer that has not come. @param {import("./api.js").Reading} reading */
 export const missing = ({ failure }) =>
-  failure ? quiet(failure.message) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
+  failure ? quiet(withCode(failure.message)) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
 
 /** @param {number | string | null} moment */
 export const time = (moment) => moment ? h("time", { title: utc(moment) }, clock(moment)) : null;
