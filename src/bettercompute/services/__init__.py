@@ -1,1 +1,1 @@
-"""What a gateway may ask of the control plane: joining, trust, secrets."""
+"""The application layer: the operations that the API, the controllers and the gateways call."""

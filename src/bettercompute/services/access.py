@@ -38,7 +38,7 @@ class Caller(Protocol):
 
     @property
     def login(self) -> Login:
-        """Return as which user of a node its programs may run."""
+        """Return the account on a node that the token may run programs as."""
         ...
 
 
@@ -49,11 +49,11 @@ class TicketSigner:
     issuer: str
     key: ec.EllipticCurvePrivateKey = field(repr=False)
     now_s: int
-    """The database's time, by which nodes judge tickets."""
+    """The database's time, against which nodes validate tickets."""
 
 
 def check_login(caller: Caller, *, root: bool) -> None:
-    """Refuse LOGIN_DENIED a program that this token may not run on any node."""
+    """Refuse with LOGIN_DENIED if the token's login does not allow the program."""
     needed = Login.ROOT if root else Login.USER
     if caller.login >= needed:
         return
@@ -68,8 +68,8 @@ def check_login(caller: Caller, *, root: bool) -> None:
 async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> TicketSigner:
     """Return the signer of tickets once the node accepts its key. Publish the key to a node that lacks it.
 
-    Only the section `access` of the node's spec is changed. The wait is for that section alone: another one that
-    cannot be applied holds back the whole generation, and on just those nodes people must be let in.
+    Only the section `access` of the node's spec is changed. Only that section is awaited: another section that fails
+    blocks the whole generation, and operators need access to exactly those nodes.
 
     Raises:
         Refused: SIGNING_OFF if the installation signs nothing; ACCESS_PENDING if the node does not accept the key in

@@ -10,7 +10,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.store import api_sessions, api_tokens
 from bettercompute.store.api_sessions import Session
 
-# A working day. Then the browser has nothing left to steal.
+# One working day. After that, a token stolen from the browser is useless.
 LIFETIME_MS: Final = 12 * 3_600_000
 SECRET_BYTES: Final = 24
 
@@ -35,7 +35,7 @@ class Caller(Protocol):
 
 
 async def begin(context: ServiceContext, caller: Caller) -> tuple[Session, str]:
-    """Begin a session of the caller's API token, and return it with its secret. Refuses a session."""
+    """Create a session for the caller's API token, and return it with its secret. Refuses a session token."""
     if caller.session_id is not None:
         raise refuse(Reason.ACCESS_DENIED, "a session cannot begin another one: sign in with an API token")
     text = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()
@@ -54,7 +54,7 @@ async def begin(context: ServiceContext, caller: Caller) -> tuple[Session, str]:
 
 
 async def end(context: ServiceContext, *, session_id: str, token_id: str | None, ended_by: str) -> None:
-    """End a session. `token_id`: only if it is one of this API token."""
+    """End a session. With `token_id`, only if the session belongs to that API token."""
     async with context.database.transaction() as transaction:
         if not await api_sessions.delete(transaction, session_id=session_id, token_id=token_id):
             raise refuse(Reason.NOT_FOUND, f"no session {session_id} of yours: it may have ended")

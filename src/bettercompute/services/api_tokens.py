@@ -1,4 +1,4 @@
-"""Make and revoke the tokens by which people and programs ask the API."""
+"""Create and revoke API tokens."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def create(
 ) -> tuple[ApiToken, str]:
     """Make a token for nodes with these labels and return it with its text, which is not kept.
 
-    `login` None: that of the role. Refuses a name that a token has, or had: the audit log shows tokens by their names.
+    `login` defaults to the role's. Refuses a name that was ever used, because the audit log identifies tokens by name.
     """
     for key, value in labels.items():
         if not key.startswith(SYSTEM_PREFIX):

@@ -1,9 +1,9 @@
-"""What the record says of a certificate that a node presents to renew it, to come back by it, or to vouch by it.
+"""Look up the certificate that a node presents to renew, to rejoin, or to vouch for another machine.
 
-A database that was restored from a backup has forgotten the certificates that were issued since; their nodes hold them
-nevertheless, and must not be lost for it. Such a one is put on record when its node proves that it has the key, and
-from then on is judged like every other. One that is older than the node's identity, or than a certificate that the node
-is known to have used, was not forgotten by a restore: it was replaced. See docs/joining.md, "Renewal and return".
+A restored database lacks the certificates issued since the backup, but their nodes must not be locked out. Such a
+certificate is recorded when its node proves possession of the key, and is then treated like any other. This does not
+apply if it is older than the node's identity, or than a certificate that the node has used: then it was replaced, not
+lost. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -22,16 +22,18 @@ from bettercompute.store.nodes import Node
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PresentedCertificate:
-    """A node that is here and may speak, and its certificate as it is on record."""
+    """An existing node that is not barred, and its stored certificate."""
 
     node: Node
     certificate: StoredCertificate
 
 
 async def look_up(transaction: Transaction, shown: PossessionProof) -> PresentedCertificate:
-    """Return node and certificate under the lock that Hello, Renew, re-joining and revoking take; refuse who may not.
+    """Return the node and its certificate, or refuse a barred node.
 
-    Whether the certificate still counts for what is asked the caller decides.
+    Takes the same lock as Hello, Renew, rejoining and revocation.
+
+    The caller decides whether the certificate is still valid for the request.
     """
     node_id = shown.identity.node_id
     if not await nodes.lock_session(transaction, node_id=node_id):
@@ -53,7 +55,7 @@ async def look_up(transaction: Transaction, shown: PossessionProof) -> Presented
 
 
 async def use_proof(transaction: Transaction, *, purpose: SignaturePurpose, proof_sha256: str, now_ms: int) -> None:
-    """Use a proof up; refuse BAD_PROOF one that was used, on whichever instance."""
+    """Consume a proof. Refuse with BAD_PROOF if any process has already accepted it."""
     expires_at_ms = now_ms + REPLAY_KEPT_MS
     if not await replay.consume(transaction, purpose=purpose, jti=proof_sha256, expires_at_ms=expires_at_ms):
         raise refuse(Reason.BAD_PROOF, "the proof was used before: make a new one each time")

@@ -46,7 +46,7 @@ class ServiceContext:
         why: str = "",
         details: Mapping[str, Any] | None = None,
     ) -> None:
-        """Write an act into the audit log, in the act's own transaction."""
+        """Write an audit entry in the same transaction as the action that it records."""
         entry = audit.NewEntry(
             id=self.world.ids.uuid7(),
             actor=actor,

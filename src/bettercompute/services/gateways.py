@@ -10,7 +10,7 @@ from bettercompute.store.leases import GatewayLease
 
 
 async def drain(context: ServiceContext, *, gateway_id: str, requested_by: str) -> GatewayLease:
-    """Ask a gateway to drain. It follows within a renewal of its lease. Refuses a gateway that has ended."""
+    """Ask a gateway to drain. It starts by its next lease renewal. Refuses a gateway that has ended."""
     async with context.database.transaction() as transaction:
         asked = await leases.request_drain(transaction, name=gateway_id, requested_by=requested_by)
         if asked:

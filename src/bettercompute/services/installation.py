@@ -1,6 +1,4 @@
-"""What each joining node learns about this installation, and the trust bundle that carries it to nodes that joined
-before.
-"""
+"""The installation's settings for joining nodes, and the trust bundle that updates nodes that have joined."""
 
 from __future__ import annotations
 
@@ -56,9 +54,9 @@ async def signs_commands(queries: Queries, configured: Literal["auto"] | bool) -
 async def publish_trust(
     database: Database, *, keys: ServiceKeys, installation: Installation, world: World
 ) -> StoredBundle:
-    """Found the installation with these keys, or take it up, and publish what is to be trusted.
+    """Initialize the installation with these keys, or resume an existing one, and publish its trust bundle.
 
-    A start only ever adds: what nodes trust is taken from them by an operator's step alone (`pki.rotation`).
+    Starting only ever adds trusted keys. Only an operator's rotation step removes one (`pki.rotation`).
     """
 
     async def work(transaction: Transaction) -> StoredBundle:
@@ -76,9 +74,9 @@ async def publish_trust(
 async def publish(
     transaction: Transaction, *, keys: ServiceKeys, installation: Installation, now_ms: int
 ) -> StoredBundle:
-    """Publish what the database says is to be trusted, under `store.trust.lock`; the same content is no new version.
+    """Publish the database's trusted keys, under `store.trust.lock`. Unchanged content creates no new version.
 
-    Refuses CONFLICT what daemons would not take, a bundle over its size among it: nothing of it is stored then.
+    Refuses with CONFLICT, and stores nothing, if daemons would reject the bundle, for example for its size.
     """
     trusted = await stored_trust.keys(transaction)
     approvers = await stored_approvers.current(transaction)
@@ -100,9 +98,9 @@ async def publish(
 def bundle_content(
     keys: Sequence[TrustedKey], approvers: StoredSet | None, *, installation: Installation
 ) -> TrustContent:
-    """Return what a bundle of these keys and this approver set says.
+    """Return the content of a bundle with these keys and this approver set.
 
-    Of roots and pins none comes before another, so a switch between them is no change, and asks nobody to reconnect.
+    Roots and pins are sorted by key, so switching between them neither changes the bundle nor makes nodes reconnect.
     """
     roots = _by_key(rotation.trusted(keys, Purpose.COMMAND_ROOT)) if installation.command_signing else ()
     join_keys = rotation.trusted(keys, Purpose.JOIN_SIGNING)
@@ -128,7 +126,7 @@ def _public_key(spki_der: bytes) -> ec.EllipticCurvePublicKey:
 
 
 async def required_trust(queries: Queries) -> StoredBundle:
-    """Return the bundle published last; Unavailable while there is none."""
+    """Return the latest trust bundle. Raises Unavailable if there is none yet."""
     bundle = await stored_trust.current(queries)
     if bundle is None:
         raise Unavailable("no trust bundle is published yet: the control plane is starting", reason=Reason.STARTING)

@@ -1,8 +1,8 @@
 """The keys that the control plane's services hold, read from the folder that `pki init` made.
 
-While a key is being rotated the folder holds two of its purpose, as NAME and NAME-next or NAME-previous. Which of them
-is in use is not said by their names but by the database (`pki.rotation`): `in_use` puts that one first. So a folder
-that was left halfway through a renaming, or that still has the names of before a switch, is as good as a tidy one.
+During a rotation the folder holds two keys for one purpose: NAME, and NAME-next or NAME-previous. The database
+(`pki.rotation`), not the file name, says which is in use, and `in_use` puts that one first. So a folder still works if
+renaming was interrupted, or has not happened since a switch.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PREVIOUS_SUFFIX = "-previous"
 class ServiceKeys:
     """What JoinService needs: it signs node certificates, answers and trust bundles, and opens sealed tokens.
 
-    Of each purpose the key in use comes first.
+    For each purpose, the key in use comes first.
     """
 
     node_cas: tuple[CertificateAuthority, ...] = field(repr=False)
@@ -79,7 +79,7 @@ class ServiceKeys:
         return b"".join(authority.public_bytes(Encoding.PEM) for authority in self.serving_cas)
 
     def by_purpose(self) -> tuple[tuple[TrustedKey, ...], ...]:
-        """Return what of the keys is public, purpose by purpose, that of the plain name first."""
+        """Return the public keys grouped by purpose, each group starting with the key whose file has no suffix."""
         pairs = zip(self.join_signing_keys, self.join_encryption_keys, strict=False)
         return (
             tuple(of_certificate(Purpose.COMMAND_ROOT, root) for root in self.command_roots),
@@ -89,9 +89,9 @@ class ServiceKeys:
         )
 
     def in_use(self, keys: Sequence[TrustedKey]) -> ServiceKeys:
-        """Return them with those first that are current, and without what is not trusted.
+        """Return only the trusted keys, with the current ones first.
 
-        Raises Unavailable where this folder lacks one that is needed: another process has switched to it.
+        Raises Unavailable if another process has switched to a key that this folder lacks.
         """
         node_cas = {certificates.spki_sha256(ca.certificate): ca for ca in self.node_cas}
         signing = {certificates.spki_sha256(key.public_key()): key for key in self.join_signing_keys}
@@ -119,11 +119,11 @@ class ServiceKeys:
         return self.older_signing or self.join_signing
 
     def held(self) -> ServiceKeys:
-        """Return themselves: keys that are never rotated are a `KeySource`, too."""
+        """Return self, so that keys that are never rotated also satisfy `KeySource`."""
         return self
 
     def read(self) -> ServiceKeys:
-        """Return themselves, as above."""
+        """Return self, as `held` does."""
         return self
 
     async def refresh(self, _: Queries) -> None:
@@ -151,22 +151,22 @@ class KeySource(Protocol):
         ...
 
     def read(self) -> ServiceKeys:
-        """Return the keys that are here now, whichever of them are in use."""
+        """Return all keys that are available now, in use or not."""
         ...
 
     async def refresh(self, queries: Queries) -> None:
-        """Look which keys are in use; Unavailable where one is that is not held here."""
+        """Reload which keys are in use. Raises Unavailable if this process lacks one of them."""
         ...
 
 
 class KeyRing:
-    """The keys of a folder, in the order in which the database has them in use. Satisfies `KeySource`.
+    """The keys of a folder, ordered by which ones the database says are in use. Satisfies `KeySource`.
 
-    The files are read again only when the folder has changed, as a rotation does it while the process runs.
+    The files are reread only when the folder changes, which a rotation causes while the process runs.
     """
 
     def __init__(self, folder: KeyFolder) -> None:
-        """Refuses INVALID_CONFIG a folder that lacks a key."""
+        """Refuses with INVALID_CONFIG if the folder lacks a key."""
         self._folder = folder
         self._changed_ns = self._stamp()
         self._read = self._keys = load_service_keys(folder)
@@ -176,14 +176,14 @@ class KeyRing:
         return self._keys
 
     def read(self) -> ServiceKeys:
-        """Return the keys of the folder as it is now, the plain names first."""
+        """Return the keys of the folder as it is now, files without a suffix first."""
         changed_ns = self._stamp()
         if changed_ns != self._changed_ns:
             self._read, self._changed_ns = load_service_keys(self._folder), changed_ns
         return self._read
 
     async def refresh(self, queries: Queries) -> None:
-        """Look which keys are in use; Unavailable where one is that is not held here."""
+        """Reload which keys are in use. Raises Unavailable if this process lacks one of them."""
         trusted = await stored_trust.keys(queries)
         self._keys = self.read().in_use(trusted)
 
@@ -192,7 +192,7 @@ class KeyRing:
 
 
 def of_certificate(purpose: Purpose, certificate: x509.Certificate) -> TrustedKey:
-    """Return a CA or root as what is kept of it."""
+    """Convert a CA or root certificate into its stored form."""
     return TrustedKey(
         purpose=purpose,
         key_sha256=certificates.spki_sha256(certificate),
@@ -202,7 +202,7 @@ def of_certificate(purpose: Purpose, certificate: x509.Certificate) -> TrustedKe
 
 
 def of_pair(signing: ec.EllipticCurvePublicKey, encryption: ec.EllipticCurvePublicKey) -> TrustedKey:
-    """Return the two join keys as what is kept of them."""
+    """Convert the two join keys into their stored form."""
     return TrustedKey(
         purpose=Purpose.JOIN_SIGNING,
         key_sha256=certificates.spki_sha256(signing),
@@ -213,7 +213,7 @@ def of_pair(signing: ec.EllipticCurvePublicKey, encryption: ec.EllipticCurvePubl
 
 
 def load_service_keys(folder: KeyFolder) -> ServiceKeys:
-    """Read the keys; refuse INVALID_CONFIG what is missing or damaged, naming the file."""
+    """Read the keys. Refuses with INVALID_CONFIG, naming the file, if one is missing or damaged."""
     return ServiceKeys(
         node_cas=authorities(folder, keyfiles.NODE_CA),
         join_signing_keys=private_keys(folder, keyfiles.JOIN_SIGNING),
@@ -224,17 +224,17 @@ def load_service_keys(folder: KeyFolder) -> ServiceKeys:
 
 
 def held_certificates(folder: KeyFolder, name: str) -> tuple[x509.Certificate, ...]:
-    """Return the certificates of NAME, NAME-next and NAME-previous that are here; refuse when none is."""
+    """Return the certificates in NAME, NAME-next and NAME-previous. Refuses if none of these files exists."""
     return tuple(folder.certificate(slot) for slot in _slots(folder, name, "pem"))
 
 
 def private_keys(folder: KeyFolder, name: str) -> tuple[ec.EllipticCurvePrivateKey, ...]:
-    """Return the keys of NAME, NAME-next and NAME-previous that are here; refuse when none is."""
+    """Return the keys in NAME, NAME-next and NAME-previous. Refuses if none of these files exists."""
     return tuple(folder.key(slot) for slot in _slots(folder, name, "key"))
 
 
 def authorities(folder: KeyFolder, name: str) -> tuple[CertificateAuthority, ...]:
-    """Return the keys of NAME, NAME-next and NAME-previous with their certificates, whatever name each stands under."""
+    """Pair the keys in NAME, NAME-next and NAME-previous with their certificates, regardless of file name."""
     keys = private_keys(folder, name)
     found = [
         CertificateAuthority(certificate, key)
@@ -257,7 +257,7 @@ def _slots(folder: KeyFolder, name: str, ending: str) -> list[str]:
 
 
 def _held(trusted: Sequence[TrustedKey], *, by: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:
-    """Return those of the trusted keys that are held here, in their order; the one in use must be."""
+    """Return the trusted keys that this process has, in order. The key in use must be among them."""
     if trusted and not by(trusted[0]):
         raise _lacking(trusted[0].purpose, trusted[0].key_sha256)
     return tuple(key for key in trusted if by(key))

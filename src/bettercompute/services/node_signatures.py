@@ -14,7 +14,7 @@ from bettercompute.store.database import Queries
 async def check_node_signature(
     queries: Queries, signature: messages.Signature, covered: bytes, *, node_id: str, now_ms: int
 ) -> None:
-    """Refuse, with BAD_PROOF, what this node did not sign with a valid certificate."""
+    """Refuse with BAD_PROOF unless this node signed the request with a valid certificate."""
     chains = [
         one.chain
         for one in await certificates.of_node(queries, node_id=node_id)

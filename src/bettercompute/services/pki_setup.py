@@ -23,7 +23,7 @@ GATEWAY = "gateway"
 
 
 def initialise(folder: KeyFolder, *, world: World) -> tuple[str, ...]:
-    """Make every CA and key, and return their names; refuse CONFLICT when the folder holds a key already."""
+    """Create every CA and key, and return their names. Refuses with CONFLICT if the folder already has a key."""
     held = folder.names()
     if held:
         raise refuse(
@@ -62,7 +62,7 @@ def issue_gateway(
     lifetime_ms: int = certificates.SERVING_LIFETIME_MAX_MS,
     out: KeyFolder | None = None,
 ) -> x509.Certificate:
-    """Make a serving key and leaf for `names` and write them, with the CA below the leaf, in place of the last ones.
+    """Replace the serving key and certificate with new ones for `names`. The CA follows the leaf in the file.
 
     `out` gets all that a gateway on another host needs: these two, and the certificates of the serving CA and of the
     node CA, whose keys stay here.
@@ -78,7 +78,7 @@ def issue_gateway(
         lifetime_ms=lifetime_ms,
     )
     if out is not None:
-        # Each may list two: while a CA is being rotated, gateways believe both.
+        # Each file may list two CAs: during a rotation, gateways trust both.
         for name in (keyfiles.SERVING_CA, keyfiles.NODE_CA):
             folder.certificate(name)
             out.write_list(name, folder.pem(name))

@@ -1,4 +1,4 @@
-"""`nodes provision`: a joined identity by an administrator's word, for images and tests.
+"""`nodes provision`: issue a node identity at an administrator's request, for images and tests.
 
 See docs/joining.md.
 """
@@ -73,7 +73,7 @@ class ProvisionService:
             if issued is None:
                 issued = await self._issuer.admit(transaction, node, csr, now_ms=now_ms, source=asked_by)
                 if issued.identity_generation > 1 and not replace:
-                    # Found by the lock that joining takes, so also where two ask at once; all of it is rolled back.
+                    # The join lock makes this check safe against concurrent requests. Raising rolls everything back.
                     raise refuse(
                         Reason.CONFLICT,
                         f"there is a node {node_id}: choose another id, or ask to replace it, which revokes its "

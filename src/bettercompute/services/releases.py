@@ -24,7 +24,7 @@ from bettercompute.store.database import Queries
 from bettercompute.store.releases import NewRelease, StoredRelease
 from bettercompute.text.quoting import shown
 
-# Each of them is in every backup.
+# Every backup contains all releases.
 RELEASES_MAX: Final = 100
 PAGE_ROWS: Final = 1_000
 NAMED_MAX: Final = 5
@@ -89,7 +89,7 @@ async def newest_first(queries: Queries) -> list[StoredRelease]:
 
 
 async def of_version(queries: Queries, version: str) -> dict[str, StoredRelease]:
-    """Return the releases of a version by platform. Refuses NOT_FOUND a version without any."""
+    """Return the releases of a version by platform. Refuses with NOT_FOUND if there are none."""
     present = await newest_first(queries)
     found = {release.platform: release for release in present if release.version == version}
     if not found:

@@ -1,10 +1,10 @@
-"""Renew: a younger certificate for a node that proves that it is the one it says.
+"""Renew: issue a fresh certificate to a node that proves its identity.
 
-The node proves that it holds the key of its present certificate, within 60 s of server time and once. Renewal is
-idempotent per certificate request. The old and the new serial are both good until the new one is first used; at most
-two serials of a node wait unused, and of more the oldest is dropped, so that a node which lost its pending keys is not
-locked out. Nor is one whose certificate a restore of the database has forgotten. See docs/joining.md, "Renewal and
-return".
+The node proves that it holds the key of its current certificate. The proof is accepted once, within 60 s of server
+time. Renewal is idempotent per certificate request. The old and the new serial are both valid until the new one is
+first used. A node may have two unused serials. Beyond that the oldest is dropped, so that a node that lost its pending
+keys is not locked out. A node whose certificate was lost in a database restore can renew, too. See docs/joining.md,
+"Renewal and return".
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def check_renewal(
     issuer: Issuer,
     now_ms: int,
 ) -> ProvenRenewal:
-    """Check chain, identity and proof; `peer_chain` is TLS's, or empty where the request brings its own."""
+    """Check chain, identity and proof. `peer_chain` comes from TLS, or is empty if the request carries the chain."""
     chain_der = list(peer_chain) or list(renewal.certificate_chain)
     if not chain_der:
         raise refuse(Reason.NO_CERTIFICATE, "Renew needs the node's present certificate, by TLS or in the request")
@@ -60,7 +60,7 @@ def check_renewal(
 
 
 async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issuer, now_ms: int) -> IssuedIdentity:
-    """Issue the node's next certificate, under the lock that Hello, revoking and re-joining of the node take too."""
+    """Issue the node's next certificate, under the same lock as Hello, revocation and rejoining."""
     found = await certificate_lookup.look_up(transaction, proven.shown)
     node = found.node
     check_still_good(found.certificate, identity_generation=node.identity_generation, now_ms=now_ms)

@@ -1,7 +1,7 @@
-"""The steps of a rotation, each in one transaction with what it asks of the fleet, its audit entry and the new bundle.
+"""The steps of a key rotation. Each checks the fleet, writes an audit entry and publishes a bundle atomically.
 
-What a step may do is decided by `pki.rotation`; here its facts are read and its outcome is stored. A step that is asked
-again after a crash, or because its answer was lost, finds itself done and answers the same. See docs/rotation.md.
+`pki.rotation` decides what a step may do. This module reads its inputs and stores its outcome. Steps are idempotent, so
+they can be repeated after a crash or a lost response. See docs/rotation.md.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from bettercompute.store.sessions import server_time_ms
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
 
-RETURN_GRACE_MS = 72 * 60 * 60 * 1000  # so long after its certificate's end a node may still come back by it
+RETURN_GRACE_MS = 72 * 60 * 60 * 1000  # how long a node may rejoin with an expired certificate
 
 
 class _Excepted(TypedDict):
@@ -48,17 +48,17 @@ class _Excepted(TypedDict):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rotated:
-    """How the keys of a purpose stand after a step."""
+    """The state of one purpose's keys after a step."""
 
     version: int
-    """Of the trust bundle in force."""
+    """The version of the current trust bundle."""
     keys: tuple[TrustedKey, ...]
     left_behind: tuple[str, ...] = ()
     """Excepted nodes that the step would have waited for."""
 
 
 class RotationService:
-    """Prepares, switches and retires keys, and publishes what follows."""
+    """Prepares, switches and retires keys, and publishes the resulting trust bundle."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class RotationService:
     async def prepare(
         self, *, purpose: Purpose, public_der: bytes, companion_der: bytes = b"", asked_by: str
     ) -> Rotated:
-        """Have a new key trusted beside the one in use."""
+        """Trust a new key in addition to the current one."""
         new = _checked(purpose, public_der, companion_der, now_ms=self._world.clock.now_ms())
 
         async def after(_: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
@@ -90,9 +90,9 @@ class RotationService:
     async def switch(
         self, *, purpose: Purpose, key_sha256: str, asked_by: str, excepted: Sequence[str] = ()
     ) -> Rotated:
-        """Put the prepared key in use; refuse CONFLICT while nodes do not know it, and name them.
+        """Start using the prepared key. Refuses with CONFLICT, naming the nodes, while some lack it.
 
-        For `excepted` nodes it does not wait; those that do not know the key are returned and audited.
+        `excepted` nodes do not block the switch. Those that lack the key are returned and audited.
         """
         self._require_held(purpose, key_sha256)
 
@@ -103,7 +103,7 @@ class RotationService:
         return await self._step(RotationStep.SWITCH, purpose, after, asked_by=asked_by, excepted=excepted)
 
     async def retire(self, *, purpose: Purpose, asked_by: str, excepted: Sequence[str] = ()) -> Rotated:
-        """Have the replaced key trusted no more; refuse CONFLICT while something depends on it."""
+        """Stop trusting the replaced key. Refuses with CONFLICT while something depends on it."""
 
         async def after(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
             dependents = await _before_retiring(transaction, keys, purpose, excepted)
@@ -112,9 +112,9 @@ class RotationService:
         return await self._step(RotationStep.RETIRE, purpose, after, asked_by=asked_by, excepted=excepted)
 
     async def publish(self, transaction: Transaction) -> int:
-        """Publish what the database now says, in the transaction that changed it; return the version in force.
+        """Publish the trust bundle in the transaction that changed its content. Return the current version.
 
-        The caller holds `store.trust.lock` since before it read what it changed.
+        The caller must have taken `store.trust.lock` before reading the data that it changed.
         """
         bundle = await publish(
             transaction, keys=self._keys(), installation=self._installation, now_ms=self._world.clock.now_ms()
@@ -212,7 +212,7 @@ async def _before_retiring(
     if purpose is Purpose.SERVING_CA:
         gateways = await stored_trust.gateways_serving_under(transaction, keys=known)
     if purpose is not Purpose.NODE_CA:
-        # A token pins every serving CA that is trusted when it is made, and of the join keys the one in use.
+        # A token pins every serving CA that is trusted when it is made, but only the current join keys.
         version = _current_version(keys, purpose) if purpose is Purpose.SERVING_CA else 0
         tokens = await stored_trust.tokens_before(transaction, version=version, moment_ms=_switched_at_ms(replaced))
     behind = await _nodes(transaction, keys, RotationStep.RETIRE, purpose, excepted)
@@ -270,7 +270,7 @@ def _switched_at_ms(replaced: Sequence[TrustedKey]) -> int:
 
 
 def _checked(purpose: Purpose, public_der: bytes, companion_der: bytes, *, now_ms: int) -> TrustedKey:
-    """Return a new key as it will be kept; refuse BAD_REQUEST what is none, or one of another kind."""
+    """Return a new key in its stored form. Refuses with BAD_REQUEST if it is invalid or of the wrong kind."""
     if purpose is Purpose.JOIN_SIGNING:
         return of_pair(_join_key(public_der), _join_key(companion_der))
     try:

@@ -1,8 +1,8 @@
-"""The key files of a rotation: the next key beside the one in use, then in its place, then alone.
+"""The key files of a rotation: create the next key, move it into place, then remove the previous one.
 
-Every step is made of renames and whole writes, each durable before the next, and may be repeated from its beginning:
-processes find keys by what they are and not by the names of their files (`services.keys`), so that a crash between two
-renames takes nothing from anybody. See docs/rotation.md.
+Every step consists of renames and whole-file writes, each durable before the next, and may be repeated from the start.
+Processes identify keys by content, not by file name (`services.keys`), so a crash between two renames does no harm. See
+docs/rotation.md.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from bettercompute.services.keys import NEXT_SUFFIX, PREVIOUS_SUFFIX, of_certifi
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.world import World
 
-# The files of a purpose; the first name is what the purpose is known by, and its certificate is moved last.
+# The files of each purpose. The first one identifies the purpose, and its certificate is moved last.
 NAMES = {
     Purpose.COMMAND_ROOT: (keyfiles.COMMAND_ROOT, keyfiles.WORKER),
     Purpose.JOIN_SIGNING: (keyfiles.JOIN_SIGNING, keyfiles.JOIN_ENCRYPTION),
     Purpose.SERVING_CA: (keyfiles.SERVING_CA,),
     Purpose.NODE_CA: (keyfiles.NODE_CA,),
 }
-# Of these gateways read NAME.pem as the list of what they believe: during a rotation it holds both.
+# For these purposes, gateways trust every CA in NAME.pem. During a rotation it lists both.
 LISTED = frozenset({Purpose.SERVING_CA, Purpose.NODE_CA})
 
 assert GATEWAY not in {name for names in NAMES.values() for name in names}, "a gateway's leaf is not rotated here"
 
 
 def prepare(folder: KeyFolder, purpose: Purpose, *, world: World) -> TrustedKey:
-    """Make the next key of a purpose, unless a former attempt has made it, and return what of it is public."""
+    """Create the next key of a purpose, unless an earlier attempt did, and return its public part."""
     match purpose:
         case Purpose.COMMAND_ROOT:
             return of_certificate(purpose, _next_root(folder, world=world).certificate)
@@ -48,7 +48,7 @@ def prepare(folder: KeyFolder, purpose: Purpose, *, world: World) -> TrustedKey:
 
 
 def next_key_sha256(folder: KeyFolder, purpose: Purpose) -> str:
-    """Return which key a switch is meant to put in use: the next one, or, once that was done, the one in its place."""
+    """Return the digest of the key to switch to: NAME-next, or NAME if it was already renamed."""
     name = NAMES[purpose][0]
     slot = name + NEXT_SUFFIX if folder.has(f"{name}{NEXT_SUFFIX}.pem") else name
     if purpose is Purpose.JOIN_SIGNING:
@@ -57,7 +57,7 @@ def next_key_sha256(folder: KeyFolder, purpose: Purpose) -> str:
 
 
 def put_in_place(folder: KeyFolder, purpose: Purpose) -> None:
-    """Give the next key the plain name, and the one that it replaced the name of the previous; after the switch."""
+    """After the switch, rename NAME to NAME-previous and NAME-next to NAME."""
     main = NAMES[purpose][0]
     for name in reversed(NAMES[purpose]):
         for ending in ("key", "pem"):
@@ -72,7 +72,7 @@ def put_in_place(folder: KeyFolder, purpose: Purpose) -> None:
 
 
 def drop_previous(folder: KeyFolder, purpose: Purpose) -> None:
-    """Remove what was replaced; after it was retired."""
+    """Remove the previous key after it was retired."""
     if purpose in LISTED and folder.has(f"{purpose}{PREVIOUS_SUFFIX}.pem"):
         folder.write_list(purpose, folder.certificate(purpose).public_bytes(Encoding.PEM))
     for name in NAMES[purpose]:
@@ -81,7 +81,7 @@ def drop_previous(folder: KeyFolder, purpose: Purpose) -> None:
 
 
 def _next_root(folder: KeyFolder, *, world: World) -> CertificateAuthority:
-    """Return the next command root, with a worker key below it."""
+    """Return the next command root, with a worker key that it certifies."""
     root = _next_authority(folder, Purpose.COMMAND_ROOT, world=world)
     slot = keyfiles.WORKER + NEXT_SUFFIX
     now_ms = world.clock.now_ms()
@@ -93,7 +93,7 @@ def _next_root(folder: KeyFolder, *, world: World) -> CertificateAuthority:
         if leaf.public_key() == folder.key(slot).public_key():
             return root
     except Refused:
-        pass  # It is not there, or not whole: a crash came before it was.
+        pass  # missing, or incomplete after a crash
     worker = certificates.generate_key()
     leaf = certificates.make_worker_leaf(
         root,

@@ -1,7 +1,7 @@
 """Who may run scripts on nodes, and who may see their text and what they wrote.
 
-Both go by the kind of the command and the login of the caller's token, so that every route that makes or shows commands
-asks the same question here.
+Both depend on the kind of the command and the login of the caller's token. Every route that creates or shows commands
+uses these checks.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LISTED_CHARACTERS_MAX: Final = 1_000
 
 
 def is_script(kind: CommandKind | None) -> bool:
-    """Say whether commands of this kind run programs of the caller's."""
+    """Return whether commands of this kind run a program that the caller supplies."""
     return kind is not None and kind.payload is messages.ScriptPayload
 
 
@@ -37,13 +37,13 @@ def is_shown(kind: str, *, login: Login) -> bool:
 
 
 def check_right(kind: CommandKind | None, caller: Caller) -> None:
-    """Refuse LOGIN_DENIED commands that the caller's token may neither run nor see."""
+    """Refuse with LOGIN_DENIED if the caller's token may neither run nor see these commands."""
     if is_script(kind):
         access.check_login(caller, root=login_for(kind) is Login.ROOT)
 
 
 def listed_payload(kind: CommandKind, payload: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the payload that listings show: of a script, long texts are cut. `payload_of` has all of it."""
+    """Return the payload for listings, with a script's long strings truncated. `payload_of` returns all of it."""
     return {name: _cut(value) for name, value in payload.items()} if is_script(kind) else payload
 
 

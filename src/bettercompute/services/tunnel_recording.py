@@ -1,4 +1,4 @@
-"""Record what terminals show, as asciicast v2, which `asciinema play` shows again. What people type is not recorded.
+"""Record terminal output as asciicast v2, for `asciinema play`. Keystrokes are not recorded.
 
 A disk that is full or hangs ends the recording, not the terminal: people must get into nodes when something is broken.
 """
@@ -22,13 +22,13 @@ from bettercompute.protocol.tunnel_requests import TerminalSize
 from bettercompute.world import Clock
 
 WRITE_S: Final = 5.0
-"""After so long, a disk that does not take a piece of a recording has failed."""
+"""A write that takes longer than this ends the recording."""
 
 _log = structlog.get_logger(__name__)
 
 
 def prepare_folder(folder: Path) -> None:
-    """Make the folder of recordings. Refuse one that cannot be used, before somebody misses a recording."""
+    """Create the folder for recordings. Refuse an unusable one now, before a recording is lost."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         usable = os.access(folder, os.W_OK | os.X_OK)
@@ -43,7 +43,7 @@ def prepare_folder(folder: Path) -> None:
 
 
 class TerminalRecording:
-    """The recording of one terminal. Nothing here fails: `problem` says why a recording is not whole."""
+    """The recording of one terminal. No method raises: `problem` says why a recording is incomplete."""
 
     def __init__(self, path: Path, *, clock: Clock, size: TerminalSize, title: str) -> None:
         self.path = path
@@ -97,7 +97,7 @@ class TerminalRecording:
             work()
         except OSError as error:
             self._fail(error.strerror or str(error))
-        if self.problem:  # also where this thread hung, and was given up
+        if self.problem:  # also set if this thread hung and timed out
             with contextlib.suppress(OSError):
                 self._close()
 

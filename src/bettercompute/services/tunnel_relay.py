@@ -1,4 +1,4 @@
-"""The way from the API to a node, through the gateway that holds its session."""
+"""The interface by which the API reaches a node through the gateway that holds its session."""
 
 from __future__ import annotations
 

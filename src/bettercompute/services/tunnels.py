@@ -50,13 +50,13 @@ from bettercompute.store.tunnels import EndOrder, NewTunnel, TunnelBytes, Tunnel
 from bettercompute.transport.calls import CallEnded, ClientCall
 
 KEEP_S: Final = 4.0
-"""How often tunnels are marked as alive, and those that must end are ended: so within 5 s."""
+"""How often tunnels are marked as alive and checked for end requests. A request thus takes effect within 5 s."""
 STOP_S: Final = 2.0
 """How long the clients may take to read why their tunnels end when this process stops."""
 PLACE_S: Final = 30.0
-"""How long a tunnel waits at a node whose tunnels are all in use."""
+"""How long a tunnel waits for a free slot on a node that is at its limit."""
 PROBE_S: Final = 1.0
-"""How often a client whose input is held up gets an empty frame."""
+"""How often to send an empty frame to a client whose input is blocked."""
 
 _log = structlog.get_logger(__name__)
 
@@ -83,7 +83,7 @@ class TunnelService:
     """The tunnels of one process."""
 
     def __init__(self, context: ServiceContext, *, relay: TunnelRelay, recordings: Path | None = None) -> None:
-        """`recordings` is the folder for what terminals show. None: nothing is recorded."""
+        """`recordings` is the folder for terminal recordings. None: nothing is recorded."""
         self._context = context
         self._relay = relay
         self._recordings = recordings
@@ -93,7 +93,7 @@ class TunnelService:
 
     def start(self) -> None:
         """Begin to mark tunnels as alive and to end those that must end."""
-        self._keeper = asyncio.create_task(self._keep(), name="tunnels")
+        self._keeper = asyncio.create_task(self._supervise(), name="tunnels")
 
     async def stop(self) -> None:
         """End all tunnels and tell their clients."""
@@ -108,7 +108,7 @@ class TunnelService:
 
     async def check_node(self, node_id: str) -> None:
         """Refuse an unknown node, and one that an operator has locked or revoked."""
-        await self._enterable(node_id)
+        await self._accessible_node(node_id)
 
     async def serve(self, node_id: str, request: TunnelRequest, *, caller: Caller, client: TunnelClient) -> None:
         """Open a tunnel and carry its frames until it ends. The client's last frame is `closed`, whatever happens."""
@@ -125,29 +125,31 @@ class TunnelService:
     async def _until_closed(self, tunnel: _Tunnel) -> messages.TunnelClosed:
         """Return how the tunnel ended."""
         try:
-            return await _first(self._run(tunnel), tunnel.ordered(), tunnel.lost())
+            return await _race(self._run(tunnel), tunnel.ordered(), tunnel.lost())
         except BetterComputeError as error:
             reason = str(error.reason)
             if isinstance(error, ProtocolError) or reason in {Reason.BAD_PROOF, Reason.INVALID_FRAME}:
                 reason = TunnelReason.BAD_FRAME
             _log.info("a tunnel ended", tunnel=tunnel.tunnel_id, node=tunnel.node_id, reason=reason, why=error.message)
             return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=reason, message=error.message)
-        except Exception as error:  # noqa: BLE001 - logged, and told to the client as every end
+        except Exception as error:  # noqa: BLE001 - logged, and reported to the client like any other end
             _log.exception("a tunnel failed", tunnel=tunnel.tunnel_id, node=tunnel.node_id, error=repr(error))
             detail = "the control plane failed at this tunnel; its log says why"
             return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=Reason.BUG, message=detail)
 
     async def _run(self, tunnel: _Tunnel) -> messages.TunnelClosed:
         check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
-        node = await self._enterable(tunnel.node_id)
+        node = await self._accessible_node(tunnel.node_id)
         _check_session(node, tunnel.request)
-        await self._record(tunnel)  # before the wait, so that an order to end finds it there
-        async with self._place(tunnel):
+        await self._record(tunnel)  # before waiting, so that the tunnel can be ended meanwhile
+        async with self._slot(tunnel):
             return await self._enter(tunnel, node)
 
     @contextlib.asynccontextmanager
-    async def _place(self, tunnel: _Tunnel) -> AsyncIterator[None]:
-        """Hold one of a node's places. Wait for it: browsers, pools and ansible open many short tunnels at once.
+    async def _slot(self, tunnel: _Tunnel) -> AsyncIterator[None]:
+        """Wait for one of a node's tunnel slots and hold it.
+
+        Browsers, pools and Ansible open many short tunnels at once.
 
         This counts the tunnels of this process. The node enforces the limit for all of them.
         """
@@ -180,8 +182,8 @@ class TunnelService:
         finally:
             call.cancel()
 
-    async def _enterable(self, node_id: str) -> Node:
-        """Return a node that people may enter."""
+    async def _accessible_node(self, node_id: str) -> Node:
+        """Return the node, if tunnels to it are allowed."""
         node = await nodes.get(self._context.database, node_id=node_id)
         if node is None:
             raise await no_node(self._context.database, [node_id])
@@ -195,7 +197,7 @@ class TunnelService:
         return node
 
     async def _record(self, tunnel: _Tunnel) -> None:
-        """Record who opens what, before anything opens."""
+        """Record the caller and the request before the tunnel opens."""
         fields = request_fields(tunnel.request)
         op, why = fields.pop("op"), fields.pop("why")
         root = fields.pop("root", False)
@@ -248,15 +250,18 @@ class TunnelService:
         )
 
     async def _finish(self, tunnel: _Tunnel, end: TunnelEnd) -> None:
-        """Record the end. Where the database is away, the row counts as lost a minute later."""
+        """Record the end. If the database is unreachable, the row counts as lost a minute later."""
         if tunnel.on_record:
             try:
                 await tunnels.finish(self._context.database, tunnel.carried(), end)
             except BetterComputeError as error:
                 _log.warning("the end of a tunnel is not on record", tunnel=tunnel.tunnel_id, why=str(error))
 
-    async def _keep(self) -> None:
-        """Look after the tunnels of this process. They go on while the database is away: people may be repairing it."""
+    async def _supervise(self) -> None:
+        """Supervise this process's tunnels.
+
+        They survive a database outage, since operators may be using them to fix it.
+        """
         while True:
             await asyncio.sleep(KEEP_S)
             carried = [tunnel.carried() for tunnel in self._open.values() if tunnel.on_record]
@@ -293,7 +298,7 @@ class _Tunnel:
         self._has_order = asyncio.Event()
 
     def carried(self) -> TunnelBytes:
-        """Return how much it has carried."""
+        """Return the number of bytes transferred."""
         return TunnelBytes(tunnel_id=self.tunnel_id, input_bytes=self._input_bytes, output_bytes=self._output_bytes)
 
     def end(self, refusal: Refused) -> None:
@@ -302,7 +307,7 @@ class _Tunnel:
         self._has_order.set()
 
     async def ordered(self) -> NoReturn:
-        """Wait for an order to end, and raise its reason."""
+        """Wait for a request to end the tunnel, and raise its reason."""
         await self._has_order.wait()
         assert self._order is not None, "`end` sets both"
         raise self._order
@@ -319,12 +324,12 @@ class _Tunnel:
             await self._recording.begin()
 
     async def recorded(self, closed: messages.TunnelClosed) -> TunnelEnd:
-        """End the recording. Return the tunnel's end as the record has it."""
+        """Finish the recording, and return the tunnel's outcome for the database."""
         recording = self._recording
         if recording is not None:
             await recording.end()
         return TunnelEnd(
-            # A host's refusal comes with a reason; the program then had no end of its own.
+            # A refusal by the host has a reason, but no exit code.
             exit_code=None if closed.reason else closed.exit_code,
             reason=closed.reason,
             message=closed.message,
@@ -336,17 +341,20 @@ class _Tunnel:
         """Carry frames both ways until the node closes. Raises `BetterComputeError` for any other end."""
         opened = messages.TunnelFrame(opened=messages.TunnelOpened(tunnel_id=self.tunnel_id))
         await self._client.send(opened.SerializeToString())
-        return await _first(
+        return await _race(
             self._from_node(call, FrameOpener(key, Direction.FROM_NODE)),
             self._from_client(call, FrameSealer(key, Direction.TO_NODE)),
             self._probe_client(call),
         )
 
     async def say_closed(self, closed: messages.TunnelClosed) -> None:
-        """Tell the client the end. It may take its time to read what is before it, for as long as it shows life."""
+        """Send the `closed` frame.
+
+        The client may take its time to read earlier frames, as long as it sends keep-alives.
+        """
         message = messages.TunnelFrame(closed=closed).SerializeToString()
         with contextlib.suppress(Refused):
-            await _first(self._client.send(message), self._silence(), self.lost())
+            await _race(self._client.send(message), self._wait_for_silence(), self.lost())
 
     async def _from_node(self, call: ClientCall, opener: FrameOpener) -> messages.TunnelClosed:
         while True:
@@ -361,7 +369,7 @@ class _Tunnel:
 
     async def _from_client(self, call: ClientCall, sealer: FrameSealer) -> NoReturn:
         while True:
-            frame = decode_message(messages.TunnelFrame, await self._from_living_client())
+            frame = decode_message(messages.TunnelFrame, await self._receive_with_timeout())
             self.state = after_client(self.state, frame)
             size = len(frame.data.data)
             if size > DATA_BYTES_MAX:
@@ -369,32 +377,38 @@ class _Tunnel:
             self._input_bytes += size
             if self._recording is not None and frame.HasField("resize"):
                 await self._recording.resized(rows=frame.resize.rows, columns=frame.resize.columns)
-            with contextlib.suppress(CallEnded):  # what comes from the node says why
+            with contextlib.suppress(CallEnded):  # the task that reads from the node reports why
                 call.send(sealer.seal(frame))
                 await call.drained()
 
     async def _probe_client(self, call: ClientCall) -> NoReturn:
-        """Write to a client whose input is held up: the end of its connection waits behind it, but a write fails."""
+        """Detect the disconnect of a client whose input is blocked.
+
+        Its EOF is stuck behind the unread input, but a write fails.
+        """
         while True:
             await asyncio.sleep(PROBE_S)
             if call.queued_bytes:
                 await self._client.send(messages.TunnelFrame().SerializeToString())
 
-    async def _from_living_client(self) -> bytes:
-        """Return the next message. Only the wait here counts as silence: a slow program holds up living clients."""
+    async def _receive_with_timeout(self) -> bytes:
+        """Return the client's next message, with an idle timeout.
+
+        Only the time spent waiting here counts, because a slow program also blocks clients that are alive.
+        """
         try:
             async with asyncio.timeout(CLIENT_SILENCE_S):
                 return await self._client.receive()
         except TimeoutError:
             raise _refuse_gone(f"sent nothing for {CLIENT_SILENCE_S:g} s") from None
 
-    async def _silence(self) -> NoReturn:
-        """Read until the client has shown no life for too long."""
+    async def _wait_for_silence(self) -> NoReturn:
+        """Read until the client has been silent for too long."""
         while True:
-            await self._from_living_client()
+            await self._receive_with_timeout()
 
     async def lost(self) -> NoReturn:
-        """Wait until the client has gone, also while nobody reads what it sends."""
+        """Wait until the client disconnects, even while its input is not being read."""
         await self._client.lost()
         raise _refuse_gone("closed the connection, or lost it")
 
@@ -406,8 +420,8 @@ async def ask_to_end(context: ServiceContext, *, tunnel_id: str, asked_by: str) 
             await context.record(transaction, actor=asked_by, action="tunnel.end", target=f"tunnel/{tunnel_id}")
 
 
-async def _first(*works: Coroutine[Any, Any, T]) -> T:
-    """Return the result of the work that ends first, and cancel the others. Of several, the first one named counts."""
+async def _race(*works: Coroutine[Any, Any, T]) -> T:
+    """Return the result of the first task to finish, and cancel the others. On a tie, the earlier argument wins."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""The refusal of a node id that no node has, with the one that was most likely meant."""
+"""The error for an unknown node id, with a suggestion of the likely one."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from bettercompute.store.database import Queries
 from bettercompute.text.spelling import nearest
 
 NAMED_MAX: Final = 10
-# Names of a fleet are alike; a name that is only somewhat near is another machine.
+# Node names resemble each other, so only a very close match is likely to be a typo.
 NEAR: Final = 0.8
 
 
 async def no_node(queries: Queries, node_ids: Sequence[str]) -> Refused:
-    """Return the refusal of ids that no node has.
+    """Return the error for unknown node ids.
 
-    It may name another node: callers whose token is for some nodes only have been refused before.
+    It is safe to suggest another node, because callers with a label scope are refused earlier.
     """
     more = f" and {len(node_ids) - NAMED_MAX} more" if len(node_ids) > NAMED_MAX else ""
     cure = "`nodes list` shows the ones there are"

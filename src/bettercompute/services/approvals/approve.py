@@ -35,7 +35,7 @@ async def approve(context: ServiceContext, *, batch_id: str, signature: messages
         check_approver(signature, approver_keys=approvers.keys, signing_input=signing_input)
         if any(given.kid == signature.kid for given in approval.signatures):
             raise refuse(Reason.CONFLICT, "this approver has signed the batch already")
-        # Signatures of approvers who have left the set count nowhere, so they are dropped.
+        # Signatures of approvers who have left the set no longer count, so they are dropped.
         kids = {certificates.spki_sha256(quorum.approver_key(spki)) for spki in approvers.keys}
         signatures = [*(given for given in approval.signatures if given.kid in kids), signature]
         del approval.signatures[:]

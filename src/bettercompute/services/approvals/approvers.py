@@ -24,7 +24,7 @@ from bettercompute.store.database import Transaction
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProposedSet:
-    """A whole new set. An empty one abolishes approvals."""
+    """A complete new set. An empty set turns approvals off."""
 
     approvers: Mapping[bytes, str]
     """Public keys (SubjectPublicKeyInfo in DER) with the approvers' names, which may be empty."""
@@ -36,7 +36,7 @@ class ProposedSet:
 async def propose(
     context: ServiceContext, proposal: ProposedSet, *, trust: RotationService, proposed_by: str, why: str = ""
 ) -> None:
-    """Propose a set. Where no set is in force it is in force at once."""
+    """Propose a set. If there is no current set, it takes effect at once."""
     async with context.database.transaction() as transaction:
         await stored_trust.lock(transaction)
         if await stored.proposed(transaction) is not None:
@@ -69,8 +69,8 @@ async def sign(
 ) -> None:
     """Add an approver's signature to a set. A proposed set is put in force once enough approvers have signed it.
 
-    The set in force takes signatures of earlier sets' approvers, too: a node that was away while the set changed twice
-    knows only those, and believes the set in force by their signatures.
+    The current set also accepts signatures from approvers of earlier sets. A node that was offline during two changes
+    knows only those approvers, and needs their signatures to verify the current set.
     """
     async with context.database.transaction() as transaction:
         await stored_trust.lock(transaction)
@@ -106,7 +106,7 @@ async def sign(
 
 
 async def withdraw(context: ServiceContext, *, withdrawn_by: str) -> None:
-    """Give up the proposed set."""
+    """Withdraw the proposed set."""
     async with context.database.transaction() as transaction:
         await stored_trust.lock(transaction)
         proposed = await stored.proposed(transaction)

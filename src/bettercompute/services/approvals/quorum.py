@@ -20,7 +20,8 @@ from bettercompute.store.database import Queries, Transaction
 async def approvers_for(queries: Queries, kind: CommandKind, *, unbatched: bool = False) -> ApproverSet | None:
     """Return the set that must approve a run of this kind; None: it needs no approval.
 
-    `unbatched` asks for one of the few runs an hour that a set may let pass. Refuses CONFLICT if the set allows none.
+    `unbatched` uses the set's hourly allowance of runs without approval. Refuses with CONFLICT if there is no
+    allowance.
     """
     if not kind.destructive:
         return None
@@ -41,7 +42,7 @@ async def approvers_for(queries: Queries, kind: CommandKind, *, unbatched: bool 
 def scoped(made: Sequence[NewCommand]) -> tuple[list[NewCommand], bytes]:
     """Return the commands with their proofs, held back, and the scope root.
 
-    They are in the order of their ids, which is the order of the tree's leaves and that in which approvers read them.
+    They are sorted by id. The tree's leaves have this order, and approvers read the commands in it.
     """
     ordered = sorted(made, key=lambda command: command.command_id)
     leaves = [
@@ -65,7 +66,7 @@ async def open_batch(
     stepwise: bool,
     needs_approval: bool = True,
 ) -> None:
-    """Record that these commands are held back: for approvals, with `stepwise` for their steps, or for both."""
+    """Record that these commands are held until their approval, their step (`stepwise`), or both."""
     first = made[0]
     await stored_approvers.insert_batch(
         transaction,
@@ -89,7 +90,7 @@ async def open_batch(
 
 
 def check_stepwise(*, batch_id: str | None) -> None:
-    """Refuse to hold commands back that are added to a batch: a stepwise run has all its commands from the start."""
+    """Refuse `stepwise` when adding to a batch: a stepwise run has all its commands from the start."""
     if batch_id is not None:
         raise refuse(
             Reason.CONFLICT,

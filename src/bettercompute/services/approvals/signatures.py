@@ -14,7 +14,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 
 
 def check_approver(signature: messages.Signature, *, approver_keys: Iterable[bytes], signing_input: bytes) -> None:
-    """Refuse ACCESS_DENIED a signature that none of these keys made (SubjectPublicKeyInfo in DER)."""
+    """Refuse with ACCESS_DENIED unless the signer has one of these keys (SubjectPublicKeyInfo in DER)."""
     for key in map(approver_key, approver_keys):
         if certificates.spki_sha256(key) == signature.kid:
             return check_signature(signature, key=key, signing_input=signing_input)
@@ -22,7 +22,7 @@ def check_approver(signature: messages.Signature, *, approver_keys: Iterable[byt
 
 
 def check_signature(signature: messages.Signature, *, key: ec.EllipticCurvePublicKey, signing_input: bytes) -> None:
-    """Refuse ACCESS_DENIED a signature that does not verify, because the sender signed something else."""
+    """Refuse with ACCESS_DENIED if the signature does not verify, because the sender signed something else."""
     try:
         signatures.verify(signature, key, signing_input)
     except Refused as refused:

@@ -33,7 +33,7 @@ REPLAY_PURPOSE = "join-challenge"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SealedSecret:
-    """A secret that came sealed for this request, and for a challenge if one was answered."""
+    """A secret that was sealed for this request, and for a challenge if one was answered."""
 
     secret: bytes = field(repr=False)
     sealed_to: ec.EllipticCurvePublicKey

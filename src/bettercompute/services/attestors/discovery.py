@@ -1,10 +1,10 @@
 """Attestor `discovery`: an unknown machine that a site agent has seen boot, and given a secret by its boot script.
 
-The site agent signs an assertion with its node key: the machine's hardware address, the digest of the secret, a few
-minutes. It must be a site agent whose certificate is good now, and it speaks for its own site. The machine brings the
-assertion, answers a challenge with the secret, and becomes a node of role ramdisk whose id follows from site and
-address, so that it is the same node at each boot. An assertion lets one machine in once. See docs/joining.md, "Other
-proofs than a token".
+The site agent signs an assertion with its node key. It contains the machine's hardware address and the digest of the
+secret, and is valid for a few minutes. The agent needs a currently valid certificate, and can vouch only for its own
+site. The machine presents the assertion, answers a challenge with the secret, and becomes a ramdisk node. Its id is
+derived from site and address, so it is the same at each boot. An assertion admits one machine, once. See
+docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ID_BYTES = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiscoveryClaim:
-    """A secret that came sealed, the assertion that is to vouch for it, and the machine that brings both."""
+    """A sealed secret, the assertion that vouches for it, and the machine that presents both."""
 
     sealed: SealedSecret = field(repr=False)
     evidence: bytes = field(repr=False)
@@ -54,7 +54,7 @@ class DiscoveryClaim:
         return self.sealed.sealed_to
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
-        """Verify the assertion, challenge, and let the machine in once."""
+        """Verify the assertion, challenge the machine, and admit it once."""
         found = discovery.verify_assertion(
             self.evidence,
             roots=[authority.certificate for authority in self.issuer.keys.node_cas],
@@ -114,7 +114,7 @@ class DiscoveryAttestor:
     issuer: Issuer
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> DiscoveryClaim:
-        """Open what is sealed, and note which machine it claims to be."""
+        """Decrypt the sealed secret, and read the machine's hardware claims."""
         if role != ROLE_RAMDISK:
             raise refuse(
                 Reason.ROLE_MISMATCH, f"a machine that was discovered joins as {ROLE_RAMDISK}, and it asks for {role}"
@@ -134,12 +134,13 @@ class DiscoveryAttestor:
 
 
 async def _check_agent(transaction: Transaction, found: Discovered, *, now_ms: int) -> None:
-    """Refuse a site agent that is not good now: quarantined, revoked, replaced, of an older identity."""
+    """Refuse a site agent that is quarantined, revoked or replaced, or that has an older identity."""
     agent_id = found.site_agent.node_id
     agent = await nodes.get(transaction, node_id=agent_id)
     certificate = await stored_certificates.find(transaction, serial=found.shown.serial)
     if agent is not None and certificate is None:
-        # As after a restore. The assertion is minutes old, and proves that the agent has the key.
+        # The certificate may be missing after a database restore. The assertion is minutes old, and proves that the
+        # agent has the key.
         certificate = (await certificate_lookup.look_up(transaction, found.shown)).certificate
     if agent is None or certificate is None or certificate.node_id != agent_id:
         raise refuse(Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, is not known here")

@@ -1,7 +1,7 @@
-"""Whether the machine that asks is the one that is expected, by what it claims of its hardware.
+"""Check by its hardware claims whether a joining machine is the expected one.
 
-Claims prove nothing by themselves: they keep a credential from working on a machine that it was not made for, a copied
-image or a swapped board. See docs/joining.md, "Other proofs than a token".
+Claims prove nothing by themselves: they keep a credential from working on a machine that it was not made for, such as
+one with a copied image or a swapped board. See docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 
-# How many are kept of a node. A host for guests may claim hundreds; its request as a whole is bounded.
+# The number stored per node. A hypervisor may claim hundreds; the request size limit still applies.
 MAC_ADDRESSES_KEPT = 256
 
 # Values that identify a machine. The machine id and the host name are not among them: a new installation changes them.
@@ -33,7 +33,7 @@ def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
 
 
 def kept_of(claims: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the claims as they are stored: of many hardware addresses the first ones, and how many are left out."""
+    """Return the claims to store. A long list of hardware addresses is truncated, with a count of those omitted."""
     left_out = len(claims.get(_ADDRESSES, ())) - MAC_ADDRESSES_KEPT
     if left_out <= 0:
         return dict(claims)
@@ -41,12 +41,12 @@ def kept_of(claims: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def expected_of(claims: Mapping[str, Any]) -> dict[str, Any]:
-    """Return of stored claims what tells one machine from another."""
+    """Return the stored claims that identify a machine."""
     return {name: claims[name] for name in FIELDS if claims.get(name)}
 
 
 def difference(expected: Mapping[str, Any], claimed: Mapping[str, Any]) -> str:
-    """Say how a machine differs from the expected one; empty: it does not. All that is expected must be claimed."""
+    """Describe how a machine differs from the expected one, or return "". A missing claim is a difference."""
     for name in _NAMES:
         if name in expected and _plain(expected[name]) != _plain(claimed.get(name, "")):
             return (

@@ -20,7 +20,7 @@ from bettercompute.store.database import Transaction
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Grant:
-    """What the evidence allows: who the node is, as what it joins, and who is answerable for it."""
+    """What the evidence grants: the node's identity and role, and who authorized the join."""
 
     node_id: str
     site: str
@@ -30,14 +30,14 @@ class Grant:
     granted_by: str
     """For the audit log, for example `token/018f...`."""
     labels: Mapping[str, str] = field(default_factory=dict)
-    """What the node is labelled with, beside the labels that it has."""
+    """Labels to add to the node."""
     attestation_key_sha256: str | None = None
     """The attestation key of the TPM that holds the node's key. Its certificate names it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deferral:
-    """Not yet. Without a challenge the caller waits `retry_after_s`, with one it answers at once."""
+    """A request to try again: at once with the answer to the challenge, or else after `retry_after_s`."""
 
     reason: str
     message: str
@@ -47,18 +47,18 @@ class Deferral:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moment:
-    """What a transaction knows of a Join beside the evidence."""
+    """The context of a Join transaction, apart from the evidence."""
 
     now_ms: int
     """The database's time."""
     drawn_node_id: str
-    """The node's, unless the evidence fixes one."""
+    """The node id to use, unless the evidence specifies one."""
     source: str
-    """From where it was called."""
+    """The caller's address."""
 
 
 class VerifiedEvidence(Protocol):
-    """Evidence that was examined and found good, and not used yet."""
+    """Evidence that has been verified, but not yet redeemed."""
 
     @property
     def sealed_to(self) -> ec.EllipticCurvePublicKey | None:
@@ -66,16 +66,16 @@ class VerifiedEvidence(Protocol):
         ...
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
-        """Use the evidence up, or refuse and say why.
+        """Consume the evidence, or refuse with the reason.
 
-        An `IssuedIdentity` is what the same request got before: it gets it again, and nothing happens.
+        A repeated request changes nothing, and returns the `IssuedIdentity` that it got before.
         """
         ...
 
 
 class Attestor(Protocol):
-    """One way to be believed."""
+    """One way for a machine to prove its identity."""
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> VerifiedEvidence:
-        """Check the evidence as far as that needs no database; refuse and say what is wrong with it."""
+        """Run the checks that need no database. Refuse invalid evidence with the reason."""
         ...

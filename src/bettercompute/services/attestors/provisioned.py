@@ -28,14 +28,14 @@ from bettercompute.store.nodes import Node
 NAME = "provisioned"
 REASON_CONNECTED = "node-connected"
 RETRY_AFTER_S = 15
-# As a Hello judges it: three intervals of the session and a flush.
+# The same rule as for a Hello: three heartbeat intervals plus one flush.
 _LIVE_INTERVALS = 3
 _LIVE_SLACK_MS = 15_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProvisionedClaim:
-    """A credential that came sealed, and the machine that brings it."""
+    """A sealed credential, and the machine that presents it."""
 
     sealed: SealedSecret = field(repr=False)
     request: Request
@@ -50,7 +50,7 @@ class ProvisionedClaim:
         return self.sealed.sealed_to
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
-        """Challenge, judge the machine, wait for the node to be gone; then use the credential."""
+        """Challenge and check the machine, defer while the node has a live session, then redeem the credential."""
         secret_sha256 = bytes.fromhex(join_token.secret_sha256(self.sealed.secret))
         expected = await tokens.expected(transaction, secret_sha256=secret_sha256, attestor=NAME)
         if self.sealed.answered is None:
@@ -102,7 +102,7 @@ class ProvisionedAttestor:
     challenges: Challenges
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> ProvisionedClaim:
-        """Open what is sealed, and note which machine it claims to be."""
+        """Decrypt the sealed credential, and read the machine's hardware claims."""
         return ProvisionedClaim(
             sealed=self.challenges.examine(request, csr, role=role),
             request=csr,

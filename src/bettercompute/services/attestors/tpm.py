@@ -1,4 +1,4 @@
-"""Attestor `tpm`: a machine whose TPM an operator expects, and whose node key that TPM has made.
+"""Attestor `tpm`: an operator has registered the machine's TPM, and that TPM has generated the node key.
 
 The token is found by the SHA-256 of the TPM's endorsement key, so the machine needs no secret. The challenge is a
 credential that only this TPM opens. The MAC in it covers both keys of the TPM, so that a machine cannot answer for
@@ -60,7 +60,7 @@ class TpmClaim:
         if self.answered is None:
             return self._challenge(now_ms=moment.now_ms)
         await self.challenges.use(transaction, self.answered, moment)
-        # The request outlives its token here: all machines have one join string, so a new token makes no new request.
+        # All machines share one join string, so a machine may repeat the same request under a new token.
         issued = await answered_before(
             transaction, node_id=expected.node_id, request=self.request, now_ms=moment.now_ms
         )
@@ -104,14 +104,14 @@ class TpmClaim:
 
 @dataclass(frozen=True, slots=True)
 class TpmAttestor:
-    """Verifies what TPMs of the listed manufacturers say."""
+    """Verifies evidence from TPMs of the listed manufacturers."""
 
     challenges: Challenges
     manufacturers: Sequence[x509.Certificate]
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> TpmClaim:
         """Verify the endorsement certificate, the certification of the request's key, and any answer."""
-        # The join string has no secret, but what is sealed names the join keys that it pins.
+        # The join string has no secret, but the sealed token identifies the join keys that it pins.
         _, key = self.challenges.open(request.sealed_token, csr, role=role)
         evidence = decode_message(messages.TpmEvidence, request.evidence, limit=MAX_JOIN_BYTES)
         endorsement_key = tpm.verify_endorsement(

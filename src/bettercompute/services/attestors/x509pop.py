@@ -1,11 +1,11 @@
 """Attestor `x509pop`: a node whose certificate has expired proves that it has its key, and joins again by itself.
 
-The proof covers the new certificate request, the node id and the time, within 60 s of the database's and once. The
-certificate must be of the node's present identity, not revoked and not replaced by one that was used, and at most 72 h
-past its expiry: an older key may have changed hands. A valid certificate is refused and must be renewed instead, so
-that a gateway cannot force one re-join after another. A repeated request gets the same certificate, or a new one for
-the same key if the first expired unused. So a node that crashed before it stored the answer is not locked out. See
-docs/joining.md, "Renewal and return".
+The proof covers the new certificate request, the node id and the time. It is accepted once, within 60 s of the
+database's time. The certificate must belong to the node's current identity, must not be revoked or superseded by one in
+use, and may be at most 72 h past its expiry: an older key may have changed hands. A valid certificate is refused and
+must be renewed instead, so that a gateway cannot force one re-join after another. A repeated request gets the same
+certificate, or a new one for the same key if the first expired unused. So a node that crashed before it stored the
+answer is not locked out. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NAME = "x509pop"
 EXPIRED_MAX_MS = 72 * 3_600_000
 # The clock skew allowed around the expiry. A larger one would let a gateway cause re-joins.
 EARLY_MS = 60_000
-_NEW_TOKEN = "join again with a new token"  # noqa: S105 - a cure, no secret
+_NEW_TOKEN = "join again with a new token"  # noqa: S105 - a hint, not a secret
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +45,7 @@ class X509PopClaim:
     sealed_to: None = None
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
-        """Let the node join again, or refuse; under the lock that Hello, Renew and revoking take too."""
+        """Let the node rejoin, or refuse. Takes the same lock as Hello, Renew and revocation."""
         self._check_times(moment.now_ms)
         found = await certificate_lookup.look_up(transaction, self.shown)
         node_id, generation = found.node.node_id, found.node.identity_generation
@@ -100,7 +100,7 @@ class X509PopClaim:
         )
 
     async def _reissue(self, transaction: Transaction, answered: StoredCertificate, *, now_ms: int) -> IssuedIdentity:
-        """Answer a request whose certificate has expired unused: nobody but the holder of its key can use another."""
+        """Reissue a certificate that expired unused. This is safe, because only the key's holder can use it."""
         await stored_certificates.withdraw(transaction, serial=answered.serial)
         return await self.issuer.issue(
             transaction,
@@ -124,7 +124,7 @@ class X509PopAttestor:
     issuer: Issuer
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> X509PopClaim:
-        """Verify the chain as of its leaf's last moment, the identity, and the proof by that leaf's key."""
+        """Verify the chain as of just before the leaf expired, the identity, and the proof signed by the leaf's key."""
         evidence = decode_message(messages.X509PopEvidence, request.evidence, limit=MAX_JOIN_BYTES)
         chain_der = list(evidence.certificate_chain)
         if not chain_der:

@@ -1,4 +1,4 @@
-"""End commands before their time: ask the node to stop, or give up on a node that does not answer.
+"""End commands early: ask the node to stop, or give up on a node that does not answer.
 
 See docs/delivery.md, "Commands".
 """
@@ -18,7 +18,7 @@ from bettercompute.store.commands import CancelOutcome
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CancelResult:
-    """What the request met, and the command's state after it."""
+    """The outcome of the request, and the command's state after it."""
 
     outcome: CancelOutcome
     state: CommandState
@@ -55,7 +55,7 @@ async def cancel_batch(
 ) -> tuple[list[str], list[str]]:
     """End the open commands of a batch: return those that had not been sent, and those whose nodes are asked to stop.
 
-    A batch that waits for approvals is refused: it has nothing left to approve.
+    A batch that waits for approvals is marked as refused: it has nothing left to approve.
     """
     async with context.database.transaction() as transaction:
         approval = await approvers.lock_batch(transaction, batch_id=batch_id)
@@ -96,9 +96,9 @@ async def cancel_batch(
 
 
 async def abandon(context: ServiceContext, *, command_id: str, abandoned_by: str, reason: str) -> None:
-    """End a command in flight as failed without an answer of its node. What the node reports later is dropped.
+    """Fail an in-flight command without waiting for its node. Later reports from the node are dropped.
 
-    Refuses CONFLICT a command that is not in flight.
+    Refuses with CONFLICT if the command is not in flight.
     """
     async with context.database.transaction() as transaction:
         ended = await pending_reasons.abandon(

@@ -1,4 +1,4 @@
-"""Make commands: one kind with one payload for many nodes, each body signed by itself, all in one transaction.
+"""Make commands: one kind with one payload for many nodes, each body signed separately, all in one transaction.
 
 This is the only way to make a command. The API, controllers, the simulator and the benches all call it. See
 docs/extending.md, "Commands from code".
@@ -60,17 +60,17 @@ class EnqueueRequest:
     """A second request with this key makes nothing and returns the first result."""
     batch_id: str | None = None
     begins_batch: bool = False
-    """There is no batch `batch_id` yet: this begins it."""
+    """The batch `batch_id` does not exist yet, and this request creates it."""
     unbatched: bool = False
-    """Use the few commands an hour that the approver set lets pass without approval."""
+    """Count against the approver set's hourly allowance of commands without approval."""
     login: Login = Login.NONE
-    """As which user of a node programs of `asked_by` may run: scripts need one."""
+    """The account on a node that `asked_by` may run programs as. Scripts need one."""
     stepwise: bool = False
     """Make all commands now, and send each when `runs.release_step` names it; `runs.stop_run` ends the rest."""
 
     @property
     def name(self) -> str:
-        """Return `asked_by`, the name that refusals of its `login` give."""
+        """Return `asked_by`, which login errors use as the caller's name."""
         return self.asked_by
 
 
@@ -84,7 +84,7 @@ class EnqueuedCommand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnqueueResult:
-    """The commands of a run, as the database keeps them for its idempotency key, too."""
+    """The commands of a run. This result is also stored under the idempotency key."""
 
     batch_id: str
     kind: str
@@ -99,7 +99,7 @@ class EnqueueResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunPlan:
-    """A checked request, of which nothing is made yet."""
+    """A validated request whose commands do not exist yet."""
 
     kind: CommandKind
     payload: messages.ProtoMessage
@@ -124,7 +124,7 @@ async def enqueue(context: ServiceContext, request: EnqueueRequest) -> EnqueueRe
 
 
 async def enqueue_in(context: ServiceContext, transaction: Transaction, request: EnqueueRequest) -> EnqueueResult:
-    """Make the commands of a run when the caller's transaction commits, together with the caller's own changes."""
+    """Create the commands of a run in the caller's transaction, so that they commit with its other changes."""
     key = request.idempotency_key
     if key is None:
         return await _make_run(context, transaction, request)
@@ -286,7 +286,7 @@ class _CommandTemplate:
                 issued_at_ms=self.now_ms,
                 trust_domain=self.trust_domain,
                 issued_by=request.asked_by,
-                # A secret is bound to both.
+                # Access to secrets is bound to the workflow id and the step id.
                 workflow_id=self.batch_id,
                 step_id=command_id,
             ),

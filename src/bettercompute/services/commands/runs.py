@@ -1,7 +1,7 @@
-"""Lead a stepwise run: send its commands a few nodes at a time, and end the rest.
+"""Drive a stepwise run: send its commands a few nodes at a time, and end the rest.
 
-All commands exist from the beginning, because approvers sign the whole run; a run that needs no approval goes the same
-way. The pace is the caller's promise and not the approvers': a node checks only that its command was approved. See
+All commands exist from the beginning, because approvers sign the whole run; a run that needs no approval works the same
+way. The caller controls the pace, and approvals do not cover it: a node checks only that its command was approved. See
 docs/extending.md, "Commands from code".
 """
 
@@ -29,7 +29,7 @@ class StepResult:
 async def release_step(
     context: ServiceContext, *, batch_id: str, command_ids: Sequence[str], released_by: str
 ) -> StepResult:
-    """Have these commands of an approved run sent. A repeated step releases nothing twice."""
+    """Release these commands of an approved run. A repeated step releases nothing twice."""
     async with context.database.transaction() as transaction:
         batch = await _lock_own_run(transaction, batch_id, caller=released_by)
         strangers = await approvers.not_of_batch(transaction, batch_id=batch_id, command_ids=command_ids)
@@ -50,7 +50,7 @@ async def release_step(
 
 
 async def stop_run(context: ServiceContext, *, batch_id: str, stopped_by: str) -> int:
-    """End the commands that were not released yet, and return how many. A run that waits for approvals is refused."""
+    """Cancel the unreleased commands and return their number. A run that awaits approval is marked as refused."""
     why = "the run was stopped by its maker"
     async with context.database.transaction() as transaction:
         batch = await _lock_own_run(transaction, batch_id, caller=stopped_by)

@@ -30,7 +30,7 @@ class Targets:
 async def choose(queries: Queries, kind: CommandKind, targets: Targets) -> list[SelectedNode]:
     """Return the nodes by id.
 
-    Raises `Refused` for a name that no node has or whose role cannot run the kind, for none, and for too many.
+    Raises `Refused` if a named node is unknown or cannot run the kind, or if there are no nodes or too many.
     """
     roles = {name for role in kind.roles if (name := role_of(role)) is not None}
     return await choose_by_role(queries, targets, roles=roles, work=kind.name)

@@ -1,4 +1,4 @@
-"""Checks of the database and of the worker, which alone numbers events and finds what is not reported."""
+"""Checks of the database and of the worker. Only the worker numbers events and detects unreported failures."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from bettercompute.services.doctor.finding import DoctorContext, Finding, failed
 from bettercompute.store import controller_runs, doctor, migrations
 from bettercompute.store.migrations import MigrationPhase
 
-# Certificates are dated, proofs judged and locks ended by the database's clock; a proof of possession allows 60 s.
+# Certificates, proofs and lock expiry all use the database's clock. A proof of possession allows 60 s of skew.
 CLOCK_WARNS_MS = 2_000
 CLOCK_FAILS_MS = 30_000
 QUEUE_WARNS, QUEUE_FAILS = 0.25, 0.75
-# The controllers look every 5 s, and the one that orders events every second.
+# The controllers run every 5 s, and the one that orders events every second.
 RAN_WARNS_MS, RAN_FAILS_MS = 30_000, 120_000
 UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
 WATCHED_CONTROLLER = "liveness"
@@ -55,7 +55,11 @@ async def check_clock(around: DoctorContext) -> Finding:
 
 
 def judge_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
-    """Judge how far the time of record is ahead of the API's, and the database's clock of the time of record."""
+    """Rate the clock skew.
+
+    `offset_ms` is how far the time of record is ahead of the API's clock. `ahead_ms` is how far the database's clock is
+    ahead of the time of record.
+    """
     if abs(ahead_ms) > CLOCK_FAILS_MS:
         return failed(
             f"the database's clock is wrong: {abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'} the "
@@ -70,7 +74,7 @@ def judge_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
 
 
 async def check_notify_queue(around: DoctorContext) -> Finding:
-    """Whether a listener does not read its notifications."""
+    """Whether all listeners keep up with their notifications."""
     return judge_notify_queue((await doctor.server(around.database)).notify_queue_share)
 
 
@@ -87,7 +91,7 @@ def judge_notify_queue(share: float) -> Finding:
 
 
 async def check_outbox(around: DoctorContext) -> Finding:
-    """Whether published events get their place in the stream."""
+    """Whether published events get their position in the stream."""
     return judge_outbox(await doctor.oldest_unnumbered_ms(around.database))
 
 
@@ -108,7 +112,7 @@ async def check_controllers(around: DoctorContext) -> Finding:
 
 
 def judge_controllers(since_ms: int | None, *, holder: str) -> Finding:
-    """Judge how long ago the controllers last looked; None: never."""
+    """Judge how long ago the controllers last ran; None: never."""
     if since_ms is None:
         return failed("no worker has ever run", cure=START_WORKER)
     sentence = f"{holder} last looked at the fleet {max(0, since_ms) // 1000} s ago"

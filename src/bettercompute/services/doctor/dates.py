@@ -1,4 +1,4 @@
-"""How near the end of a certificate may come before `doctor` warns."""
+"""How close to a certificate's expiry `doctor` starts to warn."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from bettercompute.services.doctor.finding import Finding, failed, ok, warning
 from bettercompute.text.quantities import describe_time_left
 
 DAY_MS = 86_400_000
-# Warn when a sixth of its life is left, fail when a thirtieth is. CAs live for years: for them these limits are sooner.
+# Warn when a sixth of the lifetime is left, fail when a thirtieth is. CAs live for years, so both thresholds are
+# capped.
 WARNS_SHARE, FAILS_SHARE = 6, 30
 WARNS_MAX_MS = 90 * DAY_MS
 FAILS_MAX_MS = 14 * DAY_MS
 
 
 def judge_life(what: str, *, left_ms: int, life_ms: int, cure: str) -> Finding:
-    """Judge what is left of a certificate's life."""
+    """Rate a certificate's remaining lifetime."""
     if left_ms <= 0:
         return failed(f"{what} has expired", cure=cure)
     sentence = f"{what} is good for another {describe_time_left(left_ms)}"

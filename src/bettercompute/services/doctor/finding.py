@@ -1,4 +1,4 @@
-"""What a check finds: how bad it is, in a sentence, what to do about it, and which nodes are concerned.
+"""The result of a check: severity, message, remedy and affected nodes.
 
 See docs/operations.md, "Is everything well?".
 """
@@ -17,11 +17,11 @@ from bettercompute.world import World
 
 
 class Level(IntEnum):
-    """How bad it is; the worst of all counts."""
+    """The severity of a finding. The worst one decides the overall result."""
 
     OK = 0
     WARNING = 1
-    """It works, and will not for long, or not for everybody."""
+    """It works, but not for much longer or not for everybody."""
     FAILED = 2
     """Something does not work."""
 
@@ -34,7 +34,7 @@ class Finding:
     sentence: str
     cure: str = ""
     nodes: tuple[NamedCount, ...] = ()
-    """Those concerned, the first `NAMED_MAX` of them."""
+    """The first `NAMED_MAX` affected nodes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,42 +48,42 @@ class DiskSpace:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DoctorContext:
-    """What checks may ask."""
+    """The dependencies of the checks."""
 
     database: Database
     dsn: str
     world: World
     authorities: Callable[[], Mapping[str, x509.Certificate]]
-    """The certificates that others stand on, by the names of their files, as they are on disk now."""
+    """Returns the issuing and signing certificates that are on disk now, by file name."""
     disk: Callable[[], DiskSpace]
-    """Where this process keeps its state."""
+    """Returns the space on the file system that holds this process's state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One question, by a name that stays: `area.subject`."""
+    """One check, with a stable name of the form `area.subject`."""
 
     name: str
     run: Callable[[DoctorContext], Awaitable[Finding]]
 
 
 def ok(sentence: str) -> Finding:
-    """All is well."""
+    """Return a passing finding."""
     return Finding(level=Level.OK, sentence=sentence)
 
 
 def warning(sentence: str, *, cure: str, nodes: Sequence[NamedCount] = ()) -> Finding:
-    """It works still."""
+    """Return a finding about something that still works, but needs attention."""
     return Finding(level=Level.WARNING, sentence=sentence, cure=cure, nodes=tuple(nodes[:NAMED_MAX]))
 
 
 def failed(sentence: str, *, cure: str, nodes: Sequence[NamedCount] = ()) -> Finding:
-    """It does not work."""
+    """Return a finding about something that does not work."""
     return Finding(level=Level.FAILED, sentence=sentence, cure=cure, nodes=tuple(nodes[:NAMED_MAX]))
 
 
 def count_of(named: Sequence[NamedCount]) -> str:
-    """Return how many nodes were found, in words: not more than `NAMED_MAX` are counted."""
+    """Format the number of affected nodes. Counting stops at `NAMED_MAX`."""
     if len(named) > NAMED_MAX:
         return f"more than {NAMED_MAX} nodes"
     return "1 node" if len(named) == 1 else f"{len(named)} nodes"

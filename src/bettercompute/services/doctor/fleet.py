@@ -39,7 +39,7 @@ def judge_certificates(expiring: Sequence[NamedCount]) -> Finding:
 
 
 async def check_rejoin(around: DoctorContext) -> Finding:
-    """Whether nodes that are away can come back by themselves."""
+    """Whether offline nodes can still rejoin by themselves."""
     return judge_rejoin(await doctor.locked_out(around.database, comes_back_ms=EXPIRED_MAX_MS))
 
 
@@ -60,7 +60,7 @@ async def check_quarantined(around: DoctorContext) -> Finding:
 
 
 def judge_quarantined(quarantined: Sequence[NamedCount]) -> Finding:
-    """Judge those that two machines have claimed."""
+    """Report the identities that two machines have claimed."""
     if not quarantined:
         return ok("no identity is in quarantine")
     return failed(
@@ -88,7 +88,7 @@ def judge_clocks(unconfirmed: Sequence[NamedCount]) -> Finding:
 
 
 async def check_unsettled(around: DoctorContext) -> Finding:
-    """Whether sessions of some nodes end again and again: they refuse what their gateway sends, above all its time."""
+    """Whether sessions keep ending because nodes reject what their gateway sends, above all its time."""
     return judge_unsettled(
         await doctor.unsettled(
             around.database,
@@ -100,7 +100,7 @@ async def check_unsettled(around: DoctorContext) -> Finding:
 
 
 def judge_unsettled(unsettled: Sequence[NamedCount]) -> Finding:
-    """Judge those whose sessions end often."""
+    """Report the nodes whose sessions end often."""
     minutes = UNSETTLED_WITHIN_MS // 60_000
     if not unsettled:
         return ok(f"no node has lost {UNSETTLED_ENDS_MIN} sessions within {minutes} min")
@@ -118,7 +118,7 @@ async def check_disks(around: DoctorContext) -> Finding:
 
 
 def judge_disks(full: Sequence[NamedCount]) -> Finding:
-    """Judge those that take no new work."""
+    """Report the nodes that accept no new work."""
     if not full:
         return ok("every node has room for its journal")
     return failed(
@@ -129,12 +129,12 @@ def judge_disks(full: Sequence[NamedCount]) -> Finding:
 
 
 async def check_refusals(around: DoctorContext) -> Finding:
-    """Whether nodes take what the control plane signs."""
+    """Whether nodes accept what the control plane signs."""
     return judge_refusals(await doctor.conditions(around.database, types=REFUSALS))
 
 
 def judge_refusals(refusing: Sequence[NamedCount]) -> Finding:
-    """Judge those that hold on to an older spec, bundle or set."""
+    """Report the nodes that keep an older spec, trust bundle or approver set."""
     if not refusing:
         return ok("no node refuses a spec, a trust bundle or an approver set")
     return failed(
@@ -151,7 +151,7 @@ async def check_rollouts(around: DoctorContext) -> Finding:
 
 
 def judge_rollouts(halted: Sequence[HaltedRollout]) -> Finding:
-    """Name the newest of those that have halted."""
+    """Report the newest of the halted rollouts."""
     if not halted:
         return ok("no rollout has halted")
     newest = halted[0]

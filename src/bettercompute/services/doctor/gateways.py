@@ -1,4 +1,4 @@
-"""Checks of the gateways, by their leases and by what they say of themselves when they renew them."""
+"""Checks of the gateways, based on their leases and the status that they report at each renewal."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from bettercompute.services.doctor.finding import DoctorContext, Finding, Level,
 from bettercompute.store import doctor
 from bettercompute.store.doctor import GatewayHealth
 
-# A gateway's server_time dates proofs and Welcomes, and comes from the database; its own clock dates TLS only.
+# Proofs and Welcomes use server_time, which comes from the database. Only TLS uses the gateway's own clock.
 CLOCK_WARNS_MS = 5_000
 CLOCK_FAILS_MS = 60_000
-# It reads every 5 s and says so every 5 s; two liveness ticks are what a revocation may take at most.
+# A gateway reads revocations every 5 s and reports every 5 s. A revocation may take at most two liveness ticks.
 REVOCATIONS_WARN_MS = 15_000
 REVOCATIONS_FAIL_MS = 60_000
-# At most so long a serving certificate lives.
+# The maximum lifetime of a serving certificate.
 SERVING_LIFE_MS = 90 * 86_400_000
 
 
@@ -25,7 +25,7 @@ async def check_leases(around: DoctorContext) -> Finding:
 
 
 def judge_leases(gateways: Sequence[GatewayHealth]) -> Finding:
-    """A lost gateway is retired by the worker two minutes after its lease; until then it only warns."""
+    """A lost gateway is only a warning until the worker retires it, two minutes after its lease expires."""
     live = [gateway for gateway in gateways if gateway.live]
     lost = [gateway.name for gateway in gateways if not gateway.live]
     if not live:
@@ -49,7 +49,7 @@ async def check_clocks(around: DoctorContext) -> Finding:
 
 
 def judge_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
-    """Judge the one that is furthest away."""
+    """Rate the gateway with the largest clock skew."""
     return _judge_worst(
         gateways,
         lambda gateway: None if gateway.clock_offset_ms is None else abs(gateway.clock_offset_ms),
@@ -61,12 +61,12 @@ def judge_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
 
 
 async def check_revocation_feed(around: DoctorContext) -> Finding:
-    """Whether every gateway hears of revocations and locks."""
+    """Whether every gateway receives revocations and locks."""
     return judge_revocation_feed(await doctor.gateways(around.database))
 
 
 def judge_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
-    """Judge the one whose picture is the oldest."""
+    """Rate the gateway with the stalest view of revocations."""
     return _judge_worst(
         gateways,
         lambda gateway: gateway.revocations_age_ms,
@@ -78,12 +78,12 @@ def judge_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
 
 
 async def check_certificates(around: DoctorContext) -> Finding:
-    """Whether the gateways' serving certificates are good for long enough."""
+    """Whether the gateways' serving certificates are valid for long enough."""
     return judge_certificates(await doctor.gateways(around.database))
 
 
 def judge_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
-    """Judge the one that expires first."""
+    """Rate the certificate that expires first."""
     known = [gateway for gateway in gateways if gateway.live and gateway.serving_left_ms is not None]
     if not known:
         return ok("no gateway has said yet until when its certificate is good")
@@ -105,7 +105,7 @@ def _judge_worst(
     fails: int,
     cure: str,
 ) -> Finding:
-    """Judge the gateway with the highest value; those that have not said anything yet are left out."""
+    """Rate the gateway with the highest value. Gateways that have not reported yet are skipped."""
     known = [(value, gateway) for gateway in gateways if gateway.live and (value := value_of(gateway)) is not None]
     if not known:
         return ok("no gateway has said anything yet")

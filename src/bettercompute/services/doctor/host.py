@@ -5,7 +5,7 @@ from __future__ import annotations
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext, Finding, failed, ok, warning
 
 GIB = 1 << 30
-# A database that cannot write its log stops; and a tenth of a large disk is still a lot.
+# A database stops when it cannot write its log. The warning also has a byte limit, since 10% of a large disk is plenty.
 FAILS_BYTES = GIB // 2
 WARNS_BYTES, WARNS_SHARE = 10 * GIB, 0.10
 

@@ -1,7 +1,6 @@
-"""`doctor`: every check in its order, one after another, each within a bound of its own.
+"""`doctor`: run the checks in order, each with its own timeout.
 
-A check that cannot be made is itself a finding: the part that it queries is down. See docs/operations.md, "Is
-everything
+A check that cannot run is itself a finding: the part that it queries is down. See docs/operations.md, "Is everything
 well?".
 """
 
@@ -49,7 +48,7 @@ CHECKS: tuple[Check, ...] = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Examined:
-    """A check that was made."""
+    """A check and its finding."""
 
     name: str
     finding: Finding

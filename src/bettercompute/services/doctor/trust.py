@@ -12,14 +12,14 @@ from bettercompute.store import doctor
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.doctor import NamedCount
 
-# A new bundle reaches a node at its next Welcome, which a renewal brings at the latest; before that time no node counts
-# as behind.
+# A node gets a new bundle with its next Welcome, at the latest when it renews. No node counts as behind until the
+# bundle is this old.
 SETTLES_MS = 600_000
 ROTATE = "rotate it: docs/operations.md has the steps of each"
 
 
 async def check_authorities(around: DoctorContext) -> Finding:
-    """Whether CAs, root and worker key are good for long enough."""
+    """Whether CAs, root and worker key are valid for long enough."""
     now_ms = around.world.clock.now_ms()
     return judge_authorities(
         {
@@ -52,7 +52,7 @@ async def check_trust_version(around: DoctorContext) -> Finding:
 
 
 def judge_trust_version(behind: Sequence[NamedCount], *, version: int, published_ms_ago: int) -> Finding:
-    """Being behind is a matter of time: a bundle comes with the next session."""
+    """Report the nodes that are behind. They catch up by themselves with their next session."""
     if not behind:
         return ok(f"every connected node holds trust bundle {version}")
     sentence = (
@@ -80,7 +80,7 @@ async def check_quorum_lag(around: DoctorContext) -> Finding:
 
 
 def judge_quorum_lag(others: Sequence[tuple[NamedCount, int]], *, approvers: ApproverSet, version: int) -> Finding:
-    """A node that holds the bundle and enforces another set has refused this one; the others have not got it yet."""
+    """Fail for nodes that have the bundle but refused its approver set. Warn of nodes that lack the bundle."""
     name = f"approver set {approvers.epoch}" if approvers.keys else "the absence of approvers"
     if not others:
         return ok(f"every connected node enforces {name}")

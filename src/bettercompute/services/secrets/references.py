@@ -52,7 +52,7 @@ Reference: TypeAlias = StoredReference | VaultReference | EnvironmentReference
 
 
 def parse_reference(text: str) -> Reference:
-    """Return what a reference names. Refuses with BAD_REQUEST what is none."""
+    """Parse a reference. Refuses an invalid one with BAD_REQUEST."""
     if text.isprintable() and len(text) <= MAX_REFERENCE_CHARS:
         stored = _STORED.fullmatch(text)
         if stored is not None and not stored[1].startswith(OWN_PREFIX):

@@ -1,7 +1,7 @@
 """The keys that seal stored secrets: `secrets.key` in the key folder, one key a line.
 
-The first key seals, all of them open. So a key is replaced by a new first line and `secrets reseal`, and its old line
-goes when no row needs it any more. Fernet is AES-128-CBC with HMAC-SHA256. See docs/secrets.md, "Keys".
+The first key encrypts, and any key can decrypt. To replace a key, add a new first line, run `secrets reseal`, and
+remove the old line once no row needs it. Fernet is AES-128-CBC with HMAC-SHA256. See docs/secrets.md, "Keys".
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SealedSecret:
 
 
 class SecretKeyFile:
-    """Reads the file anew when it has changed, so that a key is replaced without a restart."""
+    """Rereads the file when it has changed, so that a key is replaced without a restart."""
 
     def __init__(self, folder: KeyFolder) -> None:
         self._folder = folder
@@ -51,7 +51,7 @@ class SecretKeyFile:
         return str(self._folder.path(FILE))
 
     def keys(self) -> tuple[SealingKey, ...]:
-        """Return the keys, the one that seals first; none without a file. Refuses a line that is no key."""
+        """Return the keys, starting with the one that encrypts. Empty without a file. Refuses an invalid line."""
         content = self._folder.read_file(FILE)
         if content != self._content:
             self._keys = () if content is None else self._parse(content)
@@ -75,7 +75,7 @@ class SecretKeyFile:
         raise self.lacking()
 
     def lacking(self) -> Unavailable:
-        """Return the error of a process that cannot open what another one has sealed."""
+        """Return the error for a secret that another process sealed with a key that this one lacks."""
         return Unavailable(
             f"{self.path} lacks the key of this installation's secrets: copy {FILE} from the key folder of an API "
             "process that has it, or from a backup"

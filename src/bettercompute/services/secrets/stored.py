@@ -1,4 +1,4 @@
-"""Our own store of secrets: set, list and delete them, and seal them anew under another key."""
+"""Our own store of secrets: set, list and delete them, and reseal them under another key."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SecretStore:
     ) -> bool:
         """Store a secret for nodes that carry these labels. Return whether it is new.
 
-        With `labels` None it keeps those that it has, so that a new value does not open it to every node.
+        If `labels` is None, the secret keeps its labels, so that a new value does not expose it to every node.
         """
         _check(name, value)
         for key, label in (labels or {}).items():
@@ -62,7 +62,7 @@ class SecretStore:
         return new
 
     async def delete(self, context: ServiceContext, *, name: str, deleted_by: str) -> None:
-        """Delete a secret. What refers to it gets `not-found` from now on."""
+        """Delete a secret. References to it get `not-found` from now on."""
         _check(name, b"")
         async with context.database.transaction() as transaction:
             if not await secrets.delete(transaction, name=name):
@@ -70,7 +70,7 @@ class SecretStore:
             await context.record(transaction, actor=deleted_by, action="secret.delete", target=f"secret/{name}")
 
     async def change_own(self, context: ServiceContext, *, name: str, change: Callable[[bytes | None], bytes]) -> bytes:
-        """Replace a secret of the control plane by what `change` makes of it, and return that."""
+        """Apply `change` to one of the control plane's own secrets, then store and return the new value."""
         async with context.database.transaction() as transaction:
             await secrets.lock(transaction)
             await self._ensure_key(transaction)
@@ -112,7 +112,7 @@ class SecretStore:
         return len(page)
 
     async def _ensure_key(self, transaction: Transaction) -> None:
-        """Create the key file for the first secret. Refuse where another process's file has sealed some already."""
+        """Create the key file for the first secret. Refuse if secrets were sealed with another process's file."""
         held = self.keys.keys()
         used = await secrets.used_keys(transaction)
         if used - key_ids(held):

@@ -1,7 +1,7 @@
 """Read secrets from HashiCorp Vault's key-value store, version 2.
 
-Vault answers 403 both for a missing right and for a token that has expired, so the client logs in anew once before it
-believes the first. See docs/secrets.md, "Vault".
+Vault answers 403 both for a missing permission and for a token that has expired, so the client logs in again once
+before it reports a missing permission. See docs/secrets.md, "Vault".
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Vault:
         self._client: httpx.AsyncClient | None = None
 
     async def read(self, reference: VaultReference) -> bytes:
-        """Return a field of a secret. A field that is no text is returned as JSON. Raises `NoSecret`."""
+        """Return a field of a secret. A field that is not a string is returned as JSON. Raises `NoSecret`."""
         where = f"vault://{reference.mount}/{reference.path}"
         path = f"/v1/{quote(reference.mount)}/data/{quote(reference.path)}"
         token = self._token or await self._log_in(refused="")
@@ -90,7 +90,7 @@ class Vault:
         """Return a token other than the one that Vault has refused."""
         async with self._login:
             if self._token != refused:
-                return self._token  # somebody else has logged in meanwhile
+                return self._token  # another task has logged in meanwhile
             settings = self._settings
             if settings.token_file is not None:
                 self._token = _read(settings.token_file)
