@@ -1,1 +1,1 @@
-"""What tests, demos and simulations of others need; ships with the package."""
+"""Fakes, fixtures and the simulator. They ship with the package, for users' own tests and demos."""

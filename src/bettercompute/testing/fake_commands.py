@@ -1,8 +1,8 @@
-"""What a FakeDaemon makes of commands: by its levers instead of by handlers, and without a journal on disk.
+"""Command handling of a FakeDaemon. Its `Levers` replace the handlers, and it has no journal on disk.
 
 Credits, lanes and the answers to a duplicate, to an unknown cancel and to a lane without credits are those of bcd
-(`delivery.lanes`, `session.node.commands`). Updates of one turn of the loop leave in one frame, where the gateway
-reads such.
+(`delivery.lanes`, `session.node.commands`). The updates of one loop iteration share a frame if the gateway supports
+batches.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from bettercompute.session import busy
 from bettercompute.session.resume import CANCELLED
 from bettercompute.testing.profiles import Answer, Levers, Profile
 
-# Ids of ended commands that are remembered, so that a late delivery gets the stored result: a test's worth.
+# How many finished commands are remembered, so that a late delivery gets the stored result. Enough for a test.
 SETTLED_MAX = 10_000
 
 
 @dataclass(slots=True, kw_only=True)
 class TakenCommand:
-    """A command that was taken. `update` is its end, once there is one."""
+    """An accepted command. `update` is its terminal update, once it has ended."""
 
     body: messages.CommandBody
     attempt: int
@@ -50,7 +50,7 @@ class FakeCommands:
     ) -> None:
         self.lanes: dict[int, DaemonLane] = {}
         self.held: dict[str, TakenCommand] = {}
-        """Taken, and not ended or not acked."""
+        """Accepted commands that are unfinished or not acked yet."""
         self.settled: dict[str, messages.CommandUpdate] = {}
         """Ended and acked, or cancelled before delivery."""
         self.upgrade_only = False
@@ -64,11 +64,11 @@ class FakeCommands:
         self._time_ms = time_ms
 
     def entries(self) -> Mapping[str, JournalEntry]:
-        """Return what is held as a journal would have it: what Hello and Welcome go by."""
+        """Return the held commands as journal entries, for the rules of Hello and Welcome."""
         return {command_id: self._entry(command_id, held) for command_id, held in self.held.items()}
 
     def deliver(self, frame: messages.Command) -> None:
-        """Take a command frame."""
+        """Handle a command frame."""
         body = messages.CommandBody.FromString(frame.body)
         self.delivered += 1
         lane = self.lanes.get(body.lane)
@@ -91,7 +91,7 @@ class FakeCommands:
         self._begin(TakenCommand(body=body, attempt=frame.attempt, process_id=self.process_id, answer=answer))
 
     def cancel(self, frame: messages.Cancel) -> None:
-        """Take a cancel frame: stop what runs, tell what has ended, remember what is unknown."""
+        """Handle a cancel frame: stop a running command, report a finished one, or remember an unknown id."""
         held = self.held.get(frame.command_id)
         if held is None:
             update = self._update(frame.command_id, 0, CommandState.CANCELLED, reason=CANCELLED)
@@ -111,13 +111,13 @@ class FakeCommands:
                 self._settle(command_id, held.update)
 
     def finish(self, command_id: str, answer: Answer | None = None) -> None:
-        """End a command that runs, by its own answer or another."""
+        """Finish a running command with its configured answer, or with the given one."""
         held = self.held[command_id]
         if held.update is None:
             self._end(held, answer or held.answer)
 
     def forget(self, *, unfinished_only: bool) -> None:
-        """Lose what ran (a restart), or everything (a lost journal)."""
+        """Forget the running commands, as in a restart, or all commands, as with a lost journal."""
         for command_id, held in list(self.held.items()):
             if held.update is not None and unfinished_only:
                 continue

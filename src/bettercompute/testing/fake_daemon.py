@@ -1,8 +1,10 @@
-"""A daemon without a host: it speaks the protocol as bcd does, does what its levers say, and thousands fit a process.
+"""A scriptable daemon without a host.
+
+It speaks the protocol as bcd does, follows its `Levers`, and is small enough to run thousands in one process.
 
 Its session follows the production rules (`session.node.state_machine`): Hello and its nonces, Welcome as a barrier,
-server time, heartbeats, events and their window, silence, drain, back-off and pushback. Over sockets or in memory:
-`dial` says which. It differs from bcd where this table says so and nowhere else.
+server time, heartbeats, events and their window, silence, drain, back-off and pushback. `dial` chooses between sockets
+and memory. This table lists all differences from bcd.
 
 | matter | bcd | FakeDaemon |
 | --- | --- | --- |
@@ -87,7 +89,7 @@ class StreamResult:
 
 
 class FakeDaemon:
-    """One node. `run` is its life; everything else may be called while it runs."""
+    """One node. `run` is its main loop; all other methods may be called while it runs."""
 
     def __init__(
         self,
@@ -112,7 +114,7 @@ class FakeDaemon:
         self.warnings: deque[node_effects.Warn] = deque(maxlen=WARNINGS_KEPT)
         self.conditions: dict[str, node_effects.SetCondition] = {}
         self.received: Counter[str] = Counter()
-        """Frames of the gateway by their kind."""
+        """The number of frames received from the gateway, by kind."""
         self.welcomes, self.protocol_version = 0, 0
         self.refusals = 0
         """Streams that ended with a status before their Welcome, since the last Welcome."""
@@ -147,45 +149,45 @@ class FakeDaemon:
 
     @property
     def live(self) -> bool:
-        """Return whether it has been welcomed on the stream that is open."""
+        """Return whether the current stream has received its Welcome."""
         return self.state.phase is StreamPhase.LIVE
 
     async def until(self, holds: Callable[[], bool]) -> None:
-        """Wait until something about this daemon holds. The caller bounds the wait."""
+        """Wait until a condition on this daemon holds. The caller bounds the wait."""
         if not holds():
             waiter = asyncio.get_running_loop().create_future()
             self._watchers.append((holds, waiter))
             await waiter
 
     async def connected(self) -> None:
-        """Wait until it is welcomed."""
+        """Wait for a Welcome."""
         await self.until(lambda: self.live)
 
     # What tests do to it
 
     def send(self, frame: messages.AgentFrame) -> None:
-        """Send a frame, past the levers; without a stream it is dropped."""
+        """Send a frame, bypassing the levers; without a stream it is dropped."""
         self.send_bytes(encode_message(frame))
 
     def send_bytes(self, message: bytes) -> None:
-        """Send a message that may be no frame at all."""
+        """Send raw bytes, which need not be a valid frame."""
         self._outgoing.send_bytes(message)
 
     def stop_reading(self) -> None:
-        """Take no further message from the stream: what the gateway sends piles up at the gateway."""
+        """Stop reading the stream, so that frames queue up at the gateway."""
         self._reading.clear()
 
     def read_on(self) -> None:
-        """Read again."""
+        """Resume reading."""
         self._reading.set()
 
     def hang_up(self) -> None:
-        """Lose the connection."""
+        """Drop the connection."""
         if self._connection is not None:
             self._connection.close()
 
     def reboot(self, boot_id: str = "") -> None:
-        """Come back under another boot id, with nothing running. What has ended is still owed."""
+        """Reconnect with a new boot id and no running commands. Unacked results are still reported."""
         boot_id = boot_id or self._world.ids.uuid7()
         facts = replace(self.state.facts, boot_id=boot_id, process_id=self._world.ids.uuid7())
         self.state = changed(self.state, facts=facts)
@@ -194,7 +196,7 @@ class FakeDaemon:
         self.hang_up()
 
     def lose_journal(self, journal_id: str = "") -> None:
-        """Come back with an empty journal."""
+        """Reconnect with an empty journal."""
         self.commands.forget(unfinished_only=False)
         self.events = FakeEvents()
         self.state = self._born(self.state.facts.boot_id, journal_id or self._world.ids.uuid7())
@@ -207,10 +209,10 @@ class FakeDaemon:
             self.events.append(event_id, kind, payload_json=payload_json, at_ms=self._session_time_ms())
         self._step(EventsJournaled(self.events.last_seq))
 
-    # Its life
+    # Main loop
 
     async def run(self) -> None:
-        """Dial, obey and redial until cancelled, or until the first end when `levers.redials` is off."""
+        """Dial, serve and redial until cancelled. If `levers.redials` is off, return when the first stream ends."""
         wait: WaitThenDial | None = WaitThenDial(0, Redial.NEW_CONNECTION, 0)
         try:
             while wait is not None:
@@ -306,7 +308,7 @@ class FakeDaemon:
         self._step(DaemonTick(wall_ms=self._world.clock.now_ms(), load=NO_LOAD, last_heard_ms=heard_ms))
         self._schedule()
 
-    # What comes in
+    # Incoming frames
 
     def _take(self, message: bytes) -> None:
         frame = messages.ServerFrame.FromString(message)
@@ -317,7 +319,7 @@ class FakeDaemon:
         elif self.live and case == "cancel":
             self.commands.cancel(frame.cancel)
         else:
-            if case == "welcome":  # what has ended since Hello is owed as well
+            if case == "welcome":  # also report the commands that have ended since Hello
                 self.protocol_version = frame.welcome.protocol_version
                 self.state = changed(self.state, entries=self.commands.entries())
             if case == "ack":
@@ -325,7 +327,7 @@ class FakeDaemon:
                 self.on_ack(frame.ack)
             self._step(ServerFrameReceived(frame, self._world.clock.now_ms()))
         if case == "drain":
-            self._schedule()  # it leaves when it was told to, not at the tick that was due anyway
+            self._schedule()  # leave at the requested time, not at the next regular tick
         self._look()
 
     def _step(self, given: DaemonInput) -> tuple[DaemonEffect, ...]:
@@ -378,7 +380,7 @@ class FakeDaemon:
                 self._left = effect
                 self._outgoing.end()
             case _:
-                pass  # what the journal would keep, and answers that nobody waits for
+                pass  # ignore journal writes and unsolicited answers
 
     def _tell(self, updates: Iterable[messages.CommandUpdate]) -> None:
         if self.live:
@@ -390,7 +392,7 @@ class FakeDaemon:
             self._outgoing.send(messages.AgentFrame(events=batch))
         self._step(EventsSent(session_id=asked.session_id, last_seq=last_seq))
 
-    # What it holds
+    # State
 
     def _born(self, boot_id: str, journal_id: str) -> DaemonSession:
         facts = DaemonFacts(
@@ -415,7 +417,7 @@ class FakeDaemon:
         return clock.session_time(self.state.clock, now_ms=self._world.clock.monotonic_ms())
 
     def _look(self) -> None:
-        """Wake whoever waits for what holds now."""
+        """Wake the waiters whose condition now holds."""
         if not self._watchers:
             return
         waiting, self._watchers = self._watchers, []

@@ -1,4 +1,4 @@
-"""The ways on which a FakeDaemon reaches a gateway: real HTTP/2 over TLS, or a stream pair in memory."""
+"""How a FakeDaemon reaches a gateway: real HTTP/2 over TLS, or a stream pair in memory."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ Dial = Callable[[], Awaitable[Connection]]
 
 
 def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = streams.DEFAULT_LIMITS) -> Dial:
-    """Return a dial of a real gateway. The pinned certificate that the first one finds saves the others their probe.
+    """Return a dial function for a real gateway. The first dial fetches the pinned CA, and later ones reuse it.
 
-    The keys are read here and not at each dial: a thousand machines have a thousand processors for that, a thousand
-    FakeDaemons share one.
+    The keys are read once and not at each dial, because a thousand FakeDaemons share one processor.
     """
     known = target
     prepared = streams.prepare(target)
@@ -36,7 +35,7 @@ def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = stre
 def in_memory(
     server: Callable[[], MemoryServer], *, certificate_chain: tuple[bytes, ...], address: str = "127.0.0.1"
 ) -> Dial:
-    """Return a dial of whatever server there is at the time."""
+    """Return a dial function that connects to the current in-memory server."""
 
     async def dial() -> Connection:
         return server().connect(certificate_chain=certificate_chain, address=address)

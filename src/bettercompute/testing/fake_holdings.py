@@ -89,7 +89,7 @@ def section_of(name: str, body: bytes) -> messages.InventorySection:
 def read_desired(
     desired: messages.DesiredState, profile: Profile, *, before: int
 ) -> tuple[SpecHeld, messages.StatusReport]:
-    """Apply a desired state. Return it as held, and a report: all but the sections that the profile lacks converged."""
+    """Apply a desired state, and return it with a report. Sections count as converged unless the profile lacks them."""
     body = messages.DesiredStateBody.FromString(desired.body)
     spec = body.full if body.HasField("full") else body.patch.spec
     sections = []

@@ -1,4 +1,4 @@
-"""What a FakeDaemon sends: frames pass its levers and its profile, and updates of one turn share a frame."""
+"""Outgoing frames of a FakeDaemon: filtered by its levers and profile, with updates batched per loop iteration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bettercompute.transport.streams import CallEnded, ClientCall
 
 
 class FakeOutgoing:
-    """The sending half of the stream. Without a stream everything is dropped: what is owed rides in the next Hello."""
+    """The sending half of the stream. Without a stream, frames are dropped; the next Hello carries unacked results."""
 
     def __init__(self, *, profile: Profile, levers: Levers) -> None:
         self.call: ClientCall | None = None
@@ -40,9 +40,9 @@ class FakeOutgoing:
             self.send_bytes(message)
 
     def send_bytes(self, message: bytes) -> None:
-        """Send a message that may be no frame at all."""
+        """Send raw bytes, which need not be a valid frame."""
         if self.call is not None:
-            # The reader tells how a stream ended.
+            # The reader reports how a stream ended.
             with contextlib.suppress(CallEnded):
                 self.call.send(message)
 

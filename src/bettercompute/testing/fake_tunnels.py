@@ -1,6 +1,6 @@
 """The tunnels of a FakeDaemon. It verifies tickets and encrypts frames as bcd does; a test says what runs in them.
 
-A FakeDaemon that knows its node key advertises `tunnel` and opens what good tickets ask for:
+A FakeDaemon that knows its node key advertises `tunnel` and opens what valid tickets ask for:
 
     daemon = FakeDaemon("web-7", dial=dial, world=world, node_key=key)
 
@@ -14,7 +14,7 @@ opens nothing. A test can write its own. It returns the tunnel's last frame, or 
     daemon.levers.tunnel = greet
 
 Tickets are verified by the section `access` of the daemon's spec, so the node needs one. `FakeTunnels.refused` says why
-tickets opened nothing. `testing.tunnel_caller` is the other end, for tests without an API.
+tickets were refused. `testing.tunnel_caller` is the other end, for tests without an API.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class FakeTunnel:
         return None if message is None else self._opener.open(message)
 
     async def send(self, frame: messages.TunnelFrame) -> None:
-        """Send a frame, and wait until it has left."""
+        """Send a frame, and wait until it is written."""
         self.call.send(self._sealer.seal(frame))
         await self.call.drained()
 
@@ -81,7 +81,7 @@ async def vanish(_: FakeTunnel) -> messages.TunnelClosed | None:
 
 
 def refusing(reason: TunnelReason, message: str = "refused by the host") -> TunnelPlay:
-    """Return a play that refuses every tunnel, as a host does that does not grant what a good ticket asks for."""
+    """Return a `TunnelPlay` that refuses every tunnel, like a host that denies the request of a valid ticket."""
 
     async def refuse(_: FakeTunnel) -> messages.TunnelClosed | None:
         return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=reason, message=message)
@@ -102,9 +102,9 @@ class FakeTunnels:
         world: World,
     ) -> None:
         self.access = messages.AccessSection()
-        """By which tickets are verified: the section of the daemon's spec."""
+        """The `access` section of the daemon's spec, used to verify tickets."""
         self.refused: list[str] = []
-        """Why tickets opened nothing."""
+        """The reason for each refused ticket."""
         self.open: set[FakeTunnel] = set()
         self._node_id = node_id
         self._node_key = node_key

@@ -1,7 +1,7 @@
-"""How a FakeDaemon answers and which line of bcd it plays: all that a test chooses about it and no rule decides.
+"""The test's settings for a FakeDaemon: how it answers, and which release of bcd it imitates.
 
-A `Profile` is what an older release would say and lack (the skew matrix). `Levers` are how it misbehaves, and may be
-moved while it runs.
+A `Profile` describes an older release, for tests of version skew. `Levers` make the daemon misbehave, and may be
+changed while it runs.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from bettercompute.testing.fake_tunnels import TunnelPlay, echo
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """One line of bcd: the version and range it says, and what it does not have."""
+    """One release of bcd: the version and protocol range that it reports, and the features that it lacks."""
 
     daemon_version: str
     proto_min: int = PROTOCOL_VERSION.min
     proto_max: int = PROTOCOL_VERSION.max
     capabilities: tuple[str, ...] = ("reboot",)
     lacks_kinds: frozenset[str] = frozenset()
-    """Answered UNSUPPORTED."""
+    """Command kinds that it rejects as UNSUPPORTED."""
     lacks_sections: frozenset[str] = frozenset()
     """Sections of a spec that it reports UNSUPPORTED, by their field number, and does not converge."""
     lacks_fields: frozenset[str] = frozenset()
@@ -49,19 +49,19 @@ PROFILES: Mapping[str, Profile] = MappingProxyType(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What becomes of a command of some kind."""
+    """The scripted outcome of a command."""
 
     state: CommandState = CommandState.SUCCEEDED
     """SUCCEEDED, FAILED or CANCELLED."""
     delay_ms: int = 0
-    """From its arrival to its end."""
+    """The time from the command's arrival to its end."""
     result: bytes = b""
     reason: str = ""
     message: str = ""
     reject: messages.CommandRejectReason.ValueType | None = None
-    """Refused with this reason in place of all above: BUSY, UNSUPPORTED, ..."""
+    """Reject the command with this reason (BUSY, UNSUPPORTED, ...). Overrides the fields above."""
     says_running: bool = True
-    """Off: nothing is heard of it before its end, as if its ack were lost."""
+    """Off: no update is sent before the command ends, as if its ack were lost."""
     ends: bool = True
     """Off: it runs until `FakeDaemon.finish` or a cancel. With both off it is never acked."""
 
@@ -77,28 +77,28 @@ Rewrite = Callable[[messages.AgentFrame], bytes | None]
 
 @dataclass(slots=True, kw_only=True)
 class Levers:
-    """How a FakeDaemon misbehaves. The defaults are a daemon that does not."""
+    """How a FakeDaemon misbehaves. With the defaults it behaves correctly."""
 
     answers: dict[str, Answer] = field(default_factory=dict)
-    """By kind."""
+    """Answers by command kind."""
     answer: Answer = SUCCEEDS
-    """To every other kind."""
+    """The answer for all other kinds."""
     heartbeats: bool = True
     obeys_cancel: bool = True
-    """Off: what runs goes on, and its real end is reported (too late)."""
+    """Off: a cancelled command keeps running and reports its real outcome, as if the cancel came too late."""
     counts_credits: bool = True
     """Off: it takes more commands of a lane than it has credits."""
     redials: bool = True
     """Off: the first end of a stream, or failed dial, ends `run`."""
     obeys_waits: bool = True
-    """Off: it dials again at once, whatever it was told."""
+    """Off: it redials at once, ignoring back-off and pushback."""
     says_attempt: bool = True
-    """Off: no `x-bc-attempt`, as a foreign client."""
+    """Off: it omits `x-bc-attempt`, like a third-party client."""
     tunnel: TunnelPlay | None = echo
     """What runs in each tunnel; None: tickets open nothing. See `fake_tunnels`."""
     rewrite: Rewrite | None = None
-    """Sees every frame before it is sent, Hello too: wrong fields, wrong bytes, no frame at all."""
+    """Rewrites every outgoing frame, including Hello, to inject wrong fields or bytes or to drop the frame."""
 
     def answer_to(self, kind: str) -> Answer:
-        """Return what becomes of a command of this kind."""
+        """Return the scripted outcome for this command kind."""
         return self.answers.get(kind, self.answer)

@@ -15,10 +15,10 @@ T = TypeVar("T")
 
 
 class _DrivenLoop(asyncio.SelectorEventLoop):
-    """A loop that can carry one awaitable to its end by itself."""
+    """An event loop that can run one awaitable to completion without creating a task."""
 
     def drive(self, work: Awaitable[T]) -> T:
-        """Run `work`, which awaits futures of this loop only, to its end; also what came of it meanwhile."""
+        """Run `work` to completion, along with the callbacks that it causes. It may await only this loop's futures."""
         _set_running_loop(self)
         steps = work.__await__()
         try:
@@ -72,7 +72,7 @@ class ThreadConnection:
         return self._loop.run_until_complete(bound())
 
     def drive(self, work: Callable[[DedicatedConnection], Awaitable[T]]) -> T:
-        """Do the same at half the cost, for work that awaits the connection and nothing else: no task is made for it.
+        """Like `run` at half the cost, because it creates no task. `work` may await only this connection.
 
         A simulation does this a hundred thousand times.
         """

@@ -40,7 +40,7 @@ class CalledTunnel:
         return None if message is None else self._opener.open(message)
 
     async def send(self, frame: messages.TunnelFrame) -> None:
-        """Send a frame, and wait until it has left."""
+        """Send a frame, and wait until it is written."""
         self.call.send(self._sealer.seal(frame))
         await self.call.drained()
 
@@ -60,7 +60,7 @@ class TunnelCaller:
         self.access = messages.AccessSection(
             ticket_jwks=make_key_set([worker_key.public_key()]), ticket_issuer=ISSUER, ops=["exec", "ssh", "tcp"]
         )
-        """The section of a spec by which a node takes these tickets."""
+        """The spec section that makes a node accept these tickets."""
         self._relay = relay
         self._worker_key = worker_key
         self._world = world
@@ -73,7 +73,7 @@ class TunnelCaller:
         node_key: ec.EllipticCurvePublicKey,
         opening: messages.OpenTunnel | None = None,
     ) -> CalledTunnel:
-        """Open a tunnel. `opening` is sent in place of a new ticket: one that shall be refused."""
+        """Open a tunnel. Pass `opening` to send it instead of a new ticket, for example to test a refusal."""
         one_use_key = generate_key()
         opening = opening or self.make_opening(node_id, request, one_use_key=one_use_key)
         call = await self._relay.open(node_id, opening)

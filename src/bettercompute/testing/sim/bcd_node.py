@@ -44,7 +44,7 @@ from bettercompute.world import Clock
 # Small, so that the bound is reached sometimes and copies are quick.
 LIMITS = JournalLimits(max_bytes=4 * 1024 * 1024, reserve_bytes=512 * 1024, ballast_bytes=64 * 1024)
 
-# As systemd does.
+# The same restart delay as under systemd.
 RESTART_S = 10.0
 
 # How many bits the fault `journal-damage` flips in a file.
@@ -105,7 +105,7 @@ class BcdNode:
 
     @property
     def root(self) -> Path:
-        """Return the folder that the inventory collectors take for `/`."""
+        """Return the folder that the inventory collectors use as `/`."""
         return self.parts.folder / self._disk_name / "root"
 
     @property

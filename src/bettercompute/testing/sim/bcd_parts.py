@@ -40,7 +40,7 @@ class FullableDisk(JournalDatabase):
 
 @dataclass(frozen=True, slots=True)
 class PlayedHandler:
-    """A handler that only takes its time."""
+    """A handler that only waits for the command's duration."""
 
     kind: str
     began: Callable[[HandlerContext], None]

@@ -27,7 +27,7 @@ DONE_WITHIN_S = 60.0
 GONE_WITHIN_S = 10.0
 # A gateway reads its drain with its next lease renewal, and then gives its nodes 10 s.
 DRAINED_WITHIN_S = 30.0
-# Three heartbeat intervals, half of one until the next check, and the database's latency.
+# Three heartbeat intervals, half an interval until the next check, and the database's latency.
 SILENT_WITHIN_S = 45.0
 # A minute of silence, a dial that times out, and the back-off after it.
 ELSEWHERE_WITHIN_S = 120.0

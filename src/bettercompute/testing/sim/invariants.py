@@ -46,7 +46,10 @@ class Outages:
     since_ms: int | None = None
     ended_ms: int | None = None
     doubted_ms: int | None = None
-    """When the database's clock was last stepped. A controller that measures by it may end its grace too early."""
+    """When the database's clock was last stepped.
+
+    A controller that measures by it may end its grace period too early.
+    """
 
     def begins(self, now_ms: int) -> None:
         """Record the start of an outage."""
@@ -69,7 +72,7 @@ class Outages:
         return now_ms - self.ended_ms < GRACE_MS - MARGIN_MS
 
 
-# A controller counts its grace from its first look after the outage, which is later than the outage's end.
+# A controller's grace period starts at its first pass after the outage, slightly later than the outage's end.
 MARGIN_MS = 1_000
 
 

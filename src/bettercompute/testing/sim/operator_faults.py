@@ -20,7 +20,7 @@ GONE_WITHIN_S = 300.0
 
 
 async def node_locked(context: SimulationContext, for_s: float) -> None:
-    """Lock a node, with an end or until it is unlocked."""
+    """Lock a node, for a fixed time or until it is unlocked."""
     node = context.rng.choice(context.nodes)
     ttl_ms = int(for_s * 1000) if context.rng.random() < 0.5 else None
     await lock(context, node, ttl_ms=ttl_ms)  # the lock may be committed although the answer was lost
@@ -52,14 +52,14 @@ async def undo_drain(context: SimulationContext, name: str) -> None:
 
 
 async def undo_drains(context: SimulationContext) -> None:
-    """Undo every drain. A restored database may have one again that was undone."""
+    """Undo every drain. A database restore may bring back one that was already undone."""
     for (name,), row in sorted(context.ledger.rows["leases"].items()):
         if row["retired_at"] is None:
             await undo_drain(context, name)
 
 
 async def unlock_all(context: SimulationContext) -> None:
-    """Undo every lock without an end. A restored database may have one again that was undone."""
+    """Remove every indefinite lock. A database restore may bring back one that was already removed."""
     for node in context.nodes:
         row = context.ledger.row("nodes", node.node_id)
         if row is not None and row["locked_at"] is not None and row["locked_until"] is None:

@@ -295,7 +295,7 @@ class SimulatedServer:
 
     def _write_mode(self, client: str) -> str:
         """Return the SQL that makes the session read-only or writable, if it must change."""
-        wanted = self.state.read_only and client != SIMULATOR  # which may always write
+        wanted = self.state.read_only and client != SIMULATOR  # the simulator may always write
         if wanted == self._read_only:
             return ""
         self._read_only = wanted

@@ -198,7 +198,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def _make_task(loop: asyncio.AbstractEventLoop, coroutine: _Coroutine[T], **options: Any) -> asyncio.Task[T]:
-    # The context; from Python 3.13.3 on also the name and more.
+    # The keyword arguments are the context and, from Python 3.13.3, also the name and others.
     assert isinstance(loop, VirtualLoop)
     return NumberedTask(coroutine, loop=loop, **options)
 

@@ -17,12 +17,12 @@ from bettercompute.transport.inbox import Inbox
 from bettercompute.transport.limits import STREAM_WINDOW_BYTES, TransportLimits
 from bettercompute.world import Clock
 
-# What is on its way belongs neither to who sent it nor to who will get it.
+# Data in transit belongs to neither the sender's context nor the receiver's.
 NETWORK = contextvars.Context()
 
 
 class Line:
-    """One direction of a connection: everything arrives in order, later by its latency, not at all while it is held."""
+    """One direction of a connection. It delivers in order after its latency, and not at all while it is held."""
 
     def __init__(self, *, clock: Clock, latency_s: Callable[[], float] | None, changed: Callable[[], None]) -> None:
         self.held = False
@@ -36,7 +36,7 @@ class Line:
         self._closed = False
 
     def deliver(self, arrive: Callable[[], None]) -> None:
-        """Let something arrive at the other end."""
+        """Schedule a delivery at the other end."""
         if self._closed:
             return
         at = self._loop.time() + self._latency_s() if self._latency_s is not None else 0.0
@@ -54,13 +54,13 @@ class Line:
         self._changed()
 
     def release(self) -> None:
-        """Deliver again, first what was held back."""
+        """Resume delivery, starting with what was held back."""
         self.held = False
         self._changed()
         self._schedule()
 
     def close(self) -> None:
-        """Drop what is on its way, for good."""
+        """Close the line and drop everything in transit."""
         self._closed = True
         self._on_its_way.clear()
         if self._handle is not None:
@@ -68,7 +68,10 @@ class Line:
             self._handle = None
 
     def heard_ms(self, *, answering: Line) -> int:
-        """Return when something last arrived here; with both lines open a PING's answer would be fresh at any time."""
+        """Return the time of the last arrival.
+
+        While both lines are open it is always now, as if PINGs were answered.
+        """
         if not self.held and not answering.held and not self._closed:
             return self._clock.monotonic_ms()
         return self._last_arrival_ms
@@ -201,7 +204,7 @@ class _End:
 
     @property
     def queued_bytes(self) -> int:
-        """Return the bytes of messages that have not left."""
+        """Return the bytes that are queued and not sent yet."""
         return self._out.queued_bytes
 
     async def receive(self) -> bytes | None:
@@ -286,7 +289,7 @@ class MemoryServerCall(_End):
             self.inbox.end(CallEnded(EndKind.FINISHED, f"the call was refused: {error.message}"))
 
     def never_bill(self, path: str) -> None:
-        """Do nothing: there is no bucket here."""
+        """Do nothing: there is no abuse limit in memory."""
 
     async def wait_closed(self) -> None:
         """Wait until the call has ended."""
@@ -298,13 +301,13 @@ class MemoryServerCall(_End):
         self.abort(refuse(Reason.FRAME_TOO_LARGE, text))
 
     def lose(self, end: CallEnded) -> None:
-        """Take the end from the connection or the client."""
+        """Handle a lost connection or a cancel by the client."""
         self._finishing = True
         self._lose(end)
         self._closed.set()
 
     def on_sent_all(self) -> None:
-        """Note that the queue has left, and with it the call's end if it was said."""
+        """Record that the queue has been sent, including the final status if there was one."""
         self._drained.set()
         if self._finishing and self._lost is None:
             end = CallEnded(EndKind.FINISHED, "the call was finished here")
@@ -313,7 +316,7 @@ class MemoryServerCall(_End):
             self._closed.set()
 
     def on_half_close(self, end: _Ending) -> None:
-        """Take the client's end."""
+        """Handle the client's half-close."""
         del end
         self.inbox.end(None)
 
@@ -371,7 +374,7 @@ class MemoryClientCall(_End):
         self._ended(self)
 
     def cut(self, end: CallEnded) -> None:
-        """Take the end of the connection, at both ends of the call."""
+        """Handle the loss of the connection at both ends of the call."""
         if self.status is None:
             self._lose(end)
         self._other.lose(end)

@@ -60,7 +60,7 @@ class MemoryServer:
         latency_s: Callable[[], float] | None = None,
         clock: Clock | None = None,
     ) -> MemoryConnection:
-        """Return a new connection to this server; raises `CallEnded` when it takes none.
+        """Return a new connection to this server; raises `CallEnded` when it accepts none.
 
         `clock` is the client's clock, if it runs on another simulated host than the server.
         """
@@ -196,7 +196,7 @@ class MemoryConnection:
     # The network
 
     def cut(self, kind: EndKind = EndKind.CONNECTION_LOST, text: str = "the connection was lost") -> None:
-        """End the connection for both ends now, with all that is on its way."""
+        """Cut the connection at both ends and drop everything in transit."""
         if self.end is not None:
             return
         self.end = CallEnded(kind, text)
