@@ -41,7 +41,7 @@ async def refresh(connection: DedicatedConnection) -> None:
 
 
 def script() -> str:
-    """Return the statements for an administrator, because the owner of the database may not create roles everywhere."""
+    """Return the statements for an administrator to run where the database owner may not create roles."""
     return f"CREATE ROLE {GATEWAY} NOLOGIN;\n{_statements(None)}"
 
 
