@@ -123,6 +123,7 @@ class Ended:
         if self.not_asked:
             open_count = sum(command["state"] not in TERMINAL for command in self.commands)
             failed = sum(command["state"] != "succeeded" for command in self.commands) - open_count
+            failed += sum(map(len, self.unable.values()))
             output.note(
                 f"{failed} failed and {open_count} did not answer; {output.counted(len(self.not_asked), 'node')} not "
                 f"asked: {fold(self.not_asked)}"

@@ -298,6 +298,8 @@ def _next(client: ApiClient, rollout: dict[str, Any]) -> str:
             when = "when a canary connects"
         case "nodes" if not rollout["nodes"]["running"]:
             when = f"when one of them can be asked: better-compute rollouts nodes {rollout_id} --state waiting"
+        case _ if not rollout["nodes"]["running"]:
+            when = "now"
         case _:
             when = f"when {_at_work(client, rollout_id)} has ended"
     halts = f"halts at the {_ordinal(rollout['max_failures'] + 1)} failure"
