@@ -73,18 +73,18 @@ class AttestationController:
     async def reconcile(self) -> bool:
         """Verify the results and reports that have no verdict. Return whether there may be more."""
         updates = await attestation.due_updates(self._database, page_size=BATCH)
-        if await self._recall(unknown_in_updates(updates)):
+        if await self._restore_certificates(unknown_in_updates(updates)):
             updates = await attestation.due_updates(self._database, page_size=BATCH)
         if updates:
             await self._judge_updates(updates)
         reports = await attestation.due_reports(self._database, page_size=BATCH)
-        if await self._recall(unknown_in_reports(reports)):
+        if await self._restore_certificates(unknown_in_reports(reports)):
             reports = await attestation.due_reports(self._database, page_size=BATCH)
         if reports:
             await self._judge_reports(reports)
         return BATCH in (len(updates), len(reports))
 
-    async def _recall(self, unknown: Sequence[Unknown]) -> bool:
+    async def _restore_certificates(self, unknown: Sequence[Unknown]) -> bool:
         """Insert certificates that are missing after a restore and that nodes have signed with.
 
         Return whether there were any.

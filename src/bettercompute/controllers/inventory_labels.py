@@ -1,6 +1,6 @@
 """The controller of the system labels that come from the inventory, such as `bc.dev/os`.
 
-Gateways only store sections. So a section gets its labels also if an older release has stored it.
+Gateways only store sections. Labelling them here also covers sections that an older release has stored.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Normally a gateway records the end of a session. If the gateway itself has died, this controller finds its sessions in
 the database. After an outage of the database or of this controller, it changes nothing for 5 minutes, because no
-gateway could record signs of life. It changes a row only if the row is still as it was read, and it never releases
+gateway could record heartbeats. It changes a row only if the row is still as it was read, and it never releases
 resources. See docs/sessions.md, "Liveness".
 """
 
@@ -118,8 +118,8 @@ class LivenessController:
         if quiet and watch.quiet_until_ms is not None:
             grace_until_ms = now_ms + watch.quiet_until_ms - monotonic_ms
         await controller_runs.record(self._database, name=NAME, holder=self._holder, grace_until_ms=grace_until_ms)
-        # Only after the write succeeded: a read-only standby returns the time, although no gateway can record signs of
-        # life.
+        # Only after the write succeeded: a read-only standby returns the time, although no gateway can record
+        # heartbeats.
         self._watch = watch
         return watch
 

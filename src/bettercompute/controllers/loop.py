@@ -92,7 +92,7 @@ class ControllerLoop:
 
     async def _pause(self, *, more: bool) -> None:
         if self._backoff_ms:
-            # The delay is random, so that the workers of a cluster do not all return at once. Requests also wait.
+            # Jitter keeps the workers of a cluster from retrying at the same time. A poke does not shorten this delay.
             await asyncio.sleep(self._world.dice.uniform(self._backoff_ms / 2, self._backoff_ms) / 1000)
             return
         pause_ms = PAUSE_BETWEEN_BATCHES_MS if more else self.controller.interval_ms

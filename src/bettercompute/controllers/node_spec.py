@@ -4,7 +4,7 @@ This happens after a restore from a backup. A daemon refuses generations below t
 the current spec gets a higher generation. See docs/desired-state.md, "After a database restore".
 
 During a rotation of the command root, this controller also signs specs again with the new root. Otherwise nodes could
-not verify them after the old root is retired. With it each spec gets the new ticket keys, so that a leaked worker key
+not verify them after the old root is retired. Each spec then also gets the new ticket keys, so that a leaked worker key
 opens no tunnel. See docs/rotation.md.
 
 It also signs the specs from before signing was switched on, because their nodes accept only signed ones.
@@ -83,13 +83,14 @@ class NodeSpecController:
         self._after = page[-1] if full else ""
         if self._signing is None:
             return full
-        more = [await self._sign_unsigned(), await self._sign_anew()]
+        more = [await self._sign_unsigned(), await self._sign_with_new_root()]
         return full or any(more)
 
     async def _sign_unsigned(self) -> bool:
         """Sign one page of specs that have no signature. Return whether there may be more.
 
-        The first pass looks at all specs, the others at what was published since: by a process that does not sign yet.
+        The first pass scans all specs. Later passes scan only newer ones, which a process that does not sign yet may
+        have published.
         """
         now_ms = await controller_runs.now_ms(self._database)
         page = await specs.unsigned(self._database, since_ms=self._signed_until_ms, page_size=BATCH)
@@ -102,8 +103,8 @@ class NodeSpecController:
         self._signed_until_ms = now_ms - COMMIT_MS_MAX
         return False
 
-    async def _sign_anew(self) -> bool:
-        """Sign one page of specs again that are signed with a replaced root. Return whether there may be more.
+    async def _sign_with_new_root(self) -> bool:
+        """Re-sign one page of specs that were signed under a replaced root. Return whether there may be more.
 
         A page always starts at the beginning, because corrected specs no longer match.
         """

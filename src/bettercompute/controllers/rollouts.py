@@ -1,8 +1,8 @@
-"""The rollouts controller: asks the next nodes of each open rollout, and takes up how the ones before have ended.
+"""The rollouts controller: records the results of each open rollout's nodes, and starts the next ones.
 
-`rollouts.pace` and `rollouts.workflows` decide; this reads what is true, and stores state and commands in one
-transaction under the lock on the rollout's row. So a crash leaves no step half done, and two workers never ask a node
-twice. See docs/rollouts.md, "How it works".
+`rollouts.pace` and `rollouts.workflows` decide; this module reads the current state, and stores state and commands in
+one transaction under the lock on the rollout's row. So a crash leaves no step half done, and two workers never start a
+node twice. See docs/rollouts.md, "How it works".
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ log = structlog.get_logger("bettercompute.controllers.rollouts")
 NAME: Final = "rollouts"
 # Also runs when a command ends or a node connects.
 INTERVAL_MS: Final = 5_000
-# No notification tells of a node's report on its spec, which usually comes at once.
+# A node's spec report usually arrives at once, but triggers no notification.
 REPORTS_INTERVAL_MS: Final = 200
 ACTOR: Final = "controller/rollouts"
-# A node that lost its session so recently gets its turn although the rollout stops waiting for those that are away.
+# A node that disconnected within this time keeps its turn when the rollout gives up on offline nodes.
 RECONNECT_MS: Final = 60_000
 
 _NODES_AWAITED: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
@@ -86,7 +86,7 @@ class RolloutController:
         rollout = await rollouts.lock(transaction, rollout_id=rollout_id)
         if rollout is None or not _is_known(rollout):
             return False
-        await self._follow(transaction, rollout)
+        await self._record_results(transaction, rollout)
         if rollout.state != RolloutState.RUNNING:
             await self._end_stopped(transaction, rollout)
             return False
@@ -95,13 +95,13 @@ class RolloutController:
             await self._store(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
             return False
         if rollout.now_ms >= rollout.not_after_ms:
-            await self._end_away(transaction, rollout)
-        return await self._go_on(transaction, rollout)
+            await self._give_up_on_offline(transaction, rollout)
+        return await self._advance(transaction, rollout)
 
-    # How the nodes that were asked have ended
+    # Results of the nodes that were started
 
-    async def _follow(self, transaction: Transaction, rollout: StoredRollout) -> None:
-        """Take up how the work on running nodes has ended."""
+    async def _record_results(self, transaction: Transaction, rollout: StoredRollout) -> None:
+        """Record the results of running nodes that have finished."""
         ended: list[EndedNode] = []
         back: list[RunningNode] = []
         silent: list[str] = []
@@ -124,8 +124,8 @@ class RolloutController:
         if ended or waiting:
             await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
 
-    async def _end_away(self, transaction: Transaction, rollout: StoredRollout) -> None:
-        """Give up on nodes that have been away until now. One that has just lost its session may be back soon."""
+    async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> None:
+        """Give up on nodes that are still offline, except those that have only just disconnected."""
         held = await rollouts.end_waiting(
             transaction,
             rollout,
@@ -152,7 +152,7 @@ class RolloutController:
 
     # The next nodes
 
-    async def _go_on(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+    async def _advance(self, transaction: Transaction, rollout: StoredRollout) -> bool:
         approval = await services.approval_of(transaction, rollout)
         if approval not in {"", approvers.WAITING, approvers.APPROVED}:
             message = f"its approval is {approval}"
@@ -160,7 +160,7 @@ class RolloutController:
             return False
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
         room = rollout.at_once - progress.running
-        # The canaries are chosen from the nodes that are connected when the first is asked.
+        # The canaries are chosen from the nodes that are connected when the first one starts.
         wanted = max(room, 0 if rollout.canaries_chosen else rollout.canaries) if room > 0 else 0
         ready = await rollouts.ready(transaction, rollout_id=rollout.rollout_id, at_most=wanted) if wanted else []
         decision = pacing.decide(
@@ -173,7 +173,7 @@ class RolloutController:
                 if canaries_only and not rollout.canaries_chosen:
                     first = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=first)
-                return await self._ask(transaction, rollout, ready[:count])
+                return await self._start_nodes(transaction, rollout, ready[:count])
             case ChooseAgain():
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
@@ -195,8 +195,8 @@ class RolloutController:
                 log.info("rollout ended", rollout_id=rollout.rollout_id, state=state.value)
         return False
 
-    async def _ask(self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]) -> bool:
-        """Ask these nodes. Return whether there is something to do at once."""
+    async def _start_nodes(self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]) -> bool:
+        """Start work on these nodes. Return whether another step can follow at once."""
         try:
             if rollout.type == WorkflowType.SPEC:
                 started = await self._publish_sections(transaction, rollout, nodes)
@@ -245,7 +245,7 @@ class RolloutController:
     async def _send_upgrades(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Ask those of these nodes that have the platform of the first. The others follow in the next step."""
+        """Upgrade the nodes that have the same platform as the first one. The others follow in the next step."""
         offered = await releases.of_version(transaction, rollout.version)
         platforms = await releases.platforms_of(transaction, [node.subject for node in nodes])
         platform = platforms.get(nodes[0].subject)
@@ -275,10 +275,10 @@ class RolloutController:
                 payload=payload,
                 targets=Targets(node_ids=[node.subject for node in nodes]),
                 asked_by=rollout.created_by,
-                # The right of the leader's token was checked when the rollout began, and it has not been revoked.
+                # The leader's token was checked for this permission when the rollout began, and has not been revoked.
                 login=Login.ROOT,
                 timeout_ms=rollout.timeout_ms,
-                # A node that goes away now must not begin it hours later.
+                # A node that disconnects now must not start the command hours later.
                 not_after_in_ms=SENT_WITHIN_MS,
                 batch_id=rollout.rollout_id,
                 begins_batch=not rollout.begun,
@@ -291,7 +291,7 @@ class RolloutController:
     async def _publish_sections(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Set the sections of these nodes. One that has them already is judged by its report too: it may fail."""
+        """Publish the sections to these nodes. A node that already has them can still fail, by its report."""
         _, spec = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
         wanted = messages.NodeSpec.FromString(spec)
         started = []
@@ -343,7 +343,7 @@ class RolloutController:
 
 
 def _is_known(rollout: StoredRollout) -> bool:
-    """Say whether this release can lead the rollout. During an upgrade, a newer one may have begun it."""
+    """Return whether this release can drive the rollout. During an upgrade, a newer one may have begun it."""
     return (
         rollout.type in set(WorkflowType)
         and (not rollout.kind or rollout.kind in KINDS)
@@ -366,7 +366,7 @@ def pace_of(rollout: StoredRollout) -> Pace:
 
 
 def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRollout, *, unapproved: bool) -> Progress:
-    """Return the progress with the nodes that can be asked now."""
+    """Return the progress with the nodes that can start now."""
     found = replace(progress, ready=len(ready), unapproved=unapproved)
     if rollout.canaries_chosen:
         return replace(found, canaries_ready=sum(node.canary for node in ready))
@@ -374,7 +374,7 @@ def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRo
 
 
 def section_seen(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSeen:
-    """Return how a node stands with these sections, in the generation that was published for it or a later one."""
+    """Return a node's status for these sections, as of the generation published for it or a later one."""
     # By number: a daemon does not know the name of a section that it does not support.
     found = {state.field_number: state for state in report.sections if state.generation >= generation}
     states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[name].number) for name in sections]

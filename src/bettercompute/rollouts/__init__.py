@@ -1,1 +1,1 @@
-"""Rules of rollouts: which nodes are asked next, and what follows from how a node's command ended."""
+"""Rules of rollouts: which nodes start next, and how a command's result affects its node."""

@@ -1,4 +1,4 @@
-"""Which step a rollout takes next: ask more nodes, wait, halt, or end."""
+"""Decide a rollout's next step: start more nodes, wait, halt, or end."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class RolloutState(StrEnum):
     HALTED = "halted"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
-    """A node has failed, or was not asked."""
+    """A node has failed, or never started."""
     CANCELLED = "cancelled"
 
 
@@ -31,7 +31,7 @@ OPEN: Final = frozenset({RolloutState.RUNNING, RolloutState.PAUSED, RolloutState
 
 
 class WaitsFor(StrEnum):
-    """Why a running rollout asks no further node now."""
+    """Why a running rollout is not starting any node right now."""
 
     APPROVAL = "approval"
     NOT_BEFORE = "not-before"
@@ -40,7 +40,7 @@ class WaitsFor(StrEnum):
     SOAK = "soak"
     ROOM = "room"
     NODES = "nodes"
-    """Those that wait are away, locked, or have other work."""
+    """The waiting nodes are offline, locked or busy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +52,7 @@ class Pace:
     canaries: int = 0
     """How many nodes go first."""
     canaries_named: bool = False
-    """A selector named them, so no other node takes the place of one."""
+    """A selector chose the canaries, so no other node can replace one."""
     soak_ms: int = 0
     not_before_ms: int = 0
     window: Window | None = None
@@ -62,19 +62,19 @@ class Pace:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far a rollout has come. Failures that a person has forgiven are not among `failed`."""
+    """The progress of a rollout. `failed` excludes failures that an operator has forgiven by resuming."""
 
     ready: int = 0
-    """Nodes that wait and can be asked now."""
+    """Waiting nodes that can start now."""
     waiting: int = 0
     """Nodes that wait, ready or not. The store stops counting once it has found some."""
     running: int = 0
     failed: int = 0
     ever_failed: int = 0
-    """Also forgiven ones, and nodes that were never asked."""
+    """Includes forgiven failures, and nodes that never started."""
     canaries_ready: int = 0
     canaries_waiting: int = 0
-    """Also those that are away. Before the canaries are chosen: every node."""
+    """Includes offline canaries. Until the canaries are chosen, every node counts."""
     canaries_running: int = 0
     canaries_failed: int = 0
     canaries_good: int = 0
@@ -82,7 +82,7 @@ class Progress:
     canaries_declined: int = 0
     """Canaries that were skipped without having the change, such as pinned ones. They prove nothing."""
     canaries_forgiven: int = 0
-    """Canaries that did not succeed or were lost, and a person went on."""
+    """Canaries that failed or were lost before an operator resumed the rollout."""
     canaries_lost: int = 0
     """Good canaries without a session now."""
     last_canary_ended_at_ms: int = 0
@@ -93,7 +93,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Ask so many more nodes."""
+    """Start this many more nodes."""
 
     count: int
     canaries_only: bool = False
@@ -106,7 +106,7 @@ class ChooseAgain:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Ask nobody now. `until_ms` is when that changes by time alone."""
+    """Start no node now. `until_ms` is when the wait ends by itself."""
 
     waits_for: WaitsFor
     until_ms: int | None = None
@@ -114,7 +114,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """Stop asking until a person resumes or cancels it."""
+    """Start no more nodes until an operator resumes or cancels the rollout."""
 
     reason: str
     message: str
@@ -122,7 +122,7 @@ class Halt:
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """Nothing waits and nothing runs."""
+    """No node is waiting or running."""
 
     state: RolloutState
 
@@ -155,13 +155,13 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
 
 
 def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> Decision | None:
-    """Return what canaries ask for. None: the other nodes may follow."""
+    """Return the next step of the canary phase, or None if the other nodes may follow."""
     if progress.canaries_ready and room > 0:
         return Ask(min(room, progress.canaries_ready), canaries_only=True)
     if progress.canaries_ready or progress.canaries_running:
         return Pause(WaitsFor.CANARIES)
     if progress.canaries_forgiven:
-        return None  # a person has seen how they ended
+        return None  # an operator has seen their results
     if not progress.canaries_good:
         if progress.canaries_waiting:
             return Pause(WaitsFor.CANARIES)

@@ -1,4 +1,4 @@
-"""Read which release of `bcd` an archive is. The command line does so before it signs, the API before it stores."""
+"""Identify the `bcd` release in an archive. The CLI does this before signing, and the API before storing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import release_order
 from bettercompute.text.quoting import shown
 
-# Several times a release with its Python. The API holds the file in memory.
+# Several times the size of a release, including its Python. The API holds the file in memory.
 RELEASE_BYTES_MAX: Final = 128 * MIB
 UNPACKED_BYTES_MAX: Final = 8 * RELEASE_BYTES_MAX
 MANIFEST_BYTES_MAX: Final = 64 * KIB
@@ -38,7 +38,7 @@ class ReleaseFile:
 
 
 def read_release(file: bytes, *, name: str) -> ReleaseFile:
-    """Return which release a file is. Raises `Refused` for a file that is damaged, or is no release."""
+    """Identify the release in a file. Raises `Refused` if the file is damaged or is not a release."""
     if len(file) > RELEASE_BYTES_MAX:
         raise _no_release(name, f"it is larger than {RELEASE_BYTES_MAX // MIB} MiB")
     try:

@@ -30,12 +30,12 @@ class NodeWaitsFor(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutSeen:
-    """The rollout as it stands."""
+    """The rollout's current state."""
 
     rollout_id: str
     state: RolloutState
     waits_for: str
-    """One of `WaitsFor`. Empty: it has just asked nodes."""
+    """One of `WaitsFor`. Empty: it has just started nodes."""
     waits_until_ms: int | None
     message: str
     at_once: int
@@ -45,7 +45,7 @@ class RolloutSeen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSeen:
-    """The node as it stands."""
+    """The node's current state."""
 
     canary: bool
     connected: bool
@@ -56,7 +56,7 @@ class NodeSeen:
     other_work: bool
 
 
-# What holds back every node alike, whatever state it is in.
+# Reasons that block every node, whatever its state.
 _FOR_ALL: Final = {
     WaitsFor.APPROVAL: NodeWaitsFor.APPROVAL,
     WaitsFor.NOT_BEFORE: NodeWaitsFor.NOT_BEFORE,
@@ -65,7 +65,7 @@ _FOR_ALL: Final = {
 
 
 def why_waits(rollout: RolloutSeen, node: NodeSeen) -> tuple[NodeWaitsFor, str]:
-    """Return why a node waits: the reason that must end first, and a sentence."""
+    """Return the first reason that blocks a node, with a readable explanation."""
     found = _reason(rollout, node)
     return found, _sentence(found, rollout, node)
 

@@ -1,7 +1,7 @@
-"""Maintenance windows: the hours of a week in which nodes may be asked, as `Mon-Fri 22:00-05:00 Europe/Berlin`.
+"""Maintenance windows: the hours of a week in which nodes may start, as in `Mon-Fri 22:00-05:00 Europe/Berlin`.
 
-Wall time counts. A window from 02:00 to 03:00 does not open on the day on which clocks skip that hour, and opens twice
-on the day on which they repeat it. The days are those on which the window opens.
+Windows use wall-clock time. A window from 02:00 to 03:00 does not open on the day on which clocks skip that hour, and
+opens twice on the day on which they repeat it. The days are those on which the window opens.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _EXAMPLE: Final = "'Mon-Fri 22:00-05:00 Europe/Berlin'"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Window:
-    """The hours of some days. With `end` before `start` it goes on past midnight."""
+    """A time range on certain weekdays. If `end` is before `start`, it runs past midnight."""
 
     days: frozenset[int]
     """0: Monday."""
@@ -51,7 +51,7 @@ class Window:
 
 
 def parse_window(text: str) -> Window:
-    """Return the window of a text. Refuses with BAD_REQUEST what is none, or never opens."""
+    """Parse a window. Refuses with BAD_REQUEST if it is invalid or never opens."""
     found = _FORM.fullmatch(text.strip())
     if found is None:
         raise _wrong(text, f"write days, hours and a time zone, as in {_EXAMPLE}")
@@ -95,7 +95,7 @@ def _is_open(window: Window, moment: datetime) -> bool:
 
 
 def _next_change(window: Window, moment: datetime) -> datetime:
-    """Return when the window opens if it is closed, and the other way round; at most nine days later."""
+    """Return when the window next opens or closes, at most nine days ahead."""
     was_open, last = _is_open(window, moment), moment + HORIZON
     while moment < last and _is_open(window, moment) == was_open:
         moment = _next_boundary(window, moment)
@@ -103,7 +103,7 @@ def _next_change(window: Window, moment: datetime) -> datetime:
 
 
 def _next_boundary(window: Window, moment: datetime) -> datetime:
-    """Return the next moment at which the window can change: an hour of it, midnight, or a change of clocks."""
+    """Return the next moment at which the window can change: its start or end, midnight, or a change of clocks."""
     zone = ZoneInfo(window.zone)
     local = moment.astimezone(zone)
     since_midnight = timedelta(

@@ -1,6 +1,6 @@
-"""The work on one node of a rollout: what follows from how its command ended, or from what the node reports.
+"""The workflow of one node in a rollout: decide its next step from its command's result or its report.
 
-`next_step` is a pure function of what is true now. The controller carries out what it returns, in the transaction that
+`next_step` is a pure function of the current state. The controller carries out what it returns, in the transaction that
 stores the new state, so that a crash leaves no step half done.
 """
 
@@ -15,11 +15,11 @@ from typing import Final, TypeAlias
 from bettercompute.delivery.commands import IN_FLIGHT, CommandState
 
 SENT_WITHIN_MS: Final = 60_000
-"""How long a command may wait to be sent. The node was connected when it was asked, so it has gone away since."""
+"""How long a command may wait to be sent. The node was connected at the start, so a longer wait means it left."""
 ANSWER_GRACE_MS: Final = 30 * 60_000
 """How long after its timeout an answer may still come. Large machines take 20 minutes to boot."""
 TURNS_MIN: Final = 3
-"""So many turns a connected node gets to take its command, also after the rollout's deadline."""
+"""The minimum number of attempts that a connected node gets to accept its command, even after the deadline."""
 CONVERGE_MS: Final = 15 * 60_000
 """How long a node may take to apply a section of its spec."""
 
@@ -49,13 +49,13 @@ class WorkflowType(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandSeen:
-    """The node's command as it stands."""
+    """The current state of the node's command."""
 
     state: CommandState
     reason: str = ""
     message: str = ""
     held: bool = False
-    """It was made for the whole rollout, because approvers signed it. No other can take its place."""
+    """The command was created up front and signed by approvers, so it cannot be replaced."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,14 +72,14 @@ class SectionSeen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """What is true of a running workflow now."""
+    """The current state of a running workflow."""
 
     now_ms: int
     started_at_ms: int
     timeout_ms: int
     """How long its command may run."""
     last_turn: bool = False
-    """If the node does not take this command either, it has failed."""
+    """If the node does not accept this command either, it has failed."""
     command: CommandSeen | None = None
     section: SectionSeen | None = None
 
@@ -91,7 +91,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class PutBack:
-    """The node went away before anything ran: its turn comes again. A held command is held again."""
+    """The node disconnected before anything ran: its turn comes again. A held command is held again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,16 +107,17 @@ class End:
 
 Step: TypeAlias = Wait | PutBack | End
 
-# What a node answers that got the command too late to begin it.
+# The reason that a node gives if the command arrived too late to start.
 TOO_LATE: Final = "rejected-expired"
-# What a node answers that a person has kept from upgrading, or that cannot upgrade itself.
+# The reasons that a node gives if an operator has blocked its upgrade, or it cannot upgrade itself.
 NOT_UPGRADED: Final = frozenset({"pinned", "unsupported", "rejected-unsupported"})
-# Why a node is skipped that had the change already. Only this reason lets a skipped canary count as a good one.
+# The reason for skipping a node that already has the change. Only this reason lets a skipped canary count as a good
+# one.
 UNCHANGED: Final = "unchanged"
 
 
 def silent_ms(*, timeout_ms: int, held: bool) -> int:
-    """Return after how long a command that has not ended asks for a step."""
+    """Return how long a command may stay unfinished before its workflow needs a step."""
     return SENT_WITHIN_MS if held else SENT_WITHIN_MS + timeout_ms + ANSWER_GRACE_MS
 
 
@@ -131,7 +132,7 @@ def _after_command(seen: Seen) -> Step:
         return End(WorkflowState.FAILED, "command-gone", "its command is not on record any more")
     if command.state is CommandState.SUCCEEDED:
         return End(WorkflowState.SUCCEEDED)
-    # A command expires before a node has taken it. One that was sent and came too late was not begun either.
+    # In both cases the command never started: it expired before the node accepted it, or it arrived too late.
     if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
         if seen.last_turn:
             return End(WorkflowState.FAILED, "not-taken", "the node did not take the command in any of its turns")

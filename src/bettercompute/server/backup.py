@@ -157,7 +157,7 @@ def _write_beside(folder: Path, files: Mapping[str, bytes]) -> Path:
 def _put_in_place(fresh: Path, folder: Path, *, now_ms: int) -> Path | None:
     """Move the new key folder into place.
 
-    Return the folder with the previous keys, which could not be created again.
+    Return the folder with the previous keys, which are irreplaceable.
     """
     replaced = None
     if _files(folder) == _files(fresh):

@@ -50,7 +50,7 @@ class HttpServer:
         """Serve the ASGI application `app` at once.
 
         `protocol` is the class for connections. The default is uvicorn's own. `websocket_bytes_max` is the largest
-        message of a WebSocket. None: the application has none.
+        message of a WebSocket. None: the application has no WebSockets.
         """
         self._listener = listener
         self._scheme = "http" if tls is None else "https"

@@ -50,7 +50,7 @@ ATTEMPTS_MAX = 3
 RETRY_S = 0.3
 # A gateway admits at most 50 joins per second. Others wait for a connection, within the deadline.
 CONNECTIONS_MAX = 32
-# Less than the 5 s after which the service closes an idle connection, so that a call seldom meets a closing one.
+# Less than the 5 s after which the service closes an idle connection, so that a call seldom hits a closing one.
 IDLE_S = 3.0
 
 assert ANSWER_S < DEADLINE_S < RELAY_S, "each caller waits longer than the process that it calls"
@@ -170,7 +170,7 @@ class RemoteServices:
         return await self._once(method, path, headers=headers, content=content)
 
     async def _once(self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None) -> _Answer:
-        client = await self._present_client()
+        client = await self._current_client()
         async with client.stream(method, path, headers=headers, content=content) as response:
             body = bytearray()
             async for piece in response.aiter_raw():
@@ -179,7 +179,7 @@ class RemoteServices:
                     raise httpx.DecodingError(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
             return _Answer(response.status_code, response.headers, bytes(body))
 
-    async def _present_client(self) -> httpx.AsyncClient:
+    async def _current_client(self) -> httpx.AsyncClient:
         """Return the HTTP client with the current certificate."""
         context = self._tls()
         if self._client is not None and self._client[0] is context:

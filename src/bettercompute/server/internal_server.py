@@ -116,11 +116,11 @@ def create_internal_app(
             except HTTPException:
                 raise
             except Bug:
-                return _fault(request)
+                return _internal_error(request)
             except BetterComputeError as error:
                 return _refusal(error)
             except Exception:  # noqa: BLE001 - logged, and reported to the gateway as an internal error
-                return _fault(request)
+                return _internal_error(request)
 
         return endpoint
 
@@ -175,6 +175,6 @@ def _refusal(error: BetterComputeError) -> Response:
     return Response(Refusal.of(error).model_dump_json(), status_code=status, media_type=REFUSAL_TYPE)
 
 
-def _fault(request: Request) -> Response:
+def _internal_error(request: Request) -> Response:
     _log.exception("call failed", path=request.url.path)
     return _refusal(refuse(Reason.BUG, "internal error; the log of the join service has the details"))

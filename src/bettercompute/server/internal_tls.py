@@ -41,7 +41,7 @@ class _Handshake(ssl.SSLObject):
 def listener_tls(
     load: Callable[[], ServerSecrets], build: Callable[[ServerSecrets], ssl.SSLContext] | None = None
 ) -> ssl.SSLContext:
-    """Return a listener's TLS context that follows `load`.
+    """Return a listener's TLS context, which picks up new certificates from `load`.
 
     Without `build`, clients need a certificate of its CA.
     """

@@ -15,7 +15,7 @@ from bettercompute.store.database import Database
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinParts:
-    """JoinService and what answers nodes, with their database pool, keys and settings."""
+    """JoinService and the other services for nodes, with their database pool, keys and settings."""
 
     database: Database
     keys: KeyRing

@@ -1,4 +1,4 @@
-"""The gateway's HTTP/1.1 listener, for nodes behind a proxy that opens TLS."""
+"""The gateway's HTTP/1.1 listener, for nodes behind a proxy that terminates TLS."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from bettercompute.server.internal_tls import ALPN, listener_tls
 from bettercompute.transport.calls import TlsIdentity
 from bettercompute.transport.tls import ServerSecrets, load_identity
 
-# Anybody may connect here. A node asks at once.
+# Anybody may connect here, so the timeout is short. A real node sends its request at once.
 REQUEST_S: Final = 10.0
 
 
 class NodeProtocol(H11Protocol):
-    """uvicorn's HTTP/1.1, which lets go of a client that does not finish its request."""
+    """uvicorn's HTTP/1.1 protocol, extended to disconnect a client that does not finish its request."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in its superclass
         """Start to wait for the request."""
@@ -35,7 +35,7 @@ class NodeProtocol(H11Protocol):
         self._waiting = self.loop.call_later(REQUEST_S, transport.abort)
 
     def handle_events(self) -> None:
-        """Take what has come, and stop waiting after an upgrade or a whole body."""
+        """Process received data, and cancel the timeout after an upgrade or a complete body."""
         super().handle_events()
         if self.transport.get_protocol() is not self or self.conn.their_state in (h11.DONE, h11.MUST_CLOSE):
             self._waiting.cancel()
@@ -79,7 +79,7 @@ def _tls(section: WebSocketSection, *, secrets: Callable[[], ServerSecrets]) -> 
 
     try:
         return listener_tls(public if section.certificate else secrets, _context)
-    except OSError as error:  # with ssl.SSLError
+    except OSError as error:  # includes ssl.SSLError
         where = f"{section.certificate} and {section.key}" if section.certificate else "the gateway's certificate"
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -89,7 +89,7 @@ def _tls(section: WebSocketSection, *, secrets: Callable[[], ServerSecrets]) -> 
 
 
 def _context(secrets: ServerSecrets) -> ssl.SSLContext:
-    """Return a web site's context. Many proxies know no TLS 1.3."""
+    """Return an ordinary web server's TLS context, because many proxies do not support TLS 1.3."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.num_tickets = 0

@@ -1,7 +1,7 @@
-"""The API's way to the gateway that holds a node's session: in memory, or over that gateway's internal listener.
+"""Connect the API to the gateway that holds a node's session: in memory, or over that gateway's internal listener.
 
-Each tunnel has its own connection there. So a reader that stands still holds up no other tunnel, and a cancelled call
-leaves nothing behind.
+Each tunnel has its own connection there. So a stalled reader blocks no other tunnel, and a cancelled call leaves
+nothing behind.
 """
 
 from __future__ import annotations

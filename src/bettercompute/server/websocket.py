@@ -1,5 +1,7 @@
-"""uvicorn's WebSockets with four changes: a head that is too large gets an answer, a client that sends before its
-answer is cut, a reader may pause, and the closing handshake waits for a client that still reads.
+"""uvicorn's WebSocket protocol, with four changes.
+
+Oversized headers get an error response. A client that sends data before the handshake response is disconnected. A
+client may pause reading. The closing handshake waits for a client that is still reading.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from bettercompute.transport.websocket import CONNECTION_LOST
 if TYPE_CHECKING:
     from uvicorn._types import ASGISendEvent
 
-# After so much silence, a client that has not taken the end is gone.
+# A client that has not answered the close frame counts as gone after this much silence.
 CLOSE_SILENCE_S: Final = 60.0
 
 
@@ -32,14 +34,15 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         self.app_state = {**self.app_state, CONNECTION_LOST: self._lost}
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the application, whether it receives or not."""
+        """Notify the application, even if it is not currently receiving."""
         super().connection_lost(exc)
         self._lost.set()
 
     def data_received(self, data: bytes) -> None:
-        """Take data, or answer a head that the library does not read: it would wait for ever."""
+        """Process data. Answer a request head that the library rejects, or the client would wait for ever."""
         if self.handshake_initiated and not self.handshake_complete:
-            # RFC 6455 has clients wait for the answer. The library would keep up to a whole message of anybody.
+            # RFC 6455 requires clients to wait for the response. Otherwise the library would buffer up to a whole
+            # message from an unauthenticated client.
             self.transport.abort()
             return
         super().data_received(data)
@@ -51,7 +54,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             self._await_close()
 
     async def send(self, message: ASGISendEvent) -> None:
-        """Send. An accepted client may stop reading for as long as its kernel answers, as `less` does."""
+        """Send a message. An accepted client may pause reading, as under `less`, while its TCP stack still responds."""
         await super().send(message)
         if message["type"] == "websocket.accept":
             _let_pause(self.transport)
@@ -61,13 +64,16 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             self._await_close()
 
     def on_task_complete(self, task: asyncio.Task[None]) -> None:
-        """Give a client that the application has left without a closing handshake a while to read the rest."""
+        """If the application returned without a closing handshake, give the client time to read the rest."""
         super().on_task_complete(task)
         if self.close_timer is None and not self.disconnected:
             self.loop.call_later(CLOSE_SILENCE_S, self.transport.abort)
 
     def _await_close(self) -> None:
-        """Wait for the client's close, which it sends when it has read everything, for as long as it shows life."""
+        """Wait for the client's close frame while the client is alive.
+
+        It sends that frame once it has read everything.
+        """
         assert self.close_timer is not None
         self.close_timer.cancel()
         self.close_timer = self.loop.call_later(CLOSE_SILENCE_S, self.transport.abort)
