@@ -29,7 +29,7 @@ PAYLOADS_SHOWN_MAX = 5
 
 
 def approve(
-    batch: Annotated[str | None, typer.Argument(help="The batch; without it those that wait are listed.")] = None,
+    batch: Annotated[str | None, typer.Argument(help="The batch. Default: list those awaiting approval.")] = None,
     key: KeyFile = None,
     refuse: Annotated[bool, typer.Option("--refuse", help="End the batch: none of it will run.")] = False,
     reason: Annotated[str, typer.Option(help="Why it is refused.")] = "",

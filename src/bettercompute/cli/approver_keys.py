@@ -17,7 +17,7 @@ KEY_VARIABLE = "BETTER_COMPUTE_APPROVER_KEY"
 OTHERS_MASK = 0o077
 
 KeyFile = Annotated[
-    Path | None, typer.Option("--key", help=f"Your key file, of `pki approvers keygen`. Default: {KEY_VARIABLE}.")
+    Path | None, typer.Option("--key", help=f"Your key file from `pki approvers keygen`. Default: {KEY_VARIABLE}.")
 ]
 
 

@@ -65,9 +65,9 @@ def propose(
         list[str] | None, typer.Option("--tier", help=f"What needs their approval: {', '.join(TIERS)}; repeat it.")
     ] = None,
     unbatched_per_hour: Annotated[
-        int, typer.Option(help="So many destructive commands an hour a node runs without approval.")
+        int, typer.Option(help="How many destructive commands an hour a node runs without approval.")
     ] = 0,
-    nobody: Annotated[bool, typer.Option("--nobody", help="Abolish approvals: an empty set.")] = False,
+    nobody: Annotated[bool, typer.Option("--nobody", help="Turn approvals off: an empty set.")] = False,
     why: Annotated[str, typer.Option(help="For the audit log.")] = "",
     api: Api = None,
     json: Json = False,

@@ -17,9 +17,9 @@ SHOWN = 50
 
 
 def audit(
-    actor: Annotated[str | None, typer.Option(help="Only acts of this API token.")] = None,
+    actor: Annotated[str | None, typer.Option(help="Only actions by this API token.")] = None,
     action: Annotated[str | None, typer.Option(help="Only this action, as node.lock.")] = None,
-    target: Annotated[str | None, typer.Option(help="Only acts on this target: a node, or KIND/NAME.")] = None,
+    target: Annotated[str | None, typer.Option(help="Only actions on this target: a node, or KIND/NAME.")] = None,
     limit: Annotated[
         int | None, typer.Option(min=1, help=f"How many, counted from the newest. Default: {SHOWN}; with --json all.")
     ] = None,

@@ -75,13 +75,13 @@ class Run:
     def add(self, made: dict[str, Any]) -> None:
         """Record new commands that are in progress."""
         self.waiting |= {command["id"]: command["node_id"] for command in made["commands"]}
-        self._made(made)
+        self._record_batch(made)
 
     def hold(self, made: dict[str, Any]) -> None:
         """Record new commands that wait for approval, and then for their step."""
         self.held |= {command["node_id"]: command["id"] for command in made["commands"]}
         self.approval = "waiting"
-        self._made(made)
+        self._record_batch(made)
 
     def drop_held(self, ended: dict[str, Any]) -> bool:
         """Drop a held command that was refused, cancelled or expired before its step. Return whether it was held."""
@@ -92,7 +92,7 @@ class Run:
         self.failed += 1
         return True
 
-    def _made(self, made: dict[str, Any]) -> None:
+    def _record_batch(self, made: dict[str, Any]) -> None:
         self.batch_id = made["batch_id"]
         self.needs_approval = made.get("approvals_required", 0) > 0
         self.away.update(made.get("without_session", ()))

@@ -314,7 +314,7 @@ def _parser() -> PlainParser:
 
     installing = _command(commands, "install-unit", install_unit, "have systemd run the daemon of this installation")
     installing.set_defaults(config=DEFAULT_CONFIG)
-    installing.add_argument("--user", action="store_true", help="as a service of your own, by `systemctl --user`")
+    installing.add_argument("--user", action="store_true", help="install a user service, for `systemctl --user`")
 
     journal = _group(commands, "journal", "what the node owes and must not do twice")
     checking = _command(journal, "check", journal_check, "read the whole journal; the daemon must be stopped")

@@ -48,7 +48,7 @@ class _Document(dict[str, Any]):
     """A JSON object in a response. Fields may be missing if it comes from another server or another release."""
 
     def __missing__(self, name: str) -> Any:
-        raise _lacks(name)
+        raise _missing_field(name)
 
 
 class ApiClient:
@@ -119,7 +119,7 @@ class ApiClient:
         while True:
             page = self.get(path, **{**query, "after": after, "limit": PAGE_ROWS})
             if not isinstance(page, _Document):
-                raise _lacks("items")
+                raise _missing_field("items")
             yield from page["items"]
             after = page.get("next")
             if after is None:
@@ -205,7 +205,7 @@ def _refuse(sentence: str) -> Refused:
     return Refused(sentence, status=Status.INVALID_ARGUMENT, reason=Reason.INVALID_CONFIG)
 
 
-def _lacks(name: str) -> Refused:
+def _missing_field(name: str) -> Refused:
     return _refuse(f"the answer has no {name!a}: the address is another server's, or its API is of another release")
 
 

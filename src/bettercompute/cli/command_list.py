@@ -28,13 +28,13 @@ _CLI = "bettercompute.cli"
 
 # In the order in which `--help` lists them.
 COMMANDS = {
-    "run": Late(f"{_CLI}.run:run", "Run a command on nodes and wait for every end."),
+    "run": Late(f"{_CLI}.run:run", "Run a command on nodes and wait for the results."),
     "script": Late(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),
-    "resume": Late(f"{_CLI}.run:resume", "Go on with a run that was paused or has halted."),
-    "rollouts": Late(f"{_CLI}.rollouts:app", "Changes that go over many nodes, a few at a time."),
+    "resume": Late(f"{_CLI}.run:resume", "Resume a run that was paused or has halted."),
+    "rollouts": Late(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
     "exec": Late(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
     "ssh": Late(f"{_CLI}.ssh:COMMAND", "Open SSH to a node, which needs no address.", light=True),
-    "forward": Late(f"{_CLI}.forward:COMMAND", "Reach ports of a node at this machine.", light=True),
+    "forward": Late(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
     "cp": Late(f"{_CLI}.copy:COMMAND", "Copy files to a node, or from one.", light=True),
     "logs": Late(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
     "events": Late(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),

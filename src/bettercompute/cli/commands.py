@@ -31,7 +31,7 @@ def list_commands(
     batch: Annotated[str | None, typer.Option(help="Only commands of this run.")] = None,
     selector: Annotated[str | None, typer.Option(help="Only commands of nodes with these labels.")] = None,
     limit: Annotated[int, typer.Option(help="How many, newest first.", min=1)] = 50,
-    all_commands: Annotated[bool, typer.Option("--all", help="All there are.")] = False,
+    all_commands: Annotated[bool, typer.Option("--all", help="List them all.")] = False,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,

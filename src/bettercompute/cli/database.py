@@ -119,7 +119,7 @@ def backup(
 def restore(
     file: Annotated[Path, typer.Argument(help="A file made by `db backup`.")],
     config: ConfigFile = None,
-    replace: Annotated[bool, typer.Option("--replace", help="Replace the database and keys that are there.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Replace the existing database and keys.")] = False,
     json: Json = False,
 ) -> None:
     """Bring a backup into the configured database and key folder. The control plane must be stopped."""

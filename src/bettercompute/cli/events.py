@@ -20,9 +20,7 @@ SHOWN_BEFORE = 10
 
 
 def events(
-    follow: Annotated[
-        bool, typer.Option("--follow", help="Go on with what happens from now on, until Ctrl-C.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="Keep printing new events until Ctrl-C.")] = False,
     node: Annotated[str | None, typer.Option(help="Only events of this node.")] = None,
     since: Annotated[
         str | None,

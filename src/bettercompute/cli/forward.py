@@ -59,7 +59,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--listen",
         metavar="ADDRESS",
         default=LOOPBACK,
-        help=f"Where others may connect: 0.0.0.0 lets everybody in who reaches this machine. Default: {LOOPBACK}.",
+        help=f"The address to listen on: 0.0.0.0 admits anyone who can reach this machine. Default: {LOOPBACK}.",
     )
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
 
@@ -165,7 +165,7 @@ async def _to_local(tunnel: Tunnel, writer: asyncio.StreamWriter) -> Closed:
 
 COMMAND = LightCommand(
     name="forward",
-    description="Reach ports of a node at this machine.",
+    description="Forward local ports to a node.",
     arguments=(
         Argument("NODE", "The node's id."),
         Argument("PORT", "5432, 8080:80 (here 8080), or 8080:10.0.0.5:80 for what the node reaches.", several=True),

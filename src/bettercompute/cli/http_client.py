@@ -82,7 +82,7 @@ class HttpClient:
         headers: Mapping[str, str] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP."""
-        query = "?" + urlencode(_written(params), doseq=True) if params else ""
+        query = "?" + urlencode(_query_pairs(params), doseq=True) if params else ""
         target = self.route.before_path + self.folder + path + query
         sent = {**self.headers, **self.route.headers, **(headers or {})}
         body: bytes | io.BytesIO | None = None
@@ -125,7 +125,7 @@ class HttpClient:
         return RoutedConnection(self.route, timeout_s=self._timeout_s)
 
 
-def _written(params: Mapping[str, object]) -> list[tuple[str, object]]:
+def _query_pairs(params: Mapping[str, object]) -> list[tuple[str, object]]:
     return [
         (name, str(one).lower() if isinstance(one, bool) else one)
         for name, value in params.items()

@@ -23,7 +23,7 @@ def install_units(
     role: Annotated[
         list[str] | None, typer.Option("--role", help="A unit of its own for api, gateway or worker; may be repeated.")
     ] = None,
-    user: Annotated[bool, typer.Option("--user", help="A service of your own, by `systemctl --user`.")] = False,
+    user: Annotated[bool, typer.Option("--user", help="Install a user service, for `systemctl --user`.")] = False,
 ) -> None:
     """Write systemd units for this installation, and the files they need. An existing configuration is kept."""
     if unknown := sorted(set(role or ()) - set(ROLES)):

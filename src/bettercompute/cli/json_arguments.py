@@ -15,7 +15,7 @@ def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False) -
     try:
         value = files.parse_json(_content(text, limit_bytes=limit_bytes))
     except OSError as error:
-        output.fail(f"{name}: {text[1:]} cannot be read: {_why(error, text[1:])}", code=output.EXIT_USAGE)
+        output.fail(f"{name}: {text[1:]} cannot be read: {_describe_error(error, text[1:])}", code=output.EXIT_USAGE)
     except ValueError as error:
         where = f"{text[1:]}: " if text.startswith("@") else ""
         output.fail(f"{name}: {where}{error}: write a JSON object, or @FILE{_named_file(text)}", code=output.EXIT_USAGE)
@@ -35,7 +35,7 @@ def _content(text: str, *, limit_bytes: int) -> str:
     return text
 
 
-def _why(error: OSError, name: str) -> str:
+def _describe_error(error: OSError, name: str) -> str:
     if isinstance(error, FileNotFoundError):
         return files.missing(Path(name))
     return error.strerror or str(error)

@@ -67,7 +67,9 @@ class LiveOutput:
             self._followed.setdefault(command_id, _Followed(node_id))
         path = path_of("batches", batch_id, "output")
         while waiting:
-            asked = [f"{command_id}:{self._followed[command_id].next_offset}" for command_id in self._asked(waiting)]
+            asked = [
+                f"{command_id}:{self._followed[command_id].next_offset}" for command_id in self._ids_to_poll(waiting)
+            ]
             try:
                 answer = self._client.get(path, command=asked)
             except Unavailable:
@@ -83,7 +85,7 @@ class LiveOutput:
         if followed is not None:
             self._print(followed, followed.lines(b"", final=True))
 
-    def _asked(self, waiting: Mapping[str, str]) -> list[str]:
+    def _ids_to_poll(self, waiting: Mapping[str, str]) -> list[str]:
         return [command_id for command_id in self._followed if command_id in waiting][:FOLLOWED_MAX]
 
     def _show_one(self, followed: _Followed, item: dict[str, Any]) -> None:

@@ -48,13 +48,13 @@ def logs(
     until: Annotated[str | None, typer.Option(help="Only what was logged before: as --since.")] = None,
     grep: Annotated[str, typer.Option(metavar="TEXT", help="Only lines that contain this text.")] = "",
     lines: Annotated[
-        int | None, typer.Option("--lines", "-n", help="Only so many, the last ones. Default: the last 64 KiB.", min=1)
+        int | None, typer.Option("--lines", "-n", help="Only the last N lines. Default: the last 64 KiB.", min=1)
     ] = None,
     file: Annotated[
         list[str] | None,
         typer.Option("--file", metavar="PATH", help="This file instead, below a folder that the node allows."),
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what is logged, until Ctrl-C.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")] = False,
     api: Api = None,
 ) -> None:
     """Print what a node has logged: its journal, or files."""

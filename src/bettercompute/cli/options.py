@@ -25,11 +25,11 @@ AllNodes = Annotated[bool, typer.Option("--all", help="Every node of the fleet."
 Timeout = Annotated[str | None, typer.Option("--timeout", help="How long it may run on the node. Default: the kind's.")]
 NotBefore = Annotated[
     str | None,
-    typer.Option("--not-before", help="Send it no sooner than so long from now, e.g. 8h; less than --not-after."),
+    typer.Option("--not-before", help="Send it no sooner than this from now, e.g. 8h; less than --not-after."),
 ]
 MaxConcurrency = Annotated[
     str | None,
-    typer.Option("--max-concurrency", metavar="N|P%", help="At most so many nodes at once. Default: all."),
+    typer.Option("--max-concurrency", metavar="N|P%", help="At most this many nodes at once. Default: all."),
 ]
 MaxFailures = Annotated[
     str | None,
@@ -38,16 +38,16 @@ MaxFailures = Annotated[
 Canary = Annotated[
     str | None,
     typer.Option(
-        "--canary", metavar="N|P%|LABELS", help="These nodes go first. If one fails, the others are not asked."
+        "--canary", metavar="N|P%|LABELS", help="These nodes go first. If one fails, the others do not start."
     ),
 ]
-Soak = Annotated[str | None, typer.Option("--soak", help="Let the others follow so long after the canaries, e.g. 30m.")]
+Soak = Annotated[str | None, typer.Option("--soak", help="Wait this long after the canaries, e.g. 30m.")]
 Window = Annotated[
     str | None,
-    typer.Option("--window", metavar="HOURS", help="Ask nodes only then: 'Mon-Fri 22:00-05:00 Europe/Berlin'."),
+    typer.Option("--window", metavar="HOURS", help="Start nodes only during 'Mon-Fri 22:00-05:00 Europe/Berlin'."),
 ]
 Detach = Annotated[bool, typer.Option("--detach", help="Print the ids and do not wait.")]
 Unbatched = Annotated[
-    bool, typer.Option("--unbatched", help="Destructive: use one of the few an hour that need no approval.")
+    bool, typer.Option("--unbatched", help="Destructive: use the hourly allowance that needs no approval.")
 ]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="List the nodes and run nothing.")]

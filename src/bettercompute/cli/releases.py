@@ -34,8 +34,8 @@ def keygen(
 
 @app.command()
 def add(
-    archive: Annotated[Path, typer.Argument(help="bcd-VERSION-linux-ARCH.tar.gz, of packaging/build-release.")],
-    key: Annotated[Path, typer.Option(help="The private key, of `releases keygen`. It is not sent.")],
+    archive: Annotated[Path, typer.Argument(help="bcd-VERSION-linux-ARCH.tar.gz from packaging/build-release.")],
+    key: Annotated[Path, typer.Option(help="The private key from `releases keygen`. It is not sent.")],
     api: Api = None,
     json: Json = False,
 ) -> None:

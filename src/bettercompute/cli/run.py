@@ -143,7 +143,7 @@ def run(
     }
     begun = begin(body, wanted, api=api)
     if begun is not None:
-        _lead(begun, json=json)
+        _drive(begun, json=json)
 
 
 def request_body(wanted: RunOptions) -> dict[str, Any]:
@@ -185,14 +185,16 @@ def begin(body: dict[str, Any], wanted: RunOptions, *, api: str | None, says_who
         # A run that needs approval needs no prompt: approvers review it before anything is sent.
         if preview.get("destructive") and not preview["approvals_required"]:
             nodes = [item["node_id"] for item in preview["nodes"]]
-            confirmation.confirm_nodes(f"{preview['kind']} interrupts {len(nodes)} nodes: {_some(nodes)}", len(nodes))
+            confirmation.confirm_nodes(
+                f"{preview['kind']} interrupts {len(nodes)} nodes: {_name_list(nodes)}", len(nodes)
+            )
             # Run on the nodes that were shown, even if more match by now.
             body = _without(body, "all", "selector") | {"nodes": nodes}
     if body.get("not_before_ms"):
         output.note(_later_sentence(body["not_before_ms"]))
     if wanted.is_rollout:
         rollout = output.run(lambda: _unless_too_old(lambda: begin_rollout(client, body, wanted)))
-        return _lead_from_here(client, body, wanted) if rollout is None else _begun(client, rollout, wanted)
+        return _begin_client_driven(client, body, wanted) if rollout is None else _begun(client, rollout, wanted)
     made = output.run(lambda: selector_hints.post(client, "/v1/commands", body))
     state = Run(kind=body["kind"])
     state.add(made)
@@ -246,7 +248,7 @@ def _begun(client: ApiClient, rollout: dict[str, Any], wanted: RunOptions) -> Be
     return None
 
 
-def _lead_from_here(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -> Begun:
+def _begin_client_driven(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -> Begun:
     """Start a rolling run that the CLI drives itself."""
     if wanted.detach or wanted.max_concurrency is None or (wanted.canary, wanted.soak, wanted.window) != (None,) * 3:
         output.fail(
@@ -280,7 +282,7 @@ def _without(body: dict[str, Any], *names: str) -> dict[str, Any]:
 
 def resume(
     batch: Annotated[str, typer.Argument(help="The rollout, or the batch of a run that an older command line led.")],
-    max_concurrency: Annotated[str, typer.Option(metavar="N|P%", help="At most so many nodes at once.")],
+    max_concurrency: Annotated[str, typer.Option(metavar="N|P%", help="At most this many nodes at once.")],
     max_failures: Annotated[
         str, typer.Option(metavar="N|P%", help="Halt when more nodes than this fail from now on.")
     ] = "0",
@@ -303,10 +305,10 @@ def resume(
         at_once=max(1, share_of(max_concurrency, len(commands), option="--max-concurrency")),
         failures_max=share_of(max_failures, len(commands), option="--max-failures"),
     )
-    _lead(Begun(client=client, body={}, state=state, rolling=rolling), json=json)
+    _drive(Begun(client=client, body={}, state=state, rolling=rolling), json=json)
 
 
-def _lead(begun: Begun, *, json: bool) -> None:
+def _drive(begun: Begun, *, json: bool) -> None:
     """Drive a run until it finishes or stops, and print the outcome."""
     client, state = begun.client, begun.state
     if begun.rollout is not None:
@@ -358,7 +360,7 @@ def print_not_asked(client: ApiClient, state: Run) -> None:
     if state.not_asked:
         output.note(
             f"{state.failed} failed and {len(state.waiting)} did not answer; "
-            f"{output.counted(len(state.not_asked), 'node')} not asked: {_some(state.not_asked)}"
+            f"{output.counted(len(state.not_asked), 'node')} not asked: {_name_list(state.not_asked)}"
         )
         rest = stop_rest(client, state)
         if rest:
@@ -426,7 +428,7 @@ def proceed(
             on_silence()
 
 
-def _some(node_ids: Sequence[str]) -> str:
+def _name_list(node_ids: Sequence[str]) -> str:
     more = f" and {len(node_ids) - NAMED_MAX} more" if len(node_ids) > NAMED_MAX else ""
     return ", ".join(node_ids[:NAMED_MAX]) + more
 
@@ -435,7 +437,8 @@ def _waiting_sentence(made: dict[str, Any], *, not_after: str, detach: bool) -> 
     """Say which nodes are away, how long their commands wait, and how to stop that."""
     stop = "" if detach else "Ctrl-C stops waiting here; "
     return (
-        f"not connected: {_some(made['without_session'])}. Their commands wait for up to {not_after} (--not-after).\n"
+        f"not connected: "
+        f"{_name_list(made['without_session'])}. Their commands wait for up to {not_after} (--not-after).\n"
         f"{stop}`better-compute commands cancel ID` ends a command, and this lists them:\n"
         f"better-compute commands list --batch {made['batch_id']}"
     )

@@ -91,7 +91,7 @@ def script(
     not_before: options.NotBefore = None,
     not_after: Annotated[
         str | None,
-        typer.Option(help="Wait so long for nodes that are away, at most 7d. Default: they are left out after 10s."),
+        typer.Option(help="Wait this long for offline nodes, at most 7d. Default: they are left out after 10s."),
     ] = None,
     max_concurrency: options.MaxConcurrency = None,
     max_failures: options.MaxFailures = None,
@@ -318,7 +318,7 @@ class _Following:
         if not unacked:
             return
         connected = [one for one, how in unacked.items() if how == "pending" and state.waiting[one] not in state.away]
-        reasons = {command_id: self._why(command_id) for command_id in connected[:EXPLAINED_MAX]}
+        reasons = {command_id: self._pending_reason(command_id) for command_id in connected[:EXPLAINED_MAX]}
         path = path_of("batches", batch_id, "cancel")
         answer = self._client.post(path, {"reason": "its node did not begin in time", "only_unacked": True})
         for command_id in [*answer["cancelled"], *answer["requested"]]:
@@ -329,7 +329,7 @@ class _Following:
                 self._left_out[command_id] = reasons.get(command_id, without_reason)
                 state.failed += 1
 
-    def _why(self, command_id: str) -> str:
+    def _pending_reason(self, command_id: str) -> str:
         try:
             reasons = self._client.get(path_of("commands", command_id, "why"))["reasons"]
         except BetterComputeError:

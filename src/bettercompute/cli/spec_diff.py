@@ -36,7 +36,7 @@ def _compare(path: str, before: object, after: object) -> list[SpecChange]:
         return []
     if isinstance(before, Mapping) and isinstance(after, Mapping):
         names = sorted({*before, *after})
-        return _each(
+        return _compare_pairs(
             [
                 (f"{path}.{name}" if path else name, before.get(name, _ABSENT), after.get(name, _ABSENT))
                 for name in names
@@ -44,11 +44,11 @@ def _compare(path: str, before: object, after: object) -> list[SpecChange]:
         )
     if isinstance(before, list) and isinstance(after, list):
         places = range(max(len(before), len(after)))
-        return _each([(f"{path}[{at}]", _entry(before, at), _entry(after, at)) for at in places])
+        return _compare_pairs([(f"{path}[{at}]", _entry(before, at), _entry(after, at)) for at in places])
     return [SpecChange(path, before, after)]
 
 
-def _each(pairs: Sequence[tuple[str, object, object]]) -> list[SpecChange]:
+def _compare_pairs(pairs: Sequence[tuple[str, object, object]]) -> list[SpecChange]:
     return [change for path, before, after in pairs for change in _compare(path, before, after)]
 
 

@@ -24,7 +24,7 @@ def list_tunnels(
     node: Annotated[str | None, typer.Option(help="Only tunnels into this node.")] = None,
     open_only: Annotated[bool, typer.Option("--open", help="Only those that have not ended.")] = False,
     limit: Annotated[int, typer.Option(help="How many, newest first.", min=1)] = 50,
-    all_tunnels: Annotated[bool, typer.Option("--all", help="All there are.")] = False,
+    all_tunnels: Annotated[bool, typer.Option("--all", help="List them all.")] = False,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
@@ -57,7 +57,7 @@ def list_tunnels(
                 item["state"],
                 item["started_at"],
                 "yes" if item["root"] else "",
-                _what(item),
+                _describe_request(item),
                 output.cell(item["why"]),
                 _end(item),
             )
@@ -82,7 +82,7 @@ def show(tunnel_id: str, api: Api = None, json: Json = False) -> None:
             "node": tunnel["node_id"],
             "by": tunnel["opened_by"],
             "why": tunnel["why"],
-            "what": _what(tunnel),
+            "what": _describe_request(tunnel),
             "user": "root" if tunnel["root"] else None,
             "directory": tunnel["request"].get("directory"),
             "variables": " ".join(tunnel["request"].get("environment", ())),
@@ -112,7 +112,7 @@ def end(
         output.console.print(f"{tunnel['tunnel_id']}: {done}", markup=False)
 
 
-def _what(tunnel: Mapping[str, Any]) -> str:
+def _describe_request(tunnel: Mapping[str, Any]) -> str:
     """Return what runs in a tunnel, formatted as a command line."""
     request = tunnel["request"]
     if tunnel["op"] == "exec":

@@ -74,7 +74,7 @@ def sentence(error: Any) -> str:
         return _clause(error)
     path, command = error.ctx.command_path, error.ctx.command
     if hasattr(error, "possibilities"):
-        return f"{path} has no option {error.option_name}: {_meant(error.option_name, command, path)}"
+        return f"{path} has no option {error.option_name}: {_suggest_option(error.option_name, command, path)}"
     if hasattr(error, "param_type"):  # only MissingParameter has it
         return f"{path}: {_missing(error, path)}"
     extra = _EXTRA.search(error.format_message())
@@ -96,7 +96,7 @@ def _clause(error: Any) -> str:
     return message[:1].lower() + message[1:]
 
 
-def _meant(option: str, command: Any, path: str) -> str:
+def _suggest_option(option: str, command: Any, path: str) -> str:
     options = [name for param in command.params for name in (*param.opts, *param.secondary_opts) if name[:1] == "-"]
     near = spelling.nearest(option, [*options, "--help"])
     if isinstance(command, ProgramCommand) and not (near and option.startswith("--")):

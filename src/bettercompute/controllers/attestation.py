@@ -139,7 +139,9 @@ class AttestationController:
                 continue
             self._verdicts.labels("command-update", found.attestation.value).inc()
             if is_suspicious(found.attestation, state=item.state):
-                findings.append((item.node_id, {"commandId": item.command_id, "kind": item.kind, **_why(found)}))
+                findings.append(
+                    (item.node_id, {"commandId": item.command_id, "kind": item.kind, **_verdict_fields(found)})
+                )
         await self._publish(telemetry.EVENT_RESULT_NOT_ATTESTED, findings)
 
     async def _judge_reports(self, due: list[DueReport]) -> None:
@@ -156,7 +158,7 @@ class AttestationController:
             self._verdicts.labels("attested-report", item.judged.attestation.value).inc()
             # Publish this only once for each node, because every report of an older daemon is unsigned.
             if item.judged.attestation is Attestation.FORGED and item.due.attestation != Attestation.FORGED:
-                findings.append((item.due.node_id, _why(item.judged)))
+                findings.append((item.due.node_id, _verdict_fields(item.judged)))
         await self._publish(telemetry.EVENT_REPORT_NOT_ATTESTED, findings)
 
     async def _publish(self, event_type: str, findings: Iterable[tuple[str, dict[str, Any]]]) -> None:
@@ -275,5 +277,5 @@ def judge_report(due: DueReport) -> JudgedReport:
     return JudgedReport(due=due, judged=judged, body=body, at_ms=at_ms)
 
 
-def _why(found: Judged) -> dict[str, Any]:
+def _verdict_fields(found: Judged) -> dict[str, Any]:
     return {"attestation": found.attestation.value, "reason": found.reason}

@@ -78,7 +78,7 @@ class NodeSpecController:
         """
         page = await specs.overtaken(self._database, after=self._after, page_size=BATCH)
         for node_id in page:
-            await self._database.retrying(partial(self._look, node_id=node_id))
+            await self._database.retrying(partial(self._reconcile_node, node_id=node_id))
         full = len(page) == BATCH
         self._after = page[-1] if full else ""
         if self._signing is None:
@@ -124,7 +124,7 @@ class NodeSpecController:
         if locked is not None and locked.body is not None:
             await self._publish(transaction, locked, node_id=node_id, why=why)
 
-    async def _look(self, transaction: Transaction, *, node_id: str) -> None:
+    async def _reconcile_node(self, transaction: Transaction, *, node_id: str) -> None:
         locked = await specs.lock(transaction, node_id=node_id)
         planned = None if locked is None else decide(locked.generations)
         if locked is None or locked.body is None or planned is None:

@@ -54,10 +54,10 @@ def parse_window(text: str) -> Window:
     """Parse a window. Refuses with BAD_REQUEST if it is invalid or never opens."""
     found = _FORM.fullmatch(text.strip())
     if found is None:
-        raise _wrong(text, f"write days, hours and a time zone, as in {_EXAMPLE}")
+        raise _invalid_window(text, f"write days, hours and a time zone, as in {_EXAMPLE}")
     start, end = (_minutes(found[name], text) for name in ("start", "end"))
     if start in (end, DAY_MINUTES):
-        raise _wrong(text, "it never opens; a whole day is 00:00-24:00")
+        raise _invalid_window(text, "it never opens; a whole day is 00:00-24:00")
     return Window(days=_days(found["days"], text), start=start, end=end, zone=_zone(found["zone"] or "UTC", text))
 
 
@@ -138,7 +138,7 @@ def _minutes(clock: str, text: str) -> int:
     hours, minutes = map(int, clock.split(":"))
     found = hours * 60 + minutes
     if minutes >= 60 or found > DAY_MINUTES:
-        raise _wrong(text, f"{clock} is no time of a day: write 00:00 to 24:00")
+        raise _invalid_window(text, f"{clock} is no time of a day: write 00:00 to 24:00")
     return found
 
 
@@ -158,13 +158,13 @@ def _day(name: str, text: str) -> int:
     for number, whole in enumerate(full):
         if len(name) >= 3 and whole.startswith(name.lower()):
             return number
-    raise _wrong(text, f"{shown(name)} is no day: write {', '.join(day.capitalize() for day in DAYS)}")
+    raise _invalid_window(text, f"{shown(name)} is no day: write {', '.join(day.capitalize() for day in DAYS)}")
 
 
 def _zone(name: str, text: str) -> str:
     found = _zones().get(name.lower())
     if found is None:
-        raise _wrong(text, f"{shown(name)} is no time zone: write one as Europe/Berlin, or UTC")
+        raise _invalid_window(text, f"{shown(name)} is no time zone: write one as Europe/Berlin, or UTC")
     return found
 
 
@@ -173,5 +173,5 @@ def _zones() -> dict[str, str]:
     return {name.lower(): name for name in (*available_timezones(), "UTC")}
 
 
-def _wrong(text: str, why: str) -> Refused:
+def _invalid_window(text: str, why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"window {shown(text)}: {why}")

@@ -87,7 +87,7 @@ class RemoteServices:
         self._world = world
         self._client: tuple[ssl.SSLContext, httpx.AsyncClient] | None = None
         self._replaced: httpx.AsyncClient | None = None
-        self._away = ""
+        self._outage_reason = ""
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
         """Forward a join. `source` is the node's address."""
@@ -115,7 +115,7 @@ class RemoteServices:
             return None
         version = answer.headers.get(TRUST_VERSION_HEADER, "")
         if not (version.isascii() and version.isdigit()):
-            raise self._gone(f"a trust bundle without a version ({version[:20]!a})")
+            raise self._mark_unreachable(f"a trust bundle without a version ({version[:20]!a})")
         self._reached()
         return int(version), answer.body
 
@@ -130,11 +130,11 @@ class RemoteServices:
         headers = {"content-type": MESSAGE_TYPE, **headers}
         answer = await self._ask("POST", path, headers=headers, content=content, deadline_s=DEADLINE_S)
         if answer is None:
-            raise self._gone("an empty answer")
+            raise self._mark_unreachable("an empty answer")
         try:
             response = decode_message(cls, answer.body, limit=ANSWER_BYTES_MAX)
         except ProtocolError as error:
-            raise self._gone(error.message) from error
+            raise self._mark_unreachable(error.message) from error
         self._reached()
         return response
 
@@ -144,32 +144,36 @@ class RemoteServices:
         """Return the answer, or None for an empty one. Raises the service's refusal, or Unavailable."""
         try:
             async with asyncio.timeout(deadline_s):
-                answer = await self._tried(method, path, headers=headers, content=content)
+                answer = await self._request_with_retries(method, path, headers=headers, content=content)
         except TimeoutError as error:
-            raise self._gone(f"no answer within {deadline_s:g} s") from error
+            raise self._mark_unreachable(f"no answer within {deadline_s:g} s") from error
         except httpx.HTTPError as error:
-            raise self._gone(_explain(error)) from error
+            raise self._mark_unreachable(_explain(error)) from error
         refusal = _refusal(answer)
         expected = answer.status == httpx.codes.OK and answer.media_type == MESSAGE_TYPE
         if refusal is None and not expected and answer.status != httpx.codes.NO_CONTENT:
             text = answer.body[:300].decode("utf-8", "replace")
-            raise self._gone(f"HTTP {answer.status}, which is not an answer of the join service: {text!a}")
+            raise self._mark_unreachable(f"HTTP {answer.status}, which is not an answer of the join service: {text!a}")
         if refusal is not None:
             self._reached()
             raise refusal.as_error()
         return answer if expected else None
 
-    async def _tried(self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None) -> _Answer:
+    async def _request_with_retries(
+        self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
+    ) -> _Answer:
         for attempt in range(1, ATTEMPTS_MAX):
             try:
-                return await self._once(method, path, headers=headers, content=content)
+                return await self._request_once(method, path, headers=headers, content=content)
             except _LOST as error:
                 if _certificate_error(error) is not None:
                     raise
                 await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S) * attempt)
-        return await self._once(method, path, headers=headers, content=content)
+        return await self._request_once(method, path, headers=headers, content=content)
 
-    async def _once(self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None) -> _Answer:
+    async def _request_once(
+        self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
+    ) -> _Answer:
         client = await self._current_client()
         async with client.stream(method, path, headers=headers, content=content) as response:
             body = bytearray()
@@ -202,14 +206,14 @@ class RemoteServices:
         return client
 
     def _reached(self) -> None:
-        if self._away:
+        if self._outage_reason:
             _log.info("join service is back", url=self._url)
-            self._away = ""
+            self._outage_reason = ""
 
-    def _gone(self, why: str) -> Unavailable:
+    def _mark_unreachable(self, why: str) -> Unavailable:
         """Log why the service is unreachable, once for each reason, and return the error for the node."""
-        if self._away != why:
-            self._away = why
+        if self._outage_reason != why:
+            self._outage_reason = why
             _log.error("join service cannot be reached", url=self._url, why=why)
         return Unavailable("this gateway cannot reach the join service now: try again", reason=Reason.UNAVAILABLE)
 

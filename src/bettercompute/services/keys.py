@@ -139,7 +139,7 @@ class ServiceKeys:
                 for held in self.join_signing_keys:
                     if certificates.spki_sha256(held.public_key()) == key.key_sha256:
                         return held
-                raise _lacking(Purpose.JOIN_SIGNING, key.key_sha256)
+                raise _missing_key(Purpose.JOIN_SIGNING, key.key_sha256)
         return self.join_signing
 
 
@@ -259,11 +259,11 @@ def _slots(folder: KeyFolder, name: str, ending: str) -> list[str]:
 def _held(trusted: Sequence[TrustedKey], *, by: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:
     """Return the trusted keys that this process has, in order. The key in use must be among them."""
     if trusted and not by(trusted[0]):
-        raise _lacking(trusted[0].purpose, trusted[0].key_sha256)
+        raise _missing_key(trusted[0].purpose, trusted[0].key_sha256)
     return tuple(key for key in trusted if by(key))
 
 
-def _lacking(purpose: Purpose, key_sha256: str) -> Unavailable:
+def _missing_key(purpose: Purpose, key_sha256: str) -> Unavailable:
     return Unavailable(
         f"this process's key folder lacks the {purpose} that is in use ({key_sha256[:16]}): while keys are rotated, "
         "copy the files of the folder in which the rotation was prepared; else these keys are another installation's, "

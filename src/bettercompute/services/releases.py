@@ -94,7 +94,7 @@ async def of_version(queries: Queries, version: str) -> dict[str, StoredRelease]
     found = {release.platform: release for release in present if release.version == version}
     if not found:
         others = list(dict.fromkeys(release.version for release in present))
-        only = f", only {_some(others)}" if others else ""
+        only = f", only {_abbreviated_list(others)}" if others else ""
         raise refuse(
             Reason.NOT_FOUND, f"there is no release {shown(version)}{only}: `better-compute releases add` adds one"
         )
@@ -121,7 +121,7 @@ async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[
         names = [node_id for node_id, platform in platforms.items() if platform == lacking]
         raise refuse(
             Reason.NOT_FOUND,
-            f"{version} has no release for {shown(lacking)}, the platform of {_some(names)}: add one with "
+            f"{version} has no release for {shown(lacking)}, the platform of {_abbreviated_list(names)}: add one with "
             "`better-compute releases add`, or leave these nodes out",
         )
 
@@ -143,6 +143,6 @@ def payload_of(release: StoredRelease) -> dict[str, Any]:
     }
 
 
-def _some(names: Sequence[str]) -> str:
+def _abbreviated_list(names: Sequence[str]) -> str:
     more = len(names) - NAMED_MAX
     return ", ".join(names[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -85,7 +85,7 @@ class TpmClaim:
             self.request,
             sealed_to=self.sealed_to,
             now_ms=now_ms,
-            about=_about(self.endorsement_key, self.attestation_key),
+            about=_key_digests(self.endorsement_key, self.attestation_key),
         )
         head, secret = join_challenge.split(made)
         credential, encrypted_seed = tpm.make_credential(
@@ -123,7 +123,7 @@ class TpmAttestor:
         answered = None
         if request.challenge_answer:
             answered = self.challenges.read(
-                request.challenge_answer, csr, about=_about(endorsement_key, attestation_key)
+                request.challenge_answer, csr, about=_key_digests(endorsement_key, attestation_key)
             )
         return TpmClaim(
             endorsement_key=endorsement_key,
@@ -137,5 +137,5 @@ class TpmAttestor:
         )
 
 
-def _about(endorsement_key: rsa.RSAPublicKey, attestation_key: PublicArea) -> bytes:
+def _key_digests(endorsement_key: rsa.RSAPublicKey, attestation_key: PublicArea) -> bytes:
     return bytes.fromhex(tpm.endorsement_sha256(endorsement_key)) + attestation_key.sha256
