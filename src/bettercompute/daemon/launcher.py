@@ -151,7 +151,9 @@ def read_switch(folder: Path) -> Switch | None:
     try:
         content = json.loads((folder / SWITCH_FILE).read_bytes())
         trial = content.get("trial")
-        return _made(Switch, {**content, "trial": None if trial is None else _made(Trial, trial)})
+        return _from_known_fields(
+            Switch, {**content, "trial": None if trial is None else _from_known_fields(Trial, trial)}
+        )
     except (OSError, ValueError, TypeError, AttributeError):
         return None
 
@@ -186,7 +188,7 @@ def _handed_over() -> Launch | None:
         content = json.loads(environment().get(_VARIABLE, "null"))
         if content is None or content["pid"] != os.getpid():  # a child process merely inherited it
             return None
-        return _made(Launch, {**content, "command": tuple(content["command"])})
+        return _from_known_fields(Launch, {**content, "command": tuple(content["command"])})
     except (ValueError, TypeError, KeyError):
         return None
 
@@ -220,6 +222,6 @@ def _installed_build() -> str:
     return f"{bettercompute.__version__} {changed_ns}"
 
 
-def _made(cls: type[T], content: Mapping[str, Any]) -> T:
+def _from_known_fields(cls: type[T], content: Mapping[str, Any]) -> T:
     """Return a record from its known fields. A newer version may have written more."""
     return cls(**{field.name: content[field.name] for field in fields(cls) if field.name in content})  # type: ignore[arg-type]  # a dataclass

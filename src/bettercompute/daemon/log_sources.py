@@ -61,7 +61,7 @@ class Packing:
     stopped: bool = False
     """Set by another thread to stop the reading."""
     _sink: BinaryIO = field(init=False)
-    _unended: bool = False
+    _missing_newline: bool = False
     """Whether the last line had no newline."""
 
     def __post_init__(self) -> None:
@@ -77,7 +77,7 @@ class Packing:
             if len(line) == LINE_MAX_BYTES and not line.endswith(b"\n"):
                 self._add_long(source, line)
             elif self.contains in line:
-                self._take(len(line), (line,))
+                self._write_line(len(line), (line,))
 
     def _add_long(self, source: BinaryIO, piece: bytes) -> None:
         """Take a line that is too long for memory: look for the text up to its end, then read it again."""
@@ -96,10 +96,10 @@ class Packing:
         if found:
             source.seek(start)
             left = range(size, 0, -LINE_MAX_BYTES)
-            self._take(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in left))
+            self._write_line(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in left))
 
-    def _take(self, size: int, pieces: Iterable[bytes]) -> None:
-        between = b"\n" if self._unended else b""
+    def _write_line(self, size: int, pieces: Iterable[bytes]) -> None:
+        between = b"\n" if self._missing_newline else b""
         if self.read_bytes + len(between) + size > self.limit_bytes:
             self.truncated = True
             return
@@ -107,7 +107,7 @@ class Packing:
         piece = b""
         for piece in pieces:
             self._sink.write(piece)
-        self._unended = not piece.endswith(b"\n")
+        self._missing_newline = not piece.endswith(b"\n")
         self.read_bytes += len(between) + size
         self.lines += 1
 

@@ -21,7 +21,7 @@ from bettercompute.errors import BetterComputeError, Refused, Unavailable
 _FAILED_PRECONDITION = 9
 
 # Errors that waiting does not cure.
-_FOR_A_PERSON = frozenset({errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENAMETOOLONG})
+_PERMANENT_ERRNOS = frozenset({errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENAMETOOLONG})
 
 # File systems on which fsync or file locks are not reliable.
 NETWORK_FILE_SYSTEMS = frozenset(
@@ -126,7 +126,7 @@ class FolderLock:
 
 def _unwritable(folder: Path, error: OSError) -> BetterComputeError:
     said = f"state_dir {folder} cannot be used: {os.strerror(error.errno or 0)}"
-    if error.errno in _FOR_A_PERSON:
+    if error.errno in _PERMANENT_ERRNOS:
         return Refused(
             f"{said}: run bcd as root, or name a configuration with --config whose state_dir user id {os.geteuid()} "
             "may write",

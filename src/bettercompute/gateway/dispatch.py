@@ -156,7 +156,7 @@ class Dispatcher:
                     self._busy.clear()
                     self._named.clear()
                     break
-                if not await self._survive(self._turn()):
+                if not await self._run_guarded(self._turn()):
                     await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
 
     async def _turn(self) -> None:
@@ -239,7 +239,7 @@ class Dispatcher:
         except BaseException as error:
             self._named = {**dict.fromkeys(names), **self._named}
             if isinstance(error, Unavailable) and not isinstance(error, Conflict):
-                self._note_unsure([live[demand.node_id] for demand in demands])
+                self._note_unknown_outcome([live[demand.node_id] for demand in demands])
             raise
         self._metrics.dispatched.inc(sum(map(len, marked.values())))
         for demand in demands:
@@ -256,7 +256,7 @@ class Dispatcher:
         if answer.commands or answer.settled:
             session.handle(answer)
 
-    def _note_unsure(self, sessions: Iterable[LiveSession]) -> None:
+    def _note_unknown_outcome(self, sessions: Iterable[LiveSession]) -> None:
         """Schedule a search for these sessions' marked commands: the transaction may have committed, or still may."""
         until_ms = self._world.clock.monotonic_ms() + UNSURE_MS
         self._unsure_until_ms.update(dict.fromkeys(sessions, until_ms))
@@ -282,7 +282,7 @@ class Dispatcher:
             self._check_woken.clear()
             names, self._to_check = self._to_check, {}
             requested, self._requested_specs = self._requested_specs, {}
-            if not await self._survive(self._check(names, requested)):
+            if not await self._run_guarded(self._check(names, requested)):
                 await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
 
     async def _check(self, names: dict[str, None], requested: dict[str, LiveSession]) -> None:
@@ -344,7 +344,7 @@ class Dispatcher:
                     await self._poll_now.wait()
             self._poll_now.clear()
             if len(self._registry):
-                await self._survive(self._poll())
+                await self._run_guarded(self._poll())
 
     async def _poll(self) -> None:
         if self._unsure_until_ms:
@@ -356,7 +356,7 @@ class Dispatcher:
         )
         self.notified(names)
 
-    async def _survive(self, work: Coroutine[Any, Any, None]) -> bool:
+    async def _run_guarded(self, work: Coroutine[Any, Any, None]) -> bool:
         """Await one iteration and return whether it succeeded. The loop goes on after any error, even a bug."""
         try:
             await work

@@ -103,9 +103,9 @@ class FactWriter:
         self._bytes[session] = self._bytes.get(session, 0) + size
         self._by_node[session.node_id] = self._by_node.get(session.node_id, 0) + 1
         self._total_bytes += size
-        self._rouse()
+        self._wake_writers()
 
-    def _rouse(self) -> None:
+    def _wake_writers(self) -> None:
         """Wake the loops that have something to write."""
         if self._queue:
             self._woken.set()
@@ -137,16 +137,16 @@ class FactWriter:
     async def run(self) -> None:
         """Write batches until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._write_whatever_comes(), name="facts")
+            group.create_task(self._write_batches(), name="facts")
             group.create_task(self._write_full_batches(), name="facts beside")
 
-    async def _write_whatever_comes(self) -> None:
+    async def _write_batches(self) -> None:
         under_load = False
         while True:
             await self._woken.wait()
             if under_load:
                 await asyncio.sleep(WINDOW_S)
-            batch = self._take()
+            batch = self._next_batch()
             under_load = len(batch) >= WINDOW_FROM_FACTS
             await self._settle(batch)
 
@@ -154,9 +154,9 @@ class FactWriter:
         """Write in parallel with the other loop, because merging and acking take as long as the write itself."""
         while True:
             await self._crowded.wait()
-            await self._settle(self._take())
+            await self._settle(self._next_batch())
 
-    def _take(self) -> list[Offering]:
+    def _next_batch(self) -> list[Offering]:
         """Return the next batch, possibly empty. It omits nodes that have facts in a running write."""
         batch: list[Offering] = []
         rows = size = 0
@@ -171,7 +171,7 @@ class FactWriter:
             rows += offering.rows
             size += offering.bytes
         self._writing.update([offering.session.node_id for offering in batch])
-        self._rouse()
+        self._wake_writers()
         return batch
 
     async def _settle(self, batch: list[Offering]) -> None:
@@ -186,7 +186,7 @@ class FactWriter:
             self._fail(batch, f"the gateway could not write this: {type(error).__name__}")
         finally:
             self._release(batch)
-            self._rouse()
+            self._wake_writers()
             self._progress.set()
 
     def _release(self, batch: Sequence[Offering]) -> None:
@@ -236,7 +236,7 @@ class FactWriter:
             committed = _committed(offering, acks)
             ended += committed.command_ids
             offering.session.handle(committed)
-            if acks and _gapped(offering, acks):
+            if acks and _has_event_gap(offering, acks):
                 # The database has lost writes since this session began: the next Hello shows what is missing.
                 self._failed.add(offering.session)
                 offering.session.handle(FactsFailed("the events before these are missing in the database"))
@@ -294,7 +294,7 @@ class FactWriter:
         return acks
 
 
-def _gapped(offering: Offering, acks: dict[tuple[str, str], int]) -> bool:
+def _has_event_gap(offering: Offering, acks: dict[tuple[str, str], int]) -> bool:
     """Return whether events of an offering were left out because of a gap before them."""
     return any(
         fact.last_seq > acks.get((offering.session.node_id, fact.journal_id), fact.last_seq)

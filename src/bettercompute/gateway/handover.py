@@ -79,11 +79,11 @@ class Handover:
 
     async def _drain_turn(self) -> None:
         """Send Drain to every session that has not had one. A Hello that began before the drain may still add one."""
-        going = self._draw(len(self._registry))
+        going = self._pick_sessions(len(self._registry))
         rate_per_s = handover.drain_per_s(self._config.handshakes_per_s)
         at_once = max(1, int(rate_per_s * TURN_S))
         for first in range(0, len(going), at_once):
-            self._ask(going[first : first + at_once], reason=DRAINING)
+            self._send_drains(going[first : first + at_once], reason=DRAINING)
             if not await self._pause(at_once / rate_per_s):
                 return
         await self._pause(IDLE_S)
@@ -91,14 +91,14 @@ class Handover:
     async def _check(self) -> None:
         """Decide how many sessions leave before the next check, and ask them, evenly spread."""
         period_s = self._config.rebalance_every_ms / 1000
-        chosen = self._draw(self._decide()) if self._admitting() else []
+        chosen = self._pick_sessions(self._decide()) if self._admitting() else []
         self._asked = {session.node_id: session.state.session_id for session in chosen}
         if chosen:
             log.info("handing sessions over", sessions=len(chosen), of=len(self._registry), seconds=period_s)
         for session in chosen:
             if not await self._pause(period_s / (len(chosen) + 1)):
                 return
-            self._ask([session], reason=REBALANCE)
+            self._send_drains([session], reason=REBALANCE)
         await self._pause(period_s / (len(chosen) + 1))
 
     def _decide(self) -> int:
@@ -115,7 +115,7 @@ class Handover:
             if session is not None and session.state.session_id != session_id:
                 yield node_id
 
-    def _draw(self, count: int) -> list[LiveSession]:
+    def _pick_sessions(self, count: int) -> list[LiveSession]:
         """Return up to `count` sessions that were not asked yet, at random."""
         if not count:
             return []
@@ -123,7 +123,7 @@ class Handover:
         may_go.sort(key=lambda _: self._world.dice.uniform(0, 1))
         return may_go[:count]
 
-    def _ask(self, sessions: Iterable[LiveSession], *, reason: str) -> None:
+    def _send_drains(self, sessions: Iterable[LiveSession], *, reason: str) -> None:
         for session in sessions:
             if session.ending is None:
                 delay_ms = round(self._world.dice.uniform(0, handover.RECONNECT_AFTER_MS))

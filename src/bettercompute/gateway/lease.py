@@ -92,7 +92,7 @@ class LeaseKeeper:
                 matched = await self._row.extend(streams=self._streams())
         except (BetterComputeError, OSError, TimeoutError) as error:
             log.warning("lease not renewed", error=str(error) or type(error).__name__)
-            await _quietly(self._row.disconnect())
+            await _ignore_errors(self._row.disconnect())
             return False
         if not matched:
             log.error("lease gone: this gateway id never serves again")
@@ -104,11 +104,11 @@ class LeaseKeeper:
 
     async def _end(self) -> None:
         self._fence.retire()
-        await _quietly(self._row.release())
-        await _quietly(self._row.disconnect())
+        await _ignore_errors(self._row.release())
+        await _ignore_errors(self._row.disconnect())
 
 
-async def _quietly(closing: Coroutine[Any, Any, None]) -> None:
+async def _ignore_errors(closing: Coroutine[Any, Any, None]) -> None:
     """Await a cleanup that may fail: the row expires by itself, and the connection ends with the process."""
     try:
         async with asyncio.timeout(1):

@@ -127,7 +127,7 @@ class RevocationFeed:
             self._reloaded_at_ms = now_ms
         else:
             nodes = await node_locks.changed_since(self._database, since_ms=since_ms)
-        self._take(rows, nodes)
+        self._apply_changes(rows, nodes)
         self._read_at_ms = now_ms
         self.first_read.set()
         if self._registry is not None:
@@ -151,7 +151,7 @@ class RevocationFeed:
             else:
                 self.check(found)
 
-    def _take(self, rows: list[RevokedCertificate], nodes: list[NodeStanding]) -> None:
+    def _apply_changes(self, rows: list[RevokedCertificate], nodes: list[NodeStanding]) -> None:
         for row in rows:
             self._serials[row.serial] = row
             self._newest_ms = max(self._newest_ms, row.revoked_at_ms)

@@ -240,7 +240,7 @@ def verify_chain(
     try:
         verified = builder.build_client_verifier().verify(leaf, intermediates)
     except (verification.VerificationError, *UNREADABLE) as error:
-        raise _unverified(leaf, error, now_ms=now_ms) from error
+        raise _explain_failure(leaf, error, now_ms=now_ms) from error
     for authority in verified.chain[1:]:
         if not is_p256(authority.public_key()):
             raise _bad_certificate("a CA of its chain has a key that is not on P-256")
@@ -421,7 +421,7 @@ def _check_leaf(leaf: x509.Certificate, use: Use) -> None:
         raise _bad_certificate(f"its extended key usage is not that of a {use.name.lower()} certificate, and only that")
 
 
-def _unverified(leaf: x509.Certificate, error: Exception, *, now_ms: int) -> Refused:
+def _explain_failure(leaf: x509.Certificate, error: Exception, *, now_ms: int) -> Refused:
     """Explain a failed verification. The most frequent cause is a wrong clock, which the library does not mention."""
     if now_ms < not_before_ms(leaf):
         since = leaf.not_valid_before_utc.isoformat()

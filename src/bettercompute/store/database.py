@@ -318,12 +318,12 @@ class DedicatedConnection(Queries):
                 async with asyncio.timeout(PROBE_S):
                     await self.lost.wait()
             except TimeoutError:
-                async with _answering():
+                async with _response_deadline():
                     await self.query("SELECT 1")
 
     async def listen(self, channel: str, listener: Listener) -> None:
         """Call `listener` on the event loop with the payload of each notification, until the connection is lost."""
-        async with _answering():
+        async with _response_deadline():
             with translated():
                 await self._connection.add_listener(channel, lambda _c, _p, _n, payload: listener(str(payload)))
 
@@ -351,7 +351,7 @@ class DedicatedConnection(Queries):
 
 
 @contextlib.asynccontextmanager
-async def _answering() -> AsyncIterator[None]:
+async def _response_deadline() -> AsyncIterator[None]:
     """Raise Unavailable if the server does not answer in time, for connections without a statement timeout."""
     try:
         async with asyncio.timeout(PROBE_S):

@@ -39,7 +39,7 @@ _ARGUMENTS = {
 }
 _FILES = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 # Parameter names of Python's `SSLContext.load_cert_chain`.
-_SHOWN = {"sslcert": "certfile", "sslkey": "keyfile", "sslpassword": "password"}
+_CERT_CHAIN_ARGUMENTS = {"sslcert": "certfile", "sslkey": "keyfile", "sslpassword": "password"}
 _ALIASES = {"database": "dbname", "username": "user", "ssl": "sslmode"}
 _TRUTHS = {"true": "require", "1": "require", "false": "disable", "0": "disable"}
 # This program sets these for every connection, or the driver has no use for them.
@@ -102,7 +102,7 @@ class Server:
 
 def read(dsn: str) -> Address:
     """Parse an address. Raises `Refused` with the wrong name and the cure, never with a value."""
-    given = _given(dsn)
+    given = _parameters(dsn)
     hosts = _split(given.pop("host", ""))
     ports = _ports(given.pop("port", ""), hosts=len(hosts))
     in_url: dict[str, str] = {}
@@ -124,11 +124,11 @@ def read(dsn: str) -> Address:
     client_certificate = None
     if in_url.get("sslrootcert") == "system":
         del in_url["sslrootcert"]
-        client_certificate = {shown: in_url[name] for name, shown in _SHOWN.items() if name in in_url}
+        client_certificate = {shown: in_url[name] for name, shown in _CERT_CHAIN_ARGUMENTS.items() if name in in_url}
         if arguments.get("ssl", "verify-full") != "verify-full":
             raise _refuse("sslrootcert=system proves a server only by its name: write sslmode=verify-full with it")
     shared = {"dsn": f"postgresql://?{urlencode(in_url, quote_via=quote)}" if in_url else "postgresql://", **arguments}
-    servers = tuple({**shared, **_place(host, port)} for host, port in zip(hosts, ports, strict=True))
+    servers = tuple({**shared, **_host_and_port(host, port)} for host, port in zip(hosts, ports, strict=True))
     files = {name: in_url[name] for name in _FILES if name in in_url}
     return Address(servers=servers, settings=settings, files=files, client_certificate=client_certificate)
 
@@ -141,7 +141,7 @@ def check(dsn: str) -> str:
 
 def for_client_program(dsn: str, server: Server) -> tuple[str, str]:
     """Return the password and libpq's connection string for one server of an address."""
-    given = _given(dsn)
+    given = _parameters(dsn)
     password = given.pop("password", "")
     kept = {name: value for name, value in given.items() if name in _IN_URL or name in _ARGUMENTS}
     settings = [f"-c {name}={_ESCAPED.sub(_BACKSLASH, value)}" for name, value in read(dsn).settings.items()]
@@ -153,14 +153,14 @@ def for_client_program(dsn: str, server: Server) -> tuple[str, str]:
     return password, connection
 
 
-def _given(dsn: str) -> dict[str, str]:
+def _parameters(dsn: str) -> dict[str, str]:
     """Return the parameters of an address under libpq's names."""
     text = dsn.strip()
     url = _URL.fullmatch(text)
     return _read_url(url["rest"]) if url else _read_pairs(text)
 
 
-def _place(host: str, port: int | None) -> dict[str, Any]:
+def _host_and_port(host: str, port: int | None) -> dict[str, Any]:
     """Return host and port. The driver takes a missing one from the service file, the environment or its defaults."""
     return ({"host": host} if host else {}) | ({"port": port} if port else {})
 

@@ -177,7 +177,7 @@ class EmbeddedPostgres:
                 self._discard_previous()
             except BaseException:
                 self.stop()
-                self._take_back_previous()
+                self._restore_previous()
                 shutil.rmtree(self._socket_dir, ignore_errors=True)
                 raise
         finally:
@@ -198,7 +198,7 @@ class EmbeddedPostgres:
     def _prepare_cluster(self, bin_dir: Path) -> None:
         """Create the data folder for the server in `bin_dir`, or upgrade one of an older version."""
         if not self._cluster.exists():
-            self._take_back_previous()  # an upgrade ended between its two renames
+            self._restore_previous()  # an upgrade ended between its two renames
         if not exists(self.data_dir):
             self._initialise(bin_dir)
             create = f"CREATE DATABASE {DATABASE_NAME} OWNER {OWNER_ROLE};\n"
@@ -257,7 +257,7 @@ class EmbeddedPostgres:
         self._fresh.rename(self._cluster)
         _log.warning("copied the data", took_s=round(time.monotonic() - began, 1))
 
-    def _take_back_previous(self) -> None:
+    def _restore_previous(self) -> None:
         """Restore the old data if the new server has not run with the copy."""
         previous = self.data_dir / PREVIOUS
         if previous.exists():

@@ -36,8 +36,8 @@ class StatementFailed(Bug):
 
 
 # Transient errors. Class 08: connection; 53: resources; 57: operator, shutdown, cancelled by a timeout.
-_PASSING_CLASSES = ("08", "53", "57")
-_PASSING_STATES = frozenset({"25P03", "25P04"})  # idle timeout, transaction timeout
+_TRANSIENT_CLASSES = ("08", "53", "57")
+_TRANSIENT_STATES = frozenset({"25P03", "25P04"})  # idle timeout, transaction timeout
 _READ_ONLY = "25006"
 # A prepared statement is missing, or exists already, because another client used the same server connection.
 _SHARED = frozenset({"26000", "42P05"})
@@ -47,7 +47,7 @@ SHARED_CONNECTION = (
     "in `database.dsn`"
 )
 # Errors while connecting, and their cures. An administrator may be changing the password, so each may be transient.
-_REFUSED_ENTRY = {
+_CONNECT_ERRORS = {
     "28P01": "correct user and password in `database.dsn`",
     "28000": "correct the user in `database.dsn`, or let it in by the server's pg_hba.conf",
     "3D000": "correct the database's name in `database.dsn`, or make it: CREATE DATABASE name OWNER user",
@@ -108,7 +108,7 @@ def connecting(server: Mapping[str, Any]) -> Iterator[None]:
         with translated(connecting_to=server.get("host", "the host that the environment names")):
             yield
     except StatementFailed as failure:
-        cure = _REFUSED_ENTRY.get(failure.sqlstate, "see the server's log")
+        cure = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")
         raise Unavailable(
             f"the database does not let this program in: {failure.__cause__}: {cure}", reason=Reason.DATABASE
         ) from failure
@@ -137,7 +137,7 @@ def _translate(error: asyncpg.PostgresError) -> Unavailable | Refused | Statemen
         return Conflict(f"the database asks to repeat the transaction: {error}", reason=Reason.DATABASE)
     if sqlstate == "55P03":
         return LockNotAvailable(f"another transaction holds a lock: {error}", reason=Reason.DATABASE)
-    if sqlstate.startswith(_PASSING_CLASSES) or sqlstate in _PASSING_STATES:
+    if sqlstate.startswith(_TRANSIENT_CLASSES) or sqlstate in _TRANSIENT_STATES:
         return Unavailable(f"the database cannot serve this now: {error}", reason=Reason.DATABASE)
     constraint = getattr(error, "constraint_name", None)
     return StatementFailed(f"PostgreSQL {sqlstate}: {error}", sqlstate=sqlstate, constraint=constraint)

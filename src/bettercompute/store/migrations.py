@@ -38,7 +38,7 @@ _MADE_MEANWHILE = frozenset({"23505", "42P07", "42710"})
 _NOT_ALLOWED = "42501"
 # Nodes and operators write text in any language. Any other encoding would reject some of it.
 _ENCODING = "UTF8"
-_ABOUT = """
+_DATABASE_INFO = """
 SELECT current_database() AS name, current_user AS role, current_setting('server_encoding') AS encoding
 """
 
@@ -114,7 +114,7 @@ async def status(dsn: str, *, folder: Path = FOLDER) -> SchemaStatus:
     """Compare the database with the files. Changes nothing."""
     connection = await DedicatedConnection.open(dsn, application_name="better-compute db status")
     try:
-        with _owned(await _about(connection)):
+        with _explaining_ownership(await _database_info(connection)):
             return _compare(await _applied(connection), read(folder))
     finally:
         await connection.close()
@@ -141,9 +141,9 @@ async def migrate(dsn: str, *, folder: Path = FOLDER, contract: bool = False) ->
         dsn, application_name="better-compute db migrate (lock)", limits=MIGRATION_LIMITS
     )
     try:
-        about = await _about(guard)
+        about = await _database_info(guard)
         _check_encoding(about)
-        with _owned(about):
+        with _explaining_ownership(about):
             return await _migrate(guard, dsn, folder=folder, contract=contract)
     finally:
         await guard.close()
@@ -153,7 +153,7 @@ async def _migrate(guard: DedicatedConnection, dsn: str, *, folder: Path, contra
     runner = await DedicatedConnection.open(dsn, application_name="better-compute db migrate", limits=MIGRATION_LIMITS)
     try:
         await _create_own_tables(guard)
-        async with _only_runner(guard):
+        async with _runner_lock(guard):
             found = _compare(await _applied(runner), read(folder))
             _refuse_changed(found)
             if found.newer:
@@ -170,8 +170,8 @@ async def _migrate(guard: DedicatedConnection, dsn: str, *, folder: Path, contra
         await runner.close()
 
 
-async def _about(connection: DedicatedConnection) -> Row:
-    [row] = await connection.query(_ABOUT)
+async def _database_info(connection: DedicatedConnection) -> Row:
+    [row] = await connection.query(_DATABASE_INFO)
     return row
 
 
@@ -185,7 +185,7 @@ def _check_encoding(about: Row) -> None:
 
 
 @contextlib.contextmanager
-def _owned(about: Row) -> Iterator[None]:
+def _explaining_ownership(about: Row) -> Iterator[None]:
     """Explain which user must own the database if PostgreSQL denies permission."""
     try:
         yield
@@ -200,7 +200,7 @@ def _owned(about: Row) -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _only_runner(guard: DedicatedConnection) -> AsyncIterator[None]:
+async def _runner_lock(guard: DedicatedConnection) -> AsyncIterator[None]:
     """Hold the lock that admits one runner. It is a separate table, because migrations write to schema_migrations.
 
     Waiting runners poll instead of queueing for the lock. A waiting transaction would hold a snapshot, and CREATE INDEX

@@ -45,7 +45,7 @@ class RevokedWork:
 async def lock(transaction: Transaction, *, node_id: str, ttl_ms: int | None, locked_by: str, reason: str) -> None:
     """Lock a node for `ttl_ms`, or until `unlock`, and notify the gateways."""
     await transaction.execute("node_locks.lock", node_id=node_id, ttl_ms=ttl_ms, locked_by=locked_by, reason=reason)
-    await _tell(transaction, node_id)
+    await _notify_gateways(transaction, node_id)
 
 
 async def unlock(transaction: Transaction, *, node_id: str) -> bool:
@@ -53,7 +53,7 @@ async def unlock(transaction: Transaction, *, node_id: str) -> bool:
     row = await transaction.fetch_one("node_locks.unlock", node_id=node_id)
     if row is None:
         return False
-    await _tell(transaction, node_id)
+    await _notify_gateways(transaction, node_id)
     return bool(row["holds"])
 
 
@@ -88,7 +88,7 @@ async def revoke(
         draw_id=draw_id,
         event_type=event_type,
     )
-    await _tell(transaction, node_id)
+    await _notify_gateways(transaction, node_id)
     return RevokedWork(serials=serials, commands=ended)
 
 
@@ -146,7 +146,7 @@ async def barred(queries: Queries) -> list[NodeStanding]:
     return [_standing(row) for row in await queries.fetch("node_locks.barred")]
 
 
-async def _tell(transaction: Transaction, node_id: str) -> None:
+async def _notify_gateways(transaction: Transaction, node_id: str) -> None:
     await transaction.execute("node_locks.notify", channel=channels.REVOCATIONS, payloads=channels.payloads([node_id]))
 
 

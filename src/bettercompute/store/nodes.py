@@ -151,7 +151,7 @@ async def get_many(queries: Queries, *, node_ids: Sequence[str]) -> list[Node]:
 
 async def existing(queries: Queries, *, node_ids: Sequence[str]) -> list[SelectedNode]:
     """Return the given ids that belong to existing nodes, sorted."""
-    return [_chosen(row) for row in await queries.fetch("nodes.existing", node_ids=list(node_ids))]
+    return [_selected_node(row) for row in await queries.fetch("nodes.existing", node_ids=list(node_ids))]
 
 
 async def with_digits(queries: Queries, digits: str) -> list[str]:
@@ -181,7 +181,7 @@ async def choose(
             break
     else:
         rows = await queries.fetch("nodes.choose", **arguments)
-    return [_chosen(row) for row in rows]
+    return [_selected_node(row) for row in rows]
 
 
 async def outside(queries: Queries, labels: Sequence[Requirement], *, node_ids: Sequence[str]) -> list[str]:
@@ -234,7 +234,7 @@ async def change_labels(
         )
 
 
-def _chosen(row: Row) -> SelectedNode:
+def _selected_node(row: Row) -> SelectedNode:
     return SelectedNode(node_id=row["node_id"], role=row["role"], state=row["state"])
 
 

@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 def tell_after(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
     """Send these names to their channels after the transaction commits."""
-    told = _told(names)
+    told = _notify_arguments(names)
     if told["channels"]:
         transaction.after_commit("notifications.tell", **told)
 
@@ -35,13 +35,13 @@ async def tell(database: Database, names: Mapping[str, Iterable[str]]) -> None:
 
     It takes the database, not a transaction, because it turns off the durability of the transaction that it runs in.
     """
-    told = _told(names)
+    told = _notify_arguments(names)
     if told["channels"]:
         with contextlib.suppress(Unavailable):
             await database.execute("notifications.tell", **told)
 
 
-def _told(names: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+def _notify_arguments(names: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
     told = [(channel, payload) for channel, some in names.items() for payload in channels.payloads(some)]
     return {"channels": [channel for channel, _ in told], "payloads": [payload for _, payload in told]}
 

@@ -10,11 +10,11 @@ and memory. This table lists all differences from bcd.
 | --- | --- | --- |
 | journal | SQLite, fsynced before anything is sent | memory; gone with the object |
 | commands | handlers; kind, lane, deadline, signature judged | `Levers.answers` by kind; only lanes and profile count |
-| after `reboot` | the resume rules judge what was unfinished | it is forgotten, and runs anew when it is sent again |
-| RUNNING and the end | two frames, a handler runs in between | one, without a `delay_ms`, if the gateway reads such |
+| after `reboot` | the resume rules judge what was unfinished | it is forgotten, and runs again if it is resent |
+| RUNNING and the end | two frames, a handler runs in between | one, if no `delay_ms` and the gateway takes batches |
 | remembered ids | until acked, 24 h and `not_after` + 5 min | the last 10,000 |
 | desired state | verified, converged, kept | read; sections that the profile knows count as converged |
-| trust bundle | verified under the pinned key | its version is believed |
+| trust bundle | verified under the pinned key | its version is accepted unverified |
 | certificate | renewed | used as given |
 | inventory | collected | `sections` as given |
 | tunnels | programs and sockets | `Levers.tunnel`, if `node_key` is given: see `fake_tunnels` |
@@ -131,7 +131,7 @@ class FakeDaemon:
         self.events = FakeEvents()
         self._watchers: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self.commands = FakeCommands(
-            profile=profile, levers=self.levers, tell=self._tell, time_ms=self._session_time_ms
+            profile=profile, levers=self.levers, tell=self._send_updates, time_ms=self._session_time_ms
         )
         self.tunnels: FakeTunnels | None = None
         """None without a `node_key`."""
@@ -143,7 +143,7 @@ class FakeDaemon:
                 time_ms=self._session_time_ms,
                 world=world,
             )
-        self.state = self._born(boot_id or world.ids.uuid7(), journal_id or world.ids.uuid7())
+        self.state = self._initial_state(boot_id or world.ids.uuid7(), journal_id or world.ids.uuid7())
 
     # What tests look at and wait for
 
@@ -199,7 +199,7 @@ class FakeDaemon:
         """Reconnect with an empty journal."""
         self.commands.forget(unfinished_only=False)
         self.events = FakeEvents()
-        self.state = self._born(self.state.facts.boot_id, journal_id or self._world.ids.uuid7())
+        self.state = self._initial_state(self.state.facts.boot_id, journal_id or self._world.ids.uuid7())
         self.hang_up()
 
     def record_events(self, happened: Iterable[tuple[str, str]]) -> None:
@@ -230,7 +230,7 @@ class FakeDaemon:
         try:
             call = await self._open(wait)
             while (message := await call.receive()) is not None:
-                self._take(message)
+                self._handle_message(message)
                 if not self._reading.is_set():
                     await self._reading.wait()
             return StreamResult(
@@ -310,7 +310,7 @@ class FakeDaemon:
 
     # Incoming frames
 
-    def _take(self, message: bytes) -> None:
+    def _handle_message(self, message: bytes) -> None:
         frame = messages.ServerFrame.FromString(message)
         case = frame.WhichOneof("frame") or "unknown"
         self.received[case] += 1
@@ -328,7 +328,7 @@ class FakeDaemon:
             self._step(ServerFrameReceived(frame, self._world.clock.now_ms()))
         if case == "drain":
             self._schedule()  # leave at the requested time, not at the next regular tick
-        self._look()
+        self._wake_waiters()
 
     def _step(self, given: DaemonInput) -> tuple[DaemonEffect, ...]:
         was_live = self.live
@@ -341,13 +341,13 @@ class FakeDaemon:
             self.commands.upgrade_only = self.state.upgrade_only
             self._outgoing.update_batches = self.state.update_batches
         for effect in outcome:
-            self._obey(effect)
-        self._look()
+            self._run_effect(effect)
+        self._wake_waiters()
         if self.live and not was_live and self._timer is not None:
             self._schedule()
         return outcome
 
-    def _obey(self, effect: DaemonEffect) -> None:
+    def _run_effect(self, effect: DaemonEffect) -> None:
         match effect:
             case node_effects.SendAgentFrame(frame):
                 self._outgoing.send(frame)
@@ -382,7 +382,7 @@ class FakeDaemon:
             case _:
                 pass  # ignore journal writes and unsolicited answers
 
-    def _tell(self, updates: Iterable[messages.CommandUpdate]) -> None:
+    def _send_updates(self, updates: Iterable[messages.CommandUpdate]) -> None:
         if self.live:
             self._outgoing.tell(updates)
 
@@ -394,7 +394,7 @@ class FakeDaemon:
 
     # State
 
-    def _born(self, boot_id: str, journal_id: str) -> DaemonSession:
+    def _initial_state(self, boot_id: str, journal_id: str) -> DaemonSession:
         facts = DaemonFacts(
             node_id=self.node_id,
             role=self._role,
@@ -416,7 +416,7 @@ class FakeDaemon:
     def _session_time_ms(self) -> int:
         return clock.session_time(self.state.clock, now_ms=self._world.clock.monotonic_ms())
 
-    def _look(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake the waiters whose condition now holds."""
         if not self._watchers:
             return

@@ -178,11 +178,11 @@ def _typographic(line: str) -> str:
     return ""
 
 
-def _no_number(name: str) -> float:
+def _reject_constant(name: str) -> float:
     raise ValueError(f"it is not valid JSON: JSON has no number {name}")
 
 
-def _whole(text: str) -> int:
+def _parse_int(text: str) -> int:
     if len(text) > DIGITS_MAX:
         raise ValueError(f"it holds a number of {len(text)} digits, which is too large")
     return int(text)
@@ -195,7 +195,7 @@ def _finite(text: str) -> float:
     return number
 
 
-def _named_once(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_conflicting_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for name, value in pairs:
         if name in values and values[name] != value:
@@ -205,5 +205,8 @@ def _named_once(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
 
 
 _JSON: Final = json.JSONDecoder(
-    parse_constant=_no_number, parse_int=_whole, parse_float=_finite, object_pairs_hook=_named_once
+    parse_constant=_reject_constant,
+    parse_int=_parse_int,
+    parse_float=_finite,
+    object_pairs_hook=_reject_conflicting_keys,
 )

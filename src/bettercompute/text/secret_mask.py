@@ -27,11 +27,11 @@ class SecretMask:
         if not self._lines:
             return piece
         text = self._held + piece
-        certain = min(_begins(line, text) for line in self._lines)
+        certain = min(_partial_match_start(line, text) for line in self._lines)
         # Never split a complete secret. Bound the search, because one like 00000000 overlaps itself endlessly in a run
         # of zeros.
         earliest = certain - sum(map(len, self._lines))
-        while certain > earliest and (cut := self._cut_secret(text, certain)) is not None:
+        while certain > earliest and (cut := self._split_secret_start(text, certain)) is not None:
             certain = cut
         self._held = text[certain:]
         return self._masked(text[:certain])
@@ -41,7 +41,7 @@ class SecretMask:
         rest, self._held = self._held, b""
         return self._masked(rest)
 
-    def _cut_secret(self, text: bytes, end: int) -> int | None:
+    def _split_secret_start(self, text: bytes, end: int) -> int | None:
         """Return the start of a secret that extends past `end`."""
         if end == len(text):
             return None
@@ -57,7 +57,7 @@ class SecretMask:
         return text
 
 
-def _begins(line: bytes, text: bytes) -> int:
+def _partial_match_start(line: bytes, text: bytes) -> int:
     """Return where an unfinished `line` begins at the end of the text; the text's length if there is none."""
     head = line[:LINE_BYTES_MIN]
     start = text.find(head, max(0, len(text) - len(line) + 1))

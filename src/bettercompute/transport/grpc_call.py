@@ -73,7 +73,7 @@ class MessageReader:
             and PREFIX_BYTES + int.from_bytes(data[1:5], "big") == len(data)
         ):
             # The usual case: one DATA frame contains one message.
-            self._judge_prefix(data, 0)
+            self._check_prefix(data, 0)
             return [data[PREFIX_BYTES:]]
         buffer += data
         messages: list[bytes] = []
@@ -81,7 +81,7 @@ class MessageReader:
         available = len(buffer)
         while available - offset >= self._needed:
             if self._needed == PREFIX_BYTES:
-                size = self._judge_prefix(buffer, offset)
+                size = self._check_prefix(buffer, offset)
                 self._needed = PREFIX_BYTES + size
                 if size:
                     continue
@@ -92,7 +92,7 @@ class MessageReader:
             del buffer[:offset]
         return messages
 
-    def _judge_prefix(self, buffer: bytes | bytearray, offset: int) -> int:
+    def _check_prefix(self, buffer: bytes | bytearray, offset: int) -> int:
         flag = buffer[offset]
         if flag:
             raise refuse(

@@ -37,14 +37,14 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     named = environment.get("SSL_CERT_FILE")
     if ca_file is not None:
-        _believe(context, ca_file, "the file of authorities")
+        _trust_ca_file(context, ca_file, "the file of authorities")
     elif named or environment.get("SSL_CERT_DIR") or _machine_has_authorities():
         context.load_default_certs()
         if named:
             # OpenSSL ignores an unreadable file. Then every server's certificate would seem to be invalid.
-            _believe(context, Path(named), "SSL_CERT_FILE")
+            _trust_ca_file(context, Path(named), "SSL_CERT_FILE")
     elif bundle := next((path for path in _BUNDLES if path.is_file() and path.stat().st_size), None):
-        _believe(context, bundle, "this machine's file of authorities")
+        _trust_ca_file(context, bundle, "this machine's file of authorities")
     else:
         # Some containers have no CAs, so use Mozilla's list.
         import certifi
@@ -82,7 +82,7 @@ def explain(error: BaseException, *, cure: str) -> str | None:
     return f"its certificate is not believed: {cause.verify_message}"
 
 
-def _believe(context: ssl.SSLContext, path: Path, what: str) -> None:
+def _trust_ca_file(context: ssl.SSLContext, path: Path, what: str) -> None:
     """Add the CAs of a file to the context. Refuse a file without any."""
     try:
         content = path.read_bytes()

@@ -229,7 +229,7 @@ class Server(Listener):
             level("transport.handshake-refused", peer=address[0], why=explain_client_refusal(error))
             alert = getattr(error, "alert", b"")
             self._handshakes.handshake_ended()
-            await self._say_alert(spare, alert)
+            await self._send_alert(spare, alert)
         except BaseException:
             self._handshakes.handshake_ended()
             raise
@@ -238,7 +238,7 @@ class Server(Listener):
         finally:
             spare.close()
 
-    async def _say_alert(self, sock: socket.socket, alert: bytes) -> None:
+    async def _send_alert(self, sock: socket.socket, alert: bytes) -> None:
         """Send the TLS alert, then read the remaining data. Closing with unread data would discard the alert."""
         if not alert:
             return

@@ -25,16 +25,16 @@ def main(control: int) -> None:
         order = marshal.loads(b"".join(pieces))  # noqa: S302 - it comes from our parent
     except (EOFError, ValueError, TypeError):
         return  # bcd has ended before the whole order was sent
-    _be_ordinary()
+    _reset_inherited_state()
     step = "terminal"
     try:
         if order["terminal"]:
             os.login_tty(0)
         step = "user"
         if order["user"] is not None:
-            _become(*order["user"])
+            _switch_user(*order["user"])
         step = "directory"
-        _enter(order["directories"])
+        _enter_directory(order["directories"])
         step = "program"
         _execute(order["argv"], order["login"], order["environment"])
     except OSError as error:
@@ -42,7 +42,7 @@ def main(control: int) -> None:
         os.write(control, marshal.dumps((step, error.errno, path)))
 
 
-def _be_ordinary() -> None:
+def _reset_inherited_state() -> None:
     """Reset what the program would inherit from the daemon: ignored signals, and protection from the OOM killer."""
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         signal.signal(number, signal.SIG_DFL)
@@ -55,7 +55,7 @@ def _be_ordinary() -> None:
         pass
 
 
-def _become(uid: int, gid: int, groups: tuple[int, ...]) -> None:
+def _switch_user(uid: int, gid: int, groups: tuple[int, ...]) -> None:
     os.umask(0o022)
     if os.geteuid() == 0 and uid != 0:
         os.setgroups(groups)
@@ -63,7 +63,7 @@ def _become(uid: int, gid: int, groups: tuple[int, ...]) -> None:
         os.setresuid(uid, uid, uid)
 
 
-def _enter(directories: tuple[bytes, ...]) -> None:
+def _enter_directory(directories: tuple[bytes, ...]) -> None:
     """Change to the first accessible directory."""
     for directory in directories[:-1]:
         try:

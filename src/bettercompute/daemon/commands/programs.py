@@ -460,7 +460,7 @@ def _failure(program: Program, step: str, code: int, path: bytes) -> OSError:
     if step == "program":
         name = program.argv[0]
         found = shutil.which(name, path=program.environment.get("PATH", os.defpath))
-        if found is not None and (why := _unstartable(Path(found))):
+        if found is not None and (why := _explain_missing_interpreter(Path(found))):
             return OSError(errno.ENOEXEC, why, found)
         return OSError(code, os.strerror(code), name)
     if step == "directory":
@@ -470,7 +470,7 @@ def _failure(program: Program, step: str, code: int, path: bytes) -> OSError:
     return OSError(code, os.strerror(code), step)
 
 
-def _unstartable(script: Path) -> str:
+def _explain_missing_interpreter(script: Path) -> str:
     """Explain a missing script interpreter, if that is the cause. The kernel's own error names only the script."""
     try:
         with script.open("rb") as file:
@@ -523,13 +523,13 @@ class Programs:
         program = Program(argv=argv, environment=environment, user=user, directory=directory, inherited=inherited)
         starter = ProgramStarter(self.space, self.write)
         ending = Ending(TERMINATE.signals, self.grace_s)
-        stdout, stderr = (_Kept(limit_bytes, last=keep_last) for _ in range(2))
+        stdout, stderr = (_CapturedOutput(limit_bytes, last=keep_last) for _ in range(2))
         async with starter.run(program, owner_id=self.command_id, ending=ending) as running:
             assert running.errors is not None, "a command's program has no terminal"
             copying = [
                 asyncio.create_task(_feed(running.input, stdin)),
-                asyncio.create_task(self._keep(running.output, stdout, live=live, mask=SecretMask(secrets))),
-                asyncio.create_task(self._keep(running.errors, stderr, live=live, mask=SecretMask(secrets))),
+                asyncio.create_task(self._capture(running.output, stdout, live=live, mask=SecretMask(secrets))),
+                asyncio.create_task(self._capture(running.errors, stderr, live=live, mask=SecretMask(secrets))),
             ]
             try:
                 timed_out, cut = await self._wait(running, timeout_s=timeout_ms / 1000)
@@ -560,7 +560,7 @@ class Programs:
             stopped.cancel()
         return not running.exited, not running.exited and self.interruptible and self.cancelled.is_set()
 
-    async def _keep(self, stream: ProgramOutput, kept: _Kept, *, live: bool, mask: SecretMask) -> None:
+    async def _capture(self, stream: ProgramOutput, kept: _CapturedOutput, *, live: bool, mask: SecretMask) -> None:
         """Capture a program's output with secrets masked. All stored or sent output passes through here."""
         ended = False
         while not ended:
@@ -573,7 +573,7 @@ class Programs:
 
 
 @dataclass(slots=True)
-class _Kept:
+class _CapturedOutput:
     """The first or the last bytes of a stream. The rest is read and dropped, so that the program never blocks."""
 
     limit_bytes: int

@@ -44,7 +44,7 @@ SHA256_BYTES: Final = 32
 _OUTPUT_BYTES: Final = 4_096
 _ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 # The gateway is busy or shutting down: another attempt may succeed.
-_PASSING: Final = frozenset({Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED})
+_TRANSIENT: Final = frozenset({Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED})
 
 T = TypeVar("T")
 
@@ -140,7 +140,7 @@ class DaemonUpgrade:
             except (ReleaseRefused, HandlerCancelled):
                 raise
             except BetterComputeError as error:
-                if isinstance(error, Refused) and error.status not in _PASSING:
+                if isinstance(error, Refused) and error.status not in _TRANSIENT:
                     raise HandlerFailed(
                         "no-release", f"the gateway does not give the release: {error.message}"
                     ) from None

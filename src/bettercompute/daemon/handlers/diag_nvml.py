@@ -49,7 +49,7 @@ class DiagNvml:
             )
             wanted = {nvml.nvmlDeviceGetIndex(handle_of(nvml, uuid)) for uuid in uuids}
             for index in sorted(wanted) or range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):
-                result.gpus.append(_Asked(nvml, index).diagnosis(processes=processes))
+                result.gpus.append(_GpuReader(nvml, index).diagnosis(processes=processes))
             return result
 
 
@@ -66,7 +66,7 @@ def _if_known(nvml: Any, question: Callable[[], Any]) -> Any:
         return None
 
 
-class _Asked:
+class _GpuReader:
     """Reads the values of one GPU, each by a call of its own."""
 
     def __init__(self, nvml: Any, index: int) -> None:

@@ -99,14 +99,14 @@ class GpuReset:
         message = said[-MESSAGE_MAX_CHARS:]
         try:
             if outcome.exit_code:
-                why = await asked(partial(self._in_the_way, linked))
+                why = await asked(partial(self._likely_blockers, linked))
                 return False, "; ".join([message or f"exit code {outcome.exit_code}", *why])
             await asked(partial(self._planned, linked.named, force=True))
         except HandlerFailed as error:
             return False, f"{message}; it does not answer after the reset: {error.message}"
         return True, message
 
-    def _in_the_way(self, linked: Linked) -> list[str]:
+    def _likely_blockers(self, linked: Linked) -> list[str]:
         """Return the likely causes of a failed reset: the driver resets no GPU that a process has open."""
         found = []
         with opened(self._load) as nvml:

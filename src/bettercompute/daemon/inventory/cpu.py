@@ -43,7 +43,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
     """Return the processors."""
     findings = Findings(root)
     online = _listed(findings, f"{CPUS}/online")
-    places = {number: _place(findings, number) for number in online}
+    places = {number: _socket_and_core(findings, number) for number in online}
     first_of_socket = {place[0]: number for number, place in reversed(places.items())}
     processors = _processors(findings.lines("proc/cpuinfo", expected=True), {*first_of_socket.values()})
     section = messages.CpuInventory(
@@ -105,7 +105,7 @@ def _listed(findings: Findings, path: str) -> list[int]:
         return []
 
 
-def _place(findings: Findings, number: int) -> tuple[int, str]:
+def _socket_and_core(findings: Findings, number: int) -> tuple[int, str]:
     """Return a processor's socket and its core, identified by the processors that share the core.
 
     The kernel numbers cores per die on some machines and per cluster on others. A processor without a topology, as in
@@ -133,9 +133,9 @@ def _socket(
         number=socket,
         vendor=keys.get("vendor_id") or keys.get("CPU implementer", ""),
         model_name=keys.get("model name") or keys.get("Model") or _arm_name(keys),
-        family=_whole(keys.get("cpu family") or keys.get("CPU architecture", "")),
-        model=_whole(keys.get("model") or keys.get("CPU part", "")),
-        stepping=_whole(keys.get("stepping") or keys.get("CPU revision", "")),
+        family=_parse_int(keys.get("cpu family") or keys.get("CPU architecture", "")),
+        model=_parse_int(keys.get("model") or keys.get("CPU part", "")),
+        stepping=_parse_int(keys.get("stepping") or keys.get("CPU revision", "")),
         microcode=keys.get("microcode", ""),
         cores=len({places[number] for number in members}),
         threads=len(members),
@@ -145,10 +145,10 @@ def _socket(
 
 def _arm_name(keys: Mapping[str, str]) -> str:
     """Return the name of an ARM core. The kernel reports only its implementer and part number."""
-    return _ARM_CORES.get((_whole(keys.get("CPU implementer", "")), _whole(keys.get("CPU part", ""))), "")
+    return _ARM_CORES.get((_parse_int(keys.get("CPU implementer", "")), _parse_int(keys.get("CPU part", ""))), "")
 
 
-def _whole(text: str) -> int:
+def _parse_int(text: str) -> int:
     """Parse a decimal or hexadecimal number from cpuinfo. Return 0 if there is none."""
     try:
         return int(text, 0) & 0xFFFF_FFFF
@@ -164,6 +164,6 @@ def _caches(findings: Findings, processor: int) -> Iterator[messages.CpuCache]:
         yield messages.CpuCache(
             level=findings.number(f"{folder}/{name}/level") or 0,
             type=findings.optional(f"{folder}/{name}/type"),
-            size_bytes=_whole(findings.optional(f"{folder}/{name}/size").removesuffix("K")) * 1024,
+            size_bytes=_parse_int(findings.optional(f"{folder}/{name}/size").removesuffix("K")) * 1024,
             shared_cpus=findings.optional(f"{folder}/{name}/shared_cpu_list"),
         )

@@ -55,7 +55,9 @@ def collect(root: HostRoot) -> messages.DisksInventory:
             continue
         size_sectors = findings.number(f"{BLOCK}/{name}/size", largest=MAX_COUNT) or 0
         if size_sectors > 0 and (name.rstrip("0123456789"), size_sectors) != _NO_MEDIUM:
-            disk = _disk(findings, name, way=_way(findings, name, names), size_bytes=size_sectors * SECTOR_BYTES)
+            disk = _disk(
+                findings, name, way=_device_path(findings, name, names), size_bytes=size_sectors * SECTOR_BYTES
+            )
             disk.by_id = by_id.get(name, "")
             disk.partitions.extend(_partitions(findings, name, by_uuid))
             section.disks.append(disk)
@@ -72,7 +74,7 @@ def _links(findings: Findings, folder: str) -> dict[str, str]:
     return found
 
 
-def _way(findings: Findings, name: str, names: list[str]) -> str:
+def _device_path(findings: Findings, name: str, names: list[str]) -> str:
     """Return a disk's sysfs device path. With native NVMe multipath, use the disk's first path."""
     way = findings.root.device_path(f"{BLOCK}/{name}")
     namespace = _NVME_NAMESPACE.fullmatch(name)

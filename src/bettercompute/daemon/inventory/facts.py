@@ -81,13 +81,13 @@ async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
 
     Programs run one after the other, by name.
     """
-    files, gaps = await asyncio.to_thread(_believed_files, folder)
+    files, gaps = await asyncio.to_thread(_trusted_files, folder)
     section = messages.FactsInventory()
     facts: dict[str, messages.Fact] = {}
     for file in files:
         try:
             content = await run(file.path) if file.content is None else file.content
-            _take(facts, _parsed(content, file.path.name), file.path.name)
+            _add_facts(facts, _parsed(content, file.path.name), file.path.name)
         except Unreadable as error:
             gaps[file.path.name] = error.stated
     section.facts.extend(facts.values())
@@ -116,7 +116,7 @@ def kept_facts(state_dir: Path) -> CanonicalSection | None:
         return None
 
 
-def _believed_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
+def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
     """Return the folder's files that only their owner can have written, and why the others are refused."""
     gaps: dict[str, str] = {}
     files: list[_FactFile] = []
@@ -197,7 +197,7 @@ def _as_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, separators=(",", ":"))
 
 
-def _take(facts: dict[str, messages.Fact], stated: Mapping[str, str], source: str) -> None:
+def _add_facts(facts: dict[str, messages.Fact], stated: Mapping[str, str], source: str) -> None:
     """Add a file's facts, all or none; raises `Unreadable`."""
     if len(facts) + len(stated) > MAX_FACTS:
         raise Unreadable(source, TOO_LARGE, f"with its {len(stated)} facts there are more than {MAX_FACTS}")

@@ -99,7 +99,7 @@ def _from_nvml(findings: Findings, section: messages.GpusInventory, nvml: Any) -
         section.cuda_driver_version = f"{version // 1000}.{version % 1000 // 10}"
         section.fabric_manager_version = _fabric_manager_version(findings)
         for index in range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):
-            section.gpus.append(_Reading(nvml, index).gpu())
+            section.gpus.append(_GpuReader(nvml, index).gpu())
     except nvml.NVMLError as error:
         findings.gap(NVML, nvml_reason(nvml, error), str(error))
     finally:
@@ -119,7 +119,7 @@ def _fabric_manager_version(findings: Findings) -> str:
     return next(found, "")
 
 
-class _Reading:
+class _GpuReader:
     """Queries NVML for one GPU. A failed query is a gap and does not stop the others; an unsupported one is no gap."""
 
     def __init__(self, nvml: Any, index: int) -> None:

@@ -107,11 +107,11 @@ def _module(slot: MemorySlot, *, ambiguous: bool) -> messages.MemoryModule:
         module.size_bytes = slot.size_bytes
         module.type = slot.kind
         module.speed_mts = slot.speed_mts
-        module.manufacturer = _stated(slot.manufacturer)
-        module.part_number = _stated(slot.part_number)
-        module.serial = _stated(slot.serial)
+        module.manufacturer = _unless_placeholder(slot.manufacturer)
+        module.part_number = _unless_placeholder(slot.part_number)
+        module.serial = _unless_placeholder(slot.serial)
     return module
 
 
-def _stated(text: str) -> str:
+def _unless_placeholder(text: str) -> str:
     return "" if is_placeholder(text) else text

@@ -140,10 +140,10 @@ class CertificateRenewal:
             try:
                 return await (self._parts.rejoin(identity) if expired else self.renew(identity))
             except BetterComputeError as error:
-                wait_ms = self._after(error, identity, expired=expired)
+                wait_ms = self._delay_after_failure(error, identity, expired=expired)
             await self._pause(wait_ms)
 
-    def _after(self, error: BetterComputeError, identity: LoadedIdentity, *, expired: bool) -> int:
+    def _delay_after_failure(self, error: BetterComputeError, identity: LoadedIdentity, *, expired: bool) -> int:
         """Return the wait after a failed attempt, and report if only a new token helps."""
         self._reported.read(error)
         if (

@@ -78,7 +78,7 @@ def look(state: Rebalance, *, own: GatewayLoad, others: Sequence[GatewayLoad], r
     `others` are the live gateways that do not drain. `returned` is the number of sessions that the last check sent away
     and that are here again.
     """
-    state = _judged(replace(state, returned=state.returned + returned))
+    state = _update_pause(replace(state, returned=state.returned + returned))
     if state.paused_left > 0:
         return replace(state, paused_left=state.paused_left - 1, giving=False, looks_beyond=0), 0
     excess = _excess(own, others)
@@ -107,7 +107,7 @@ def _count(own: GatewayLoad, *, excess: float) -> int:
     return min(max(bounded, 1), math.floor(excess))
 
 
-def _judged(state: Rebalance) -> Rebalance:
+def _update_pause(state: Rebalance) -> Rebalance:
     """Pause when nearly all sessions came back; forget the pauses once most of them stay away."""
     if state.asked < RETURNED_OF_MIN:
         return state

@@ -97,10 +97,10 @@ def delivered(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> 
     if entry is not None and not _is_same(entry, delivery):
         message = f"this node holds another command under the id {command_id!r}: an id stands for one body"
         return _rejected(state, delivery, messages.COMMAND_REJECT_REASON_INVALID, message, now_ms=now_ms)
-    unfit = _unfit(state, delivery, now_ms=now_ms)
+    unfit = _find_fault(state, delivery, now_ms=now_ms)
     if unfit is not None:
         if entry is not None:
-            return _finish_left(state, entry, frame.attempt, unfit, now_ms=now_ms)
+            return _finish_leftover(state, entry, frame.attempt, unfit, now_ms=now_ms)
         return _rejected(state, delivery, unfit.reason, unfit.message, now_ms=now_ms)
     if met is AtDelivery.FORGOTTEN_FAILS:
         return _lost(state, delivery, now_ms=now_ms)
@@ -170,10 +170,10 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
     if why is not None:
         message = f"{why.value}: try again later"
         return _rejected(state, delivery, messages.COMMAND_REJECT_REASON_BUSY, message, now_ms=now_ms)
-    grounds = _grounds(state, delivery, entry, now_ms=now_ms)
+    grounds = _approval_for(state, delivery, entry, now_ms=now_ms)
     if isinstance(grounds, CommandRefusal):
         if entry is not None:
-            return _finish_left(state, entry, frame.attempt, grounds, now_ms=now_ms)
+            return _finish_leftover(state, entry, frame.attempt, grounds, now_ms=now_ms)
         return _rejected(state, delivery, grounds.reason, grounds.message, now_ms=now_ms)
     counted: tuple[DaemonEffect, ...] = ()
     if grounds is Approval.UNBATCHED:
@@ -215,7 +215,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
     )
 
 
-def _grounds(
+def _approval_for(
     state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None, *, now_ms: int
 ) -> CommandRefusal | Approval:
     """Return the approval that allows a command to start. An earlier process has counted a command that it started."""
@@ -253,7 +253,7 @@ def journal_refused(state: DaemonSession, command_id: str, *, now_ms: int) -> Ou
     return state, updates.answer(state, update)
 
 
-def _unfit(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> CommandRefusal | None:
+def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> CommandRefusal | None:
     """Return the fault of a command's body, kind, lane or deadline; None when it may run here."""
     body, kind = delivery.body, delivery.kind
     if not body.command_id:
@@ -361,7 +361,7 @@ def handler_finished(state: DaemonSession, given: HandlerFinished, *, now_ms: in
     return _finished(state, entry, update)
 
 
-def _finish_left(
+def _finish_leftover(
     state: DaemonSession, entry: JournalEntry, attempt: int, unfit: CommandRefusal, *, now_ms: int
 ) -> Outcome:
     """End a command that an earlier process left and that must not run any more. The journal keeps its end."""

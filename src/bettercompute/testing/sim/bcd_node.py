@@ -254,10 +254,10 @@ class BcdNode:
         assert self.process is not None
         self.process.kill()
         self.agent = None
-        self._let_go()
+        self._release_folder()
         self.parts.network.cut(process=self.process)
 
-    def _let_go(self) -> None:
+    def _release_folder(self) -> None:
         """Release the folder as the kernel does after a kill, and keep the journal's files unchanged."""
         if self.disk is None:
             return  # it had not opened the folder, and a second daemon may have

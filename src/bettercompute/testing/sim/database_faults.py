@@ -96,16 +96,16 @@ async def database_standby(context: SimulationContext, for_s: float) -> None:
 async def database_failover(context: SimulationContext, for_s: float) -> None:
     """Promote a standby that lacks the newest commits. Sessions may survive this."""
     lag_s = context.rng.uniform(0, LAG_S)
-    await _go_back(context, lag_s, away_s=for_s, what="a standby is promoted that lacks the commits of the last")
+    await _revert_to_copy(context, lag_s, away_s=for_s, what="a standby is promoted that lacks the commits of the last")
 
 
 async def database_restored(context: SimulationContext, for_s: float) -> None:
     """Restore the database from a backup that was taken a while ago."""
     away_s = context.rng.uniform(*RESTORE_S)
-    await _go_back(context, for_s, away_s=away_s, what="the database is restored from a backup of")
+    await _revert_to_copy(context, for_s, away_s=away_s, what="the database is restored from a backup of")
 
 
-async def _go_back(context: SimulationContext, lag_s: float, *, away_s: float, what: str) -> None:
+async def _revert_to_copy(context: SimulationContext, lag_s: float, *, away_s: float, what: str) -> None:
     if context.copy_kept:
         return
     context.copy_kept = True

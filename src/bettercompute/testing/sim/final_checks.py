@@ -41,7 +41,7 @@ BURST = 12
 
 
 @dataclass(slots=True)
-class _Asked:
+class _SentCommands:
     """The commands that were sent for this check."""
 
     done: list[str] = field(default_factory=list)
@@ -81,19 +81,19 @@ async def _is_quiet(context: SimulationContext) -> None:
 
 async def _works(context: SimulationContext) -> None:
     """Give every node commands, a cancel, a spec and an event, and check that all of it is done."""
-    asked = _Asked()
+    asked = _SentCommands()
     for node in context.nodes:
         for _ in range(BURST if node is context.nodes[0] else 1):
             asked.done.append(await work.enqueue(context, node.node_id, kind=DONE, within_ms=DEADLINE_MS))
         asked.cancelled[await work.enqueue(context, node.node_id, kind=CANCELLED, within_ms=DEADLINE_MS)] = False
         await work.set_spec(context, node_id=node.node_id)
         node.record_event("{}")
-    left = await _until(context, lambda: _undone(context, asked), within_s=DONE_WITHIN_S, asked=asked)
+    left = await _until(context, lambda: _unfinished_work(context, asked), within_s=DONE_WITHIN_S, asked=asked)
     for rule, text in left:
         context.violations.add(rule, f"{text}, {DONE_WITHIN_S:g} s after it was asked of a fleet that nothing befell")
 
 
-def _undone(context: SimulationContext, asked: _Asked) -> list[tuple[str, str]]:
+def _unfinished_work(context: SimulationContext, asked: _SentCommands) -> list[tuple[str, str]]:
     wanted = {
         **dict.fromkeys(asked.done, CommandState.SUCCEEDED),
         **dict.fromkeys(asked.cancelled, CommandState.CANCELLED),
@@ -112,7 +112,7 @@ async def _until(
     left: Callable[[], list[tuple[str, str]]],
     *,
     within_s: float,
-    asked: _Asked | None = None,
+    asked: _SentCommands | None = None,
 ) -> list[tuple[str, str]]:
     """Wait until `left` returns nothing or the time is over, and return what it returned last."""
     loop = asyncio.get_running_loop()

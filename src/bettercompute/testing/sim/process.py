@@ -52,7 +52,7 @@ class SimulatedProcess:
         held, self._held = self._held, []
         loop = asyncio.get_running_loop()
         for step in held:
-            loop.call_soon(step.resume, context=_NOBODY)
+            loop.call_soon(step.resume, context=_NO_PROCESS)
 
     def kill(self) -> None:
         """Run no callback any more."""
@@ -74,7 +74,7 @@ class SimulatedProcess:
 
 PROCESS: contextvars.ContextVar[SimulatedProcess | None] = contextvars.ContextVar("simulated process", default=None)
 # For callbacks that belong to no process: those of the network and of the simulator.
-_NOBODY = contextvars.Context()
+_NO_PROCESS = contextvars.Context()
 
 
 class ProcessStep:
