@@ -187,12 +187,12 @@ def close_all(files: Iterable[BinaryIO | Unreadable]) -> None:
 
 
 def was_cut(file: BinaryIO) -> bool:
-    """Say whether a file was truncated below the read position, as logrotate's `copytruncate` does."""
+    """Return whether a file was truncated below the read position, as logrotate's `copytruncate` does."""
     return os.fstat(file.fileno()).st_size < file.tell()
 
 
 def same_file(one: BinaryIO, other: BinaryIO) -> bool:
-    """Say whether two open files are the same one, whatever their names are."""
+    """Return whether two open files are the same one, whatever their names are."""
     return _identity(one) == _identity(other)
 
 

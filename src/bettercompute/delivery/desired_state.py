@@ -42,7 +42,7 @@ class Offer:
 
 
 def due_at_welcome(*, generation: int, has_spec: bool, applied_generation: int, spec_sha256: bytes) -> bool:
-    """Say whether a full spec follows Welcome: the node's is newer, or the daemon has none."""
+    """Return whether a full spec follows Welcome: the node's is newer, or the daemon has none."""
     return has_spec and (generation > applied_generation or not spec_sha256)
 
 
@@ -155,7 +155,7 @@ def known_at_hello(*, generation: int, spec_sha256: bytes, observed_generation: 
     """Return the generation that a daemon has read, by its Hello and the database.
 
     After a database restore, a daemon may hold a different spec under the node's current generation number. It would
-    ignore the present spec as already read. So this number is used up, and the daemon counts as one ahead.
+    ignore the current spec as already read. So this number is used up, and the daemon counts as one ahead.
     """
     used_up = 0 < generation == observed_generation and held_sha256 and spec_sha256 and held_sha256 != spec_sha256
     return observed_generation + 1 if used_up else observed_generation

@@ -152,7 +152,7 @@ def command_fact(update: messages.CommandUpdate, *, authenticated: bool = True) 
 
 
 def is_busy(update: messages.CommandUpdate) -> bool:
-    """Say whether an update is BUSY, the rejection that does not end the command."""
+    """Return whether an update is BUSY, the rejection that does not end the command."""
     return (
         update.state == messages.COMMAND_STATE_REJECTED and update.reject_reason == messages.COMMAND_REJECT_REASON_BUSY
     )

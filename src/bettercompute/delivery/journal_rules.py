@@ -54,12 +54,12 @@ class JournalEntry:
 
     @property
     def done(self) -> bool:
-        """Say whether the command has ended."""
+        """Return whether the command has ended."""
         return self.state >= CommandState.SUCCEEDED
 
 
 def entry_may_go(entry: JournalEntry, *, mark_ms: int) -> bool:
-    """Say whether an ended command may be deleted: acked, after 24 h, and after `not_after` + 5 min."""
+    """Return whether an ended command may be deleted: acked, after 24 h, and after `not_after` + 5 min."""
     return (
         entry.done
         and entry.acked
@@ -97,7 +97,7 @@ def forgettable(
 
 
 def may_remember(command_id: str, *, cancelled: int) -> bool:
-    """Say whether the journal keeps the id of a cancel for an unknown command.
+    """Return whether the journal keeps the id of a cancel for an unknown command.
 
     Cancels are not signed. Without a bound a gateway could fill the journal, and the node would answer BUSY for a week.
     """
@@ -105,5 +105,5 @@ def may_remember(command_id: str, *, cancelled: int) -> bool:
 
 
 def has_room(*, done_unacked: int, ids: int, journal_full: bool) -> bool:
-    """Say whether the journal has room for one more command; otherwise the answer is BUSY."""
+    """Return whether the journal has room for one more command; otherwise the answer is BUSY."""
     return not journal_full and done_unacked < MAX_DONE_RESULTS and ids < IDS_MAX

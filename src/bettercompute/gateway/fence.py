@@ -33,7 +33,7 @@ class LeaseFence:
         self._clock = clock
         self._lock = threading.Lock()
         self.lease_term = 0
-        """The number of the present term; 0 before the first lease. Written by the lease's thread."""
+        """The number of the current term; 0 before the first lease. Written by the lease's thread."""
         self.retired = False
         """The lease's row is gone: this gateway id never serves again."""
         self._admitting_term = 0

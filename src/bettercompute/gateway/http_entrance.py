@@ -134,7 +134,7 @@ class HttpEntrance:
         node_id = ""
 
         async def admit(_: ServerCall) -> None:
-            """Take the node's present certificate from the request. The join service verifies the proof beside it."""
+            """Take the node's current certificate from the request. The join service verifies the proof beside it."""
             nonlocal node_id
             asked = decode_message(messages.RenewRequest, await call.body(), limit=MAX_JOIN_BYTES)
             leaf = certificates.verify_chain(

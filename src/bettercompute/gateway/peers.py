@@ -23,7 +23,7 @@ class GatewayPeers:
     """The other live gateways that accept sessions."""
 
     def __init__(self, database: Database, *, own: Callable[[], str]) -> None:
-        """`own` returns the present id of this gateway."""
+        """`own` returns the current id of this gateway."""
         self._database = database
         self._own = own
         self.loads: tuple[GatewayLoad, ...] = ()

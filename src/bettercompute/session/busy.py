@@ -50,7 +50,7 @@ class WhyBusy(StrEnum):
 
 
 def too_early(*, not_before_ms: int, time_ms: int) -> bool:
-    """Say whether a command came too long before its `not_before` (0: none)."""
+    """Return whether a command came too long before its `not_before` (0: none)."""
     return not_before_ms - time_ms > EARLY_ALLOWED_MS
 
 

@@ -42,7 +42,7 @@ def next_epoch(*, row_epoch: int, last_epoch: int) -> NextEpoch:
 
 
 def is_possible(epoch: int) -> bool:
-    """Say whether a number can be an epoch: they count from 1 and are stored as bigint."""
+    """Return whether a number can be an epoch: they count from 1 and are stored as bigint."""
     return 1 <= epoch <= MAX_BIGINT
 
 
@@ -56,12 +56,12 @@ def remembered(last_epoch: int, *, told: int) -> int:
 
 
 def is_behind(*, row_epoch: int, last_epoch: int) -> bool:
-    """Say whether a Hello credibly shows sessions that the database has lost."""
+    """Return whether a Hello credibly shows sessions that the database has lost."""
     return row_epoch < last_epoch <= row_epoch + LAST_EPOCH_WITHIN
 
 
 def holds(fence: EpochFence, *, row_epoch: int, row_session_id: str, row_gateway_id: str) -> bool:
-    """Say whether a row still belongs to a session, as the `WHERE` of each fenced statement does."""
+    """Return whether a row still belongs to a session, as the `WHERE` of each fenced statement does."""
     return (
         row_epoch == fence.session_epoch and row_session_id == fence.session_id and row_gateway_id == fence.gateway_id
     )

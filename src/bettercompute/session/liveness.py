@@ -91,12 +91,12 @@ def flush_chunks(rows: Iterable[FlushRow]) -> tuple[tuple[FlushRow, ...], ...]:
 
 
 def carries_hashes(*, heartbeats_sent: int, inventory_changed: bool) -> bool:
-    """Say whether the next heartbeat carries the hashes: every 10th does, and the first after a change."""
+    """Return whether the next heartbeat carries the hashes: every 10th does, and the first after a change."""
     return inventory_changed or (heartbeats_sent + 1) % HASHES_EVERY == 0
 
 
 def server_silent(*, last_heard_ms: int, now_ms: int) -> bool:
-    """Say whether a gateway is lost for the daemon: no frame and no answered PING for 60 s."""
+    """Return whether a gateway is lost for the daemon: no frame and no answered PING for 60 s."""
     return now_ms - last_heard_ms >= SERVER_SILENCE_MS
 
 
@@ -180,7 +180,7 @@ def watched(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
 
 
 def in_grace(watch: Watch, *, monotonic_ms: int) -> bool:
-    """Say whether transitions are suspended by a grace period."""
+    """Return whether transitions are suspended by a grace period."""
     return watch.quiet_until_ms is not None and monotonic_ms < watch.quiet_until_ms
 
 

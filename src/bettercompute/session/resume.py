@@ -138,7 +138,7 @@ def _proof_holds(command: CommandInFlight, kind: CommandKind, reconnect: Reconne
 
 
 def _reached(kind: CommandKind, body: bytes, *, daemon_version: str) -> bool:
-    """Say whether a daemon's version is the target that the command's payload names."""
+    """Return whether a daemon's version is the target that the command's payload names."""
     try:
         payload = unpack_payload(kind, decode_message(messages.CommandBody, body))
     except Refused:

@@ -38,7 +38,7 @@ class GatewayHealth:
 
     @property
     def live(self) -> bool:
-        """Say whether the lease is valid."""
+        """Return whether the lease is valid."""
         return self.expired_for_ms < 0
 
 

@@ -122,7 +122,7 @@ class _Owner:
 
     @property
     def is_other(self) -> bool:
-        """Say whether the server runs as another user than this process."""
+        """Return whether the server runs as another user than this process."""
         return self.user != os.getuid()
 
 
@@ -153,7 +153,7 @@ class EmbeddedPostgres:
         return self._process.pid
 
     def running(self) -> bool:
-        """Say whether the postmaster runs."""
+        """Return whether the postmaster runs."""
         return self._process is not None and self._process.poll() is None
 
     def start(self, *, thread_stays: bool = False) -> None:
@@ -380,7 +380,7 @@ def start(
 
 
 def exists(data_dir: Path) -> bool:
-    """Say whether `data_dir` contains a database."""
+    """Return whether `data_dir` contains a database."""
     return (data_dir / "cluster" / "PG_VERSION").exists()
 
 
@@ -471,7 +471,7 @@ def _take_lock(data_dir: Path) -> int:
 
 
 def is_free(data_dir: Path) -> bool:
-    """Say whether `data_dir` has no running server process."""
+    """Return whether `data_dir` has no running server process."""
     try:
         lock = os.open(data_dir / "lock", os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -117,7 +117,7 @@ def _copy(site_packages: Path, install: Path, home: Path) -> None:
 
 
 def _open_to_all(path: Path) -> bool:
-    """Say whether every user can enter the parent folders, and read and execute the file."""
+    """Return whether every user can enter the parent folders, and read and execute the file."""
     resolved = path.resolve()
     try:
         parents_open = all(parent.stat().st_mode & stat.S_IXOTH for parent in resolved.parents)

@@ -234,7 +234,7 @@ async def change(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any
 
 
 async def has_news(queries: Queries, *, rollout_id: str, since: int) -> bool:
-    """Say whether a rollout has another revision than `since`, is over, or is gone."""
+    """Return whether a rollout has another revision than `since`, is over, or is gone."""
     row = await queries.fetch_one("rollouts.revision", rollout_id=rollout_id)
     return row is None or row["over"] or row["revision"] != since
 

@@ -87,7 +87,7 @@ async def publish(
 
 
 async def keys(queries: Queries) -> tuple[TrustedKey, ...]:
-    """Return every present and former trusted key with its stage."""
+    """Return every current and former trusted key with its stage."""
     return tuple(_key(row) for row in await queries.fetch("trust.keys"))
 
 

@@ -99,7 +99,7 @@ class CommandExecution:
         return self.parts.dependencies.config
 
     async def progress(self, message: str, percent: int | None = None) -> None:
-        """Report the present stage."""
+        """Report the current stage."""
         self.reporter.set_progress(message, percent)
 
     async def output(self, data: bytes) -> None:

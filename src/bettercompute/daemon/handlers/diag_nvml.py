@@ -1,4 +1,4 @@
-"""`diag.nvml`: the present state of GPUs. Values that a model lacks are absent; failed reads give their reason."""
+"""`diag.nvml`: the current state of GPUs. Values that a model lacks are absent; failed reads give their reason."""
 
 from __future__ import annotations
 

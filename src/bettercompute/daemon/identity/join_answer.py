@@ -104,7 +104,7 @@ def _verified_node(body: messages.JoinResponseBody, request: PendingRequest) -> 
 def _accepted_trust(
     body: messages.JoinResponseBody, *, pinned_keys: Sequence[ec.EllipticCurvePublicKey], held: Trust | None
 ) -> Trust:
-    """Return the answer's trust bundle, or the present one if it is newer and of the same installation."""
+    """Return the answer's trust bundle, or the current one if it is newer and of the same installation."""
     offered = body.trust.SerializeToString(deterministic=True)
     if held is not None:
         try:

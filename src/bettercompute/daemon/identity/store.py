@@ -250,7 +250,7 @@ class IdentityStore:
             return adopted
 
     def take_trust(self, signed: bytes) -> TakenTrust | None:
-        """Verify a relayed trust bundle against the present one and store it. Return None if it is not newer.
+        """Verify a relayed trust bundle against the current one and store it. Return None if it is not newer.
 
         The approver set is stored first. A bundle on disk without its approver set would not be sent again.
         """
@@ -270,7 +270,7 @@ class IdentityStore:
         return _read_identity(self._disk, self._folder / record.certificate_serial, record, tpm=self.tpm)
 
     def _load_or_none(self) -> LoadedIdentity | None:
-        """Return the present identity, or None if it is damaged, because it is about to be replaced."""
+        """Return the current identity, or None if it is damaged, because it is about to be replaced."""
         try:
             return self._load()
         except NewerIdentity:

@@ -1,6 +1,6 @@
 """The `cpu` section: sockets, cores and threads as the kernel counts them, flags, caches and known vulnerabilities.
 
-The present clock rates are left out, because they change by the millisecond. The highest rate is included.
+The current clock rates are left out, because they change by the millisecond. The highest rate is included.
 """
 
 from __future__ import annotations

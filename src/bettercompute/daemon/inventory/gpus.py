@@ -155,7 +155,7 @@ class _GpuReader:
 
     def _modes(self, gpu: messages.Gpu, handle: Any) -> None:
         nvml = self._nvml
-        # The present mode; the pending one holds from the next reset on.
+        # The current mode; the pending one holds from the next reset on.
         ecc = self._ask(nvml.nvmlDeviceGetEccMode, handle)
         if ecc is not None:
             gpu.ecc = ecc[0] == nvml.NVML_FEATURE_ENABLED

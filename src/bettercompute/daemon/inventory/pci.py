@@ -1,6 +1,6 @@
 """The `pci` section: every PCI function with its driver and group, and its names if the host has a list of names.
 
-The present link speed is left out, because power management lowers it on an idle device. The link width is included: a
+The current link speed is left out, because power management lowers it on an idle device. The link width is included: a
 narrow link shows a bad slot.
 """
 

@@ -70,7 +70,7 @@ class JournalDatabase:
         self.meta: JournalMeta
         self._seal = Seal(self.path.with_name(self.path.name + "-seal"))
         self._connection: sqlite3.Connection
-        self._counted: Counter[str] = Counter()  # rows that the present transaction has added, by table
+        self._counted: Counter[str] = Counter()  # rows that the current transaction has added, by table
 
     def open(self, *, new_journal_id: Callable[[], str], new_birth: Callable[[], bytes], stamp: str) -> JournalContents:
         """Open and check the journal, or set a damaged one aside as `stamp` and create a new one.

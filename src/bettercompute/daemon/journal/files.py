@@ -217,7 +217,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def never_opens(database: Path) -> bool:
-    """Say whether opening needs a person's help: one of the journal's files is a folder or is not writable.
+    """Return whether opening needs a person's help: one of the journal's files is a folder or is not writable.
 
     The daemon waits for a read-only file system, which may be mounted again.
     """

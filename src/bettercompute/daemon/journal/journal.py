@@ -143,7 +143,7 @@ class Journal:
         return await self._read(lambda: self._database.events_after(seq, limit=limit, limit_bytes=limit_bytes))
 
     async def last_event_seq(self) -> int:
-        """Return the highest sequence number of an event under the present journal id."""
+        """Return the highest sequence number of an event under the current journal id."""
         return await self._read(lambda: self._database.meta.last_event_seq)
 
     def disk_bytes(self) -> int:

@@ -1,7 +1,7 @@
 """Renewing this node's certificate in time, and joining again with it when it has expired.
 
 The certificate is renewed at two thirds of its life, with jitter, by the server's time. The request is for a new key,
-which is on disk before it is sent, and the present key signs it. After a lost answer the same request is sent again.
+which is on disk before it is sent, and the current key signs it. After a lost answer the same request is sent again.
 The session is then dialed again under the new certificate, because the gateway ends it when the old one expires. If the
 certificate has expired, by the server's time or by a gateway's refusal, the node joins again with it
 (`renewal.rejoin`). An operator must act only if JoinService refuses that. See docs/joining.md, "Renewal and return".
@@ -82,7 +82,7 @@ class CertificateRenewal:
         self._replaced = asyncio.Event()
 
     def expired(self, serial: str) -> None:
-        """Join again with this certificate, if it is the present one, because a gateway says that it has expired."""
+        """Join again with this certificate, if it is the current one, because a gateway says that it has expired."""
         self._expired_serial = serial
         self._woken.set()
 

@@ -10,7 +10,7 @@ from bettercompute.protocol import messages
 
 
 class AccessSection:
-    """The present rules. Without a section, or with an empty one, no tunnel is allowed."""
+    """The current rules. Without a section, or with an empty one, no tunnel is allowed."""
 
     def __init__(self) -> None:
         self.current = messages.AccessSection()

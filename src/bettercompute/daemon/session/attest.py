@@ -1,7 +1,7 @@
 """Signatures of this node: on the results of commands of an attested kind, and on the statement in its status report.
 
-They are made with the key of the present identity, so that no gateway can forge them. See docs/security.md, "Attested
-results".
+They are made with the key of the current identity, so that no gateway can forge them. See
+docs/security.md, "Attested results".
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ LEAF = 1
 
 
 class NodeAttestor:
-    """Signs with the key of the present identity."""
+    """Signs with the key of the current identity."""
 
     def __init__(
         self,

@@ -58,7 +58,7 @@ class RelayedState:
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, refusal.reason))
             return
         if taken is None:
-            # No fault of the gateway: the bundle may have crossed the Hello that names the present version.
+            # No fault of the gateway: the bundle may have crossed the Hello that names the current version.
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, "not-newer"))
             return
         # A new stream on the same connection takes its authority from the identity in memory.

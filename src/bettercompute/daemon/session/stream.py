@@ -102,7 +102,7 @@ class SessionStream:
 
     @property
     def connection(self) -> Connection | None:
-        """The connection of the present stream."""
+        """The connection of the current stream."""
         return None if self._stream is None else self._stream.connection
 
     # For the session.
@@ -145,7 +145,7 @@ class SessionStream:
     # For the rest of the daemon.
 
     def dial_now(self) -> None:
-        """End the present wait, because an operator asked or the configuration changed. Has no effect on a session."""
+        """End the current wait, because an operator asked or the configuration changed. Has no effect on a session."""
         if self._stream is None:
             self._skip_wait.set()
 

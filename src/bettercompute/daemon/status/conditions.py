@@ -34,7 +34,7 @@ class _Held:
 
 
 class Conditions:
-    """The present conditions. Raising and clearing them is logged, and `changed` is called after each change."""
+    """The current conditions. Raising and clearing them is logged, and `changed` is called after each change."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.changed: Callable[[], None] = lambda: None

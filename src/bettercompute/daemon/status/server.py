@@ -35,7 +35,7 @@ class ConditionStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DaemonStatus:
-    """The present status of the daemon. Times are Unix milliseconds, or 0."""
+    """The current status of the daemon. Times are Unix milliseconds, or 0."""
 
     state: str
     """`connected`, `connecting`, `waiting`, `stopping` or `starting`."""

@@ -151,7 +151,7 @@ def admit_session(
 
 
 def may_be_held(state: AdmissionState, condition: GatewayCondition, *, attempt: int | None) -> bool:
-    """Say whether a stream may wait behind the held ones instead of being refused."""
+    """Return whether a stream may wait behind the held ones instead of being refused."""
     return _has_waited(attempt) and condition.held < HELD_S * state.rate_per_s
 
 
@@ -264,7 +264,7 @@ def hello_delay_ms(*, last_hello_at_ms: int | None, now_ms: int) -> int:
 
 
 def has_room(*, streams: int, streams_max: int) -> bool:
-    """Say whether a gateway with these counts in its lease row has room."""
+    """Return whether a gateway with these counts in its lease row has room."""
     return streams < streams_max * (1 - ROOM_SHARE)
 
 

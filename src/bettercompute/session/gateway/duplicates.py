@@ -51,7 +51,7 @@ class Judgement:
 
 
 def has_forked(row_nonce: bytes, claim: HelloIdentity) -> bool:
-    """Say whether the row's nonce is neither of the Hello's pair.
+    """Return whether the row's nonce is neither of the Hello's pair.
 
     A missing nonce switches the check off. So does a row that is older than the daemon: after a restore of the database
     the whole fleet would seem to have forked.
@@ -98,7 +98,7 @@ def judge(row: SessionRow, claim: HelloIdentity, gateway: GatewayFacts, *, now_m
 
 
 def _two_machines(row: SessionRow, claim: HelloIdentity, window_start_ms: int) -> bool:
-    """Say whether the row proves two machines within the window: a boot id came back, or a Hello forked."""
+    """Return whether the row proves two machines within the window: a boot id came back, or a Hello forked."""
     recent = [seen for seen in row.recent_boots if seen.seen_at_ms >= window_start_ms]
     if any(seen.forked for seen in recent):
         return True

@@ -150,7 +150,7 @@ def ticked(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
 
 
 def store_due(clock: NodeClock, *, now_ms: int) -> bool:
-    """Say whether the mark must be stored again: once a minute after the last time."""
+    """Return whether the mark must be stored again: once a minute after the last time."""
     return clock.stored_at_ms is None or now_ms - clock.stored_at_ms >= STORE_EVERY_MS
 
 

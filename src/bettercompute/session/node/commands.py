@@ -139,7 +139,7 @@ def _held_counts(state: DaemonSession) -> tuple[int, int]:
 
 
 def _is_same(entry: JournalEntry, delivery: _Delivery) -> bool:
-    """Say whether a delivery has the body of the command that an earlier process left under its id.
+    """Return whether a delivery has the body of the command that an earlier process left under its id.
 
     The approval, the hourly count and the decision that it may run again belong to that body. A valid signature of
     another body changes nothing.
