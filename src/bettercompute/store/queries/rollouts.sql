@@ -119,7 +119,7 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
        c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report
   FROM workflows w
   LEFT JOIN commands c ON c.id = w.command_id
-  LEFT JOIN node_status report ON report.node_id = w.subject AND w.type = 'spec'
+  LEFT JOIN node_status report ON report.node_id = w.subject COLLATE "default" AND w.type = 'spec'
  WHERE w.rollout_id = :rollout_id AND w.state = 'running'
    AND (c.id IS NULL OR c.state >= 5 OR w.started_at <= compute_now() - ms(:silent_ms))
  ORDER BY w.subject;
