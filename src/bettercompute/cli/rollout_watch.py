@@ -1,6 +1,6 @@
-"""Follow a rollout from a command line: what its nodes write, how each one ends, and how the whole does.
+"""Follow a rollout from the CLI: the output and result of each node, and the overall outcome.
 
-The control plane leads it. Ctrl-C in the command that began it pauses it; a lost terminal changes nothing.
+The control plane drives the rollout. Ctrl-C in the command that began it pauses it; a lost terminal changes nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from bettercompute.cli.node_names import fold
 from bettercompute.errors import Refused, Unavailable
 
 EXIT_INTERRUPTED: Final = 130
-# How long one request lets the API wait for news; with live output, how old that may be.
+# The long-poll timeout, and the shorter one that keeps live output fresh.
 WAIT_MS: Final = 10_000
 LIVE_WAIT_MS: Final = 500
 
@@ -37,14 +37,14 @@ class RolloutWatch:
         self._live = live
         self._id: str = rollout["rollout_id"]
         self._at_work: dict[str, str] = {}
-        """The node of each command whose end was not seen."""
+        """Maps each command that is not known to have finished to its node."""
         self._ended: set[str] = set()
         self._said_who_is_awaited = False
 
     def follow(self, progress: Callable[[str, str], None], *, until: float = math.inf) -> None:
         """Call `progress` with each node that ends and its state, until the rollout is over or has halted.
 
-        `until` is a moment of the monotonic clock at which nodes that are still at work are given up.
+        `until` is the time on the monotonic clock at which to stop waiting for running nodes.
         """
         self._take(self._nodes(state="running"), progress)
         while not self._has_stopped() and time.monotonic() < until:
@@ -67,7 +67,7 @@ class RolloutWatch:
         return patiently(lambda: list(self._client.pages(path, **query)), until=time.monotonic() + RESTART_S)
 
     def _take(self, nodes: Sequence[dict[str, Any]], progress: Callable[[str, str], None]) -> None:
-        """Show what is new of these nodes and of those at work. A node may come twice."""
+        """Show updates for these nodes and for those still running. A node may appear twice."""
         ended = []
         for node in nodes:
             if node["state"] in {"waiting", "running"}:
@@ -85,7 +85,7 @@ class RolloutWatch:
             progress(node["node_id"], node["state"])
 
     def _remark(self, before: dict[str, Any]) -> None:
-        """Say what people have done, and whom the rollout waits for."""
+        """Report an approval or a pause, and how many nodes the rollout waits for."""
         rollout = self.rollout
         if before["approvals_required"] and not rollout["approvals_required"] and rollout["state"] == "running":
             output.note("approved: the first nodes are asked")
@@ -109,15 +109,15 @@ class Ended:
     """The last command of each node that was asked."""
     not_asked: list[str]
     unable: dict[str, list[str]]
-    """Nodes that have failed without a command, by the sentence that says why."""
+    """Nodes that failed without a command, grouped by error message."""
 
     @property
     def succeeded(self) -> bool:
-        """Say whether every node has done it."""
+        """Return whether every node succeeded."""
         return bool(self.rollout["state"] == "succeeded")
 
     def print_rest(self) -> None:
-        """Say which nodes were not asked, and how to go on."""
+        """Print which nodes were not started, and how to continue."""
         for why, names in self.unable.items():
             output.note(f"{fold(names)}: {why}")
         if self.not_asked:
@@ -172,7 +172,7 @@ def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
 
 
 def ways_on(rollout_id: str) -> str:
-    """Return how to go on with a rollout that asks no further node, and how to end it."""
+    """Return a hint on how to resume or cancel a stopped rollout."""
     return (
         f"`better-compute rollouts resume {rollout_id}` goes on, `better-compute rollouts cancel {rollout_id}` ends it"
     )

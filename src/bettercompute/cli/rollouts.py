@@ -1,4 +1,4 @@
-"""`better-compute rollouts`: changes that go over many nodes, a few at a time. See docs/rollouts.md."""
+"""`better-compute rollouts`: apply changes to many nodes, a few at a time. See docs/rollouts.md."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from bettercompute.cli.run import RunOptions, begin_rollout, request_body
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import local, relative
 
-app = typer.Typer(no_args_is_help=True, help="Changes that go over many nodes, a few at a time.")
+app = typer.Typer(no_args_is_help=True, help="Apply changes to many nodes, a few at a time.")
 
 SPEC_BYTES_MAX: Final = 2 << 20
 NAMED_MAX: Final = 3
 
 Rollout = Annotated[str, typer.Argument(metavar="ROLLOUT", help="Its id, or the beginning of it.")]
-AtOnce = Annotated[str, typer.Option(metavar="N|P%", help="At most so many nodes at once.")]
+AtOnce = Annotated[str, typer.Option(metavar="N|P%", help="At most this many nodes at once.")]
 Canary = Annotated[str, typer.Option(metavar="N|P%|LABELS", help="These nodes go first; '' for none.")]
-NotAfter = Annotated[str | None, typer.Option(help="Wait so long for nodes that are away, at most 7d. Default: 24h.")]
+NotAfter = Annotated[str | None, typer.Option(help="Wait this long for offline nodes, at most 7d. Default: 24h.")]
 
 
 @app.command("list")
@@ -57,7 +57,7 @@ def list_rollouts(
         (
             (
                 item["rollout_id"],
-                _what(item),
+                _describe_change(item),
                 item["state"],
                 f"{_done(item)}/{item['nodes']['total']}",
                 item["nodes"]["failed"],
@@ -75,7 +75,7 @@ def list_rollouts(
 
 @app.command()
 def show(rollout: Rollout, api: Api = None, json: Json = False) -> None:
-    """Show how far a rollout is, and what it waits for."""
+    """Show a rollout's progress, and what it waits for."""
     client = output.run(lambda: ApiClient.from_environment(api))
     shown = output.run(lambda: client.get(path_of("rollouts", rollout)))
     if json:
@@ -103,7 +103,7 @@ def nodes(
         return
     output.print_table(
         ("node", Column(name="state", state=True), Column(name="reason", text=True), "command"),
-        ((node["node_id"], node["state"], _why(node), node["command_id"] or "") for node in found),
+        ((node["node_id"], node["state"], _describe_reason(node), node["command_id"] or "") for node in found),
         order=("node", "state", "reason", "command"),
         wide=wide,
         empty="no node is in this state" if state else "no nodes",
@@ -116,27 +116,29 @@ def watch(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     client = output.run(lambda: ApiClient.from_environment(api))
     watched = RolloutWatch(client, output.run(lambda: client.get(path_of("rollouts", rollout))))
     counts = watched.rollout["nodes"]
-    with Progress(counts["waiting"] + counts["running"], kind=_what(watched.rollout), quiet=json) as progress:
+    with Progress(
+        counts["waiting"] + counts["running"], kind=_describe_change(watched.rollout), quiet=json
+    ) as progress:
         output.run(lambda: watched.follow(progress))
     _finish(client, watched.rollout, json=json)
 
 
 @app.command()
 def pause(rollout: Rollout, api: Api = None, json: Json = False) -> None:
-    """Ask no further node until somebody resumes the rollout. What runs goes on."""
+    """Start no more nodes until the rollout is resumed. Work in progress continues."""
     _change(rollout, "pause", {}, api=api, json=json)
 
 
 @app.command()
 def resume(
     rollout: Rollout,
-    retry_failed: Annotated[bool, typer.Option("--retry-failed", help="Ask the nodes that have failed again.")] = False,
+    retry_failed: Annotated[bool, typer.Option("--retry-failed", help="Retry the nodes that have failed.")] = False,
     max_concurrency: options.MaxConcurrency = None,
     max_failures: options.MaxFailures = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Go on with a paused or halted rollout, whatever has failed so far. A running one gets the new limits."""
+    """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits."""
     limits = {"max_concurrency": max_concurrency, "max_failures": max_failures}
     body = {"retry_failed": retry_failed} | {name: text for name, text in limits.items() if text is not None}
     _change(rollout, "resume", body, api=api, json=json)
@@ -144,7 +146,7 @@ def resume(
 
 @app.command()
 def cancel(rollout: Rollout, api: Api = None, json: Json = False) -> None:
-    """Ask no further node, for good. What runs goes on: `commands cancel --batch` ends that, too."""
+    """Stop the rollout permanently. Work in progress continues; `commands cancel --batch` ends that, too."""
     _change(rollout, "cancel", {}, api=api, json=json)
 
 
@@ -187,7 +189,7 @@ def spec(
 
 @app.command()
 def upgrade(
-    version: Annotated[str, typer.Argument(help="A version of `releases list`. An older one is the way back.")],
+    version: Annotated[str, typer.Argument(help="A version from `releases list`. An older one rolls back.")],
     node: options.Node = None,
     selector: options.Selector = None,
     all_nodes: options.AllNodes = False,
@@ -197,7 +199,7 @@ def upgrade(
     soak: options.Soak = None,
     window: options.Window = None,
     timeout: Annotated[
-        str | None, typer.Option(help="A node goes back if the new version holds no session by then. Default: 30m.")
+        str | None, typer.Option(help="A node rolls back if the new version has no session by then. Default: 30m.")
     ] = None,
     not_before: options.NotBefore = None,
     not_after: NotAfter = None,
@@ -245,7 +247,7 @@ def _change(rollout: str, action: str, body: dict[str, Any], *, api: str | None,
 
 
 def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
-    """Print how a rollout has ended, with the nodes that failed, and end with an exit code that says it."""
+    """Print a rollout's outcome and its failed nodes, and exit with the matching code."""
     if json:
         output.print_json(rollout)
     else:
@@ -260,7 +262,7 @@ def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
 def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:
     alike: dict[str, list[str]] = {}
     for node in output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state=state)):
-        alike.setdefault(_why(node), []).append(node["node_id"])
+        alike.setdefault(_describe_reason(node), []).append(node["node_id"])
     for why, names in alike.items():
         output.console.print(output.one_line(f"{fold(names)}: {why}"), style=style, markup=False)
 
@@ -272,17 +274,17 @@ def _print(client: ApiClient, rollout: dict[str, Any]) -> None:
 
 
 def _headline(rollout: dict[str, Any]) -> str:
-    """Return what goes over the nodes, by whom, and how far it is."""
+    """Summarize the change, its author and its progress."""
     counts = rollout["nodes"]
     parts = [f"{counts['succeeded']} of {counts['total']} succeeded"]
     parts += [f"{counts[name]} {name}" for name in ("skipped", "failed", "cancelled", "running") if counts[name]]
     if counts["waiting"]:
         parts.append(f"{counts['waiting']} waiting" + (f" ({counts['away']} away)" if counts["away"] else ""))
-    return f"{_what(rollout)} by {rollout['created_by']}, {rollout['state']}: {', '.join(parts)}"
+    return f"{_describe_change(rollout)} by {rollout['created_by']}, {rollout['state']}: {', '.join(parts)}"
 
 
 def _next(client: ApiClient, rollout: dict[str, Any]) -> str:
-    """Return what must happen before the next node is asked, and which failure halts the rollout."""
+    """Return what must happen before the next node starts, and which failure halts the rollout."""
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
         return f"{rollout['message']}; {ways_on(rollout_id)}"
@@ -319,7 +321,7 @@ def _ordinal(number: int) -> str:
     return f"{number}{ending}"
 
 
-def _what(rollout: dict[str, Any]) -> str:
+def _describe_change(rollout: dict[str, Any]) -> str:
     if rollout["version"]:
         return f"upgrade to {rollout['version']}"
     return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}"
@@ -329,5 +331,5 @@ def _done(rollout: dict[str, Any]) -> int:
     return int(rollout["nodes"]["succeeded"] + rollout["nodes"]["skipped"])
 
 
-def _why(node: dict[str, Any]) -> str:
+def _describe_reason(node: dict[str, Any]) -> str:
     return ": ".join(part for part in (node["reason"], node["message"]) if part)

@@ -1,8 +1,8 @@
-"""`better-compute sim`: what would happen, on virtual time, before it happens to a fleet.
+"""`better-compute sim`: simulate a fleet on virtual time.
 
-`sim herd` asks what becomes of N nodes that want in at once under one's own limits; `sim run` runs the product's own
-simulations, by seed, with faults, and judges them. Both use the production gateway on a real PostgreSQL that is begun
-and ended with the command. See docs/testing.md, "Simulator".
+`sim herd` simulates N nodes that connect at once under the given limits; `sim run` runs the product's own simulations,
+with seeded faults, and checks the results. Both use the production gateway on a real PostgreSQL that starts and stops
+with the command. See docs/testing.md, "Simulator".
 """
 
 from __future__ import annotations
@@ -186,7 +186,7 @@ def _server() -> Iterator[TestServer]:
 
 
 def _commit() -> str:
-    """Return the commit that is run, or the version where it is no checkout."""
+    """Return the current git commit, or the version outside a checkout."""
     try:
         done = subprocess.run(
             ["git", "rev-parse", "--short", "HEAD"],

@@ -1,4 +1,4 @@
-"""Publish the desired state of a node: the one way for the API, the controller and the simulator."""
+"""Publish the desired state of a node. The API, the controller and the simulator all use this module."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from bettercompute.store.specs import LockedSpec
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpecResult:
-    """The spec of a node after a request. No changed sections: it was like this already."""
+    """The spec of a node after a request. No changed sections means that the request had no effect."""
 
     generation: int
     before_generation: int
@@ -39,9 +39,9 @@ async def set_spec(
     expected_generation: int | None = None,
     dry_run: bool = False,
 ) -> SpecResult:
-    """Publish what `edit` makes of the current spec, unless that changes nothing.
+    """Apply `edit` to the current spec and publish the result, unless nothing changed.
 
-    Raises `Refused` for an unknown node, and where the node is at another generation than `expected_generation`.
+    Raises `Refused` for an unknown node, or if the node's generation is not `expected_generation`.
     """
     async with context.database.transaction() as transaction:
         return await set_spec_in(
@@ -67,7 +67,7 @@ async def set_spec_in(
     expected_generation: int | None = None,
     dry_run: bool = False,
 ) -> SpecResult:
-    """Do the same when the caller's transaction commits, together with the caller's own changes."""
+    """Like `set_spec`, but in the caller's transaction."""
     locked = await specs.lock(transaction, node_id=node_id)
     if locked is None:
         raise await no_node(transaction, [node_id])
