@@ -112,7 +112,7 @@ def test_what_is_refused_is_said_by_sentence_and_exit_code(daemon: Daemon, provi
         (
             ("rejoin", "--token", used, "--attestor", "cloud-iid"),
             2,
-            "provisioned, discovery or tpm",
+            "is for attestor join-token, not cloud-iid",
         ),
         (("rejoin", "--token", used, "--attestor", "discovery"), 2, "needs the site agent's assertion"),
         (("rejoin", "--token", foreign), 2, "this is not the machine that the credential of node"),

@@ -222,6 +222,8 @@ class TokenShape(BaseModel):
     """For how many machines it was made."""
     uses_left: int
     labels: dict[str, str]
+    account: str | None = None
+    """The account of a cloud whose instances join by it."""
 
 
 def labels_of(node: Node) -> list[Label]:
@@ -441,4 +443,5 @@ def token_shape(token: Token) -> TokenShape:
         uses=token.uses,
         uses_left=token.uses_left,
         labels=dict(token.labels),
+        account=token.account,
     )

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends
-from pydantic import Field
+from pydantic import Field, ValidationInfo, field_validator
+from pydantic_core import PydanticKnownError
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
@@ -21,6 +22,8 @@ USES_MAX = 10_000
 TTL_MS = 24 * 3_600_000
 # A token that lies about for longer than a month is a key under the mat.
 TTL_MS_MAX = 31 * 24 * 3_600_000
+# The token of a cloud's account has no secret, and instances start for years.
+CLOUD_TTL_MS_MAX = 3650 * 24 * 3_600_000
 
 router = APIRouter(prefix="/v1/tokens", tags=["tokens"])
 
@@ -35,17 +38,26 @@ class MachineRequest(Body):
 
 
 class TokenRequest(Body):
-    """A join token is wanted, with attestor `provisioned` a credential for one machine, with `tpm` one for its TPM."""
+    """A join token: for any machine, one machine (`provisioned`), one TPM (`tpm`) or one account (`cloud-iid`)."""
 
     site: LowerText | None = None
     role: LowerText = "node"
     node_id: LowerText | None = None
-    ttl_ms: Annotated[int, Field(ge=1_000, le=TTL_MS_MAX)] = TTL_MS
-    attestor: Annotated[Literal["join-token", "provisioned", "tpm"], AnyCase] = "join-token"
+    attestor: Annotated[Literal["join-token", "provisioned", "tpm", "cloud-iid"], AnyCase] = "join-token"
+    ttl_ms: Annotated[int, Field(ge=1_000, description="At most 31 days, with `cloud-iid` 3,650.")] = TTL_MS
     machine: MachineRequest | None = None
     ek_sha256: Text = ""
+    account: Text = ""
     uses: Annotated[int, Field(ge=1, le=USES_MAX)] = 1
     labels: Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)] = Field(default_factory=dict)
+
+    @field_validator("ttl_ms")
+    @classmethod
+    def _within_limit(cls, ttl_ms: int, earlier: ValidationInfo) -> int:
+        limit_ms = CLOUD_TTL_MS_MAX if earlier.data.get("attestor") == "cloud-iid" else TTL_MS_MAX
+        if ttl_ms > limit_ms:
+            raise PydanticKnownError("less_than_equal", {"le": limit_ms})
+        return ttl_ms
 
 
 class NewTokenShape(TokenShape):
@@ -70,6 +82,7 @@ async def create(
         attestor=request.attestor,
         machine={name: value for name, value in machine.items() if value},
         ek_sha256=request.ek_sha256,
+        account=request.account,
         uses=request.uses,
         labels=request.labels,
         created_by=caller.name,

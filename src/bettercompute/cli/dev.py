@@ -32,7 +32,10 @@ def dev(
     once: Annotated[bool, typer.Option(help="End after the first full round.")] = False,
     json: Json = False,
     config: Annotated[
-        Path | None, typer.Option(help="Take the sections secrets, identity, tpm, tunnels and worker from this file.")
+        Path | None,
+        typer.Option(
+            help="Take the sections secrets, identity, tpm, cloud, console, tunnels and worker from this file."
+        ),
     ] = None,
 ) -> None:
     """Run database, control plane and nodes on this machine until Ctrl-C."""

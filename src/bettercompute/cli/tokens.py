@@ -36,7 +36,10 @@ def create(
     ] = None,
     attestor: Annotated[
         str,
-        typer.Option(help="join-token; provisioned: good on one machine only; or tpm: for the machine with one TPM."),
+        typer.Option(
+            help="join-token; provisioned: good on one machine only; tpm: for the machine with one TPM; "
+            "or cloud-iid: for the instances of one account."
+        ),
     ] = "join-token",
     machine_uuid: Annotated[
         str | None, typer.Option(help="With provisioned: the UUID that the machine's firmware reports.")
@@ -48,6 +51,7 @@ def create(
     ek_sha256: Annotated[
         str | None, typer.Option(help="With tpm: the digest that `bcd tpm show` prints on the machine.")
     ] = None,
+    account: Annotated[str | None, typer.Option(help="With cloud-iid: aws:123456789012 or gcp:PROJECT.")] = None,
     ttl: Annotated[str, typer.Option(help="How long it may be used: 30m, 24h, 7d.")] = "24h",
     uses: Annotated[int, typer.Option(help="How many machines may join by it, for example from one image.")] = 1,
     label: Annotated[
@@ -70,6 +74,7 @@ def create(
         "attestor": None if attestor == "join-token" else attestor,
         "machine": named or None,
         "ek_sha256": ek_sha256,
+        "account": account,
         "uses": uses if uses != 1 else None,
         "labels": dict(text.split("=", 1) for text in label or ()) or None,
     }
@@ -89,14 +94,15 @@ def _explain(made: Mapping[str, Any], *, uses: int) -> None:
     role = made["role"]
     machines = f"one {role}" if uses == 1 else f"{uses} machines of role {role}"
     output.note(f"token {made['token_id']}, for {machines}, until {dated(made['expires_at'])}")
-    if uses > 1:
+    token = join_token.parse_token(made["token"])
+    if token.secret == join_token.NO_SECRET:
+        expected = "account" if made.get("account") else "TPM"
+        output.note(f"it has no secret: every machine whose {expected} is expected joins by the same string")
+    elif uses > 1:
         output.note(
             "keep it secret: anyone who has it can join a machine until it is used up, expires, or is ended by "
             f"`better-compute token revoke {made['token_id']}`"
         )
-    token = join_token.parse_token(made["token"])
-    if token.secret == join_token.NO_SECRET:
-        output.note("it has no secret: every machine whose TPM is expected joins by the same string")
     urls = token.gateway_urls
     output.note(f"the machine will dial {' or '.join(urls)}")
     if all(_is_loopback(url) for url in urls):
@@ -158,7 +164,7 @@ def list_tokens(api: Api = None, json: Json = False, wide: Wide = False) -> None
                 token["state"],
                 token["role"],
                 token["site"],
-                output.cell(_node(token)),
+                output.cell(_node(token) or token.get("account")),
                 token["expires_at"],
                 token["created_by"],
                 _uses_left(token),

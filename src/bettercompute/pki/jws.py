@@ -40,14 +40,14 @@ def sign(header: Mapping[str, Any], claims: Mapping[str, Any], key: ec.EllipticC
     return f"{signed}.{base64url(signatures.sign_raw(key, signed.encode()))}"
 
 
-def parse(compact: str) -> Jws:
+def parse(compact: str, *, algorithm: str = ALGORITHM) -> Jws:
     """Parse a compact JWS of two JSON objects without repeated names. Raises ValueError for anything else."""
     signed, _, signature = compact.rpartition(".")
     if signed.count(".") != 1:
         raise ValueError("not a compact JWS")
     header, claims = map(_json_object, signed.split("."))
-    if header.get("alg") != ALGORITHM:
-        raise ValueError(f"not signed by {ALGORITHM}")
+    if header.get("alg") != algorithm:
+        raise ValueError(f"not signed by {algorithm}")
     return Jws(header, claims, base64url_decode(signature), signed.encode())
 
 

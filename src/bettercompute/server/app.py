@@ -30,6 +30,7 @@ from bettercompute.gateway.services import GatewayServices
 from bettercompute.pki import keyfiles
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason
+from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.health import Check, create_health_app, process_registry
 from bettercompute.server.host_checks import held_certificates
@@ -241,6 +242,7 @@ async def _open_joining(
         installation=installation,
         world=world,
         tpm_manufacturers=read_certificates(config.tpm.roots, key="tpm.roots"),
+        cloud_signers=CloudSignerFiles(config.cloud).current,
     )
     secrets = SecretStore(SecretKeyFile(folder))
     vault = _vault(stack, config)

@@ -53,7 +53,7 @@ STOP_S = 10.0
 JOIN_S = 60.0
 TOKEN_TTL_MS = 600_000
 # The sections of a configuration that name neither listeners, keys nor the database.
-CONFIGURABLE = frozenset({"secrets", "identity", "tpm", "tunnels", "worker"})
+CONFIGURABLE = frozenset({"secrets", "identity", "tpm", "cloud", "console", "tunnels", "worker"})
 # The ports of the folder's stack: {"api": 40001, "gateway": 40002, "websocket": 40003}.
 PORTS_FILE = "ports.json"
 # A node that ran for at least this long is restarted at once. Otherwise the delay grows with each restart.

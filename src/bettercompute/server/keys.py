@@ -67,7 +67,8 @@ def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
         data = Path(path).read_bytes()
         if data.startswith(b"\x30"):  # as manufacturers offer them
             return [x509.load_der_x509_certificate(data)]
-        return x509.load_pem_x509_certificates(data)
+        # Google offers them as strings in JSON.
+        return x509.load_pem_x509_certificates(data.replace(rb"\n", b"\n").replace(rb"\u003d", b"="))
     except OSError as error:
         raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it cannot be read: {error.strerror}") from None
     except UNREADABLE:

@@ -20,11 +20,11 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import renew
-from bettercompute.services.attestors import discovery, machine, provisioned, tpm, x509pop
+from bettercompute.services.attestors import cloud_iid, discovery, machine, provisioned, tpm, x509pop
 from bettercompute.services.attestors.challenges import Challenges
+from bettercompute.services.attestors.cloud_iid import CloudAttestor, CloudSigners
 from bettercompute.services.attestors.discovery import DiscoveryAttestor
 from bettercompute.services.attestors.join_token import JoinTokenAttestor
-from bettercompute.services.attestors.later import LATER, LaterAttestor
 from bettercompute.services.attestors.port import Attestor, Deferral, Grant, Moment
 from bettercompute.services.attestors.provisioned import ProvisionedAttestor
 from bettercompute.services.attestors.tpm import TpmAttestor
@@ -58,23 +58,21 @@ class JoinService:
         installation: Installation,
         world: World,
         tpm_manufacturers: Sequence[x509.Certificate] = (),
+        cloud_signers: CloudSigners = lambda _: (),
     ) -> None:
         self._database = database
         self._keys = keys
         self._world = world
         self._issuer = Issuer(keys, installation, world)
-        built: dict[str, Attestor] = {
+        self._attestors: Mapping[str, Attestor] = {
             join_token.JOIN_TOKEN: JoinTokenAttestor(keys, world.clock),
             x509pop.NAME: X509PopAttestor(self._issuer),
             provisioned.NAME: ProvisionedAttestor(Challenges(provisioned.NAME, keys, world)),
             discovery.NAME: DiscoveryAttestor(Challenges(discovery.NAME, keys, world), self._issuer),
             tpm.NAME: TpmAttestor(Challenges(tpm.NAME, keys, world), tpm_manufacturers),
+            cloud_iid.NAME: CloudAttestor(Challenges(cloud_iid.NAME, keys, world), cloud_signers),
         }
-        self._known = ", ".join(built)
-        self._attestors: Mapping[str, Attestor] = {
-            **built,
-            **{name: LaterAttestor(name, instead=self._known) for name in LATER},
-        }
+        self._known = ", ".join(self._attestors)
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
         """Give a node its identity, or refuse and say why. `source` is from where it called."""

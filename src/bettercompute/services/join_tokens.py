@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from bettercompute.delivery.selectors import check_label
-from bettercompute.pki import join_token, rotation
+from bettercompute.pki import cloud_documents, join_token, rotation
 from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.rotation import KeyStage, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
@@ -30,6 +30,7 @@ async def create(
     attestor: str,
     machine: Mapping[str, Any],
     ek_sha256: str = "",
+    account: str = "",
     uses: int,
     labels: Mapping[str, str],
     created_by: str,
@@ -37,7 +38,8 @@ async def create(
     """Create a token for `uses` machines. Return it with its text, which is not stored.
 
     `machine` has the known values of the machine for a credential, `ek_sha256` the digest of the TPM's endorsement key
-    for attestor `tpm`. The text for that attestor has no secret and is the same for all machines.
+    for attestor `tpm`, `account` the cloud's account for `cloud-iid`. The text for those two attestors has no secret
+    and is the same for all machines.
     """
     if node_id is not None:
         check_node_id(node_id)
@@ -53,12 +55,17 @@ async def create(
         raise refuse(
             Reason.BAD_REQUEST, "a join token is good for any machine: ask for attestor provisioned to name one"
         )
+    if attestor != "provisioned" and machine:
+        raise refuse(Reason.BAD_REQUEST, f"attestor {attestor} checks no serial, UUID or address: leave them out")
     if attestor in {"provisioned", "tpm"} and node_id is None:
         raise refuse(Reason.BAD_REQUEST, f"a token of attestor {attestor} is for one node: say node_id")
     secret = context.world.ids.random_bytes(join_token.SECRET_BYTES)
     found_by = bytes.fromhex(join_token.secret_sha256(secret))
     if attestor == "tpm" or ek_sha256:
         secret, found_by = join_token.NO_SECRET, _endorsement_key(attestor, ek_sha256)
+    if attestor == cloud_documents.ATTESTOR or account:
+        account = _account(attestor, account, node_id=node_id)
+        secret, found_by = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
     endpoint = _in_use(endpoint, await trust.keys(context.database))
     text = join_token.format_token(
@@ -72,7 +79,7 @@ async def create(
         )
     )
     async with context.database.transaction() as transaction:
-        if attestor == "tpm":
+        if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=found_by, replaced_by=created_by)
         await tokens.create(
             transaction,
@@ -86,6 +93,7 @@ async def create(
                 node_id=node_id,
                 attestor=attestor,
                 machine=machine,
+                account=account or None,
                 uses=uses,
                 labels=labels,
             ),
@@ -124,6 +132,14 @@ def _endorsement_key(attestor: str, ek_sha256: str) -> bytes:
             "`bcd tpm show` prints it on the machine",
         )
     return bytes.fromhex(digits)
+
+
+def _account(attestor: str, account: str, *, node_id: str | None) -> str:
+    if attestor != cloud_documents.ATTESTOR:
+        raise refuse(Reason.BAD_REQUEST, f"account names instances: ask for attestor cloud-iid, not {attestor}")
+    if node_id is not None:
+        raise refuse(Reason.BAD_REQUEST, "the node of an instance has the instance's id: leave out node_id")
+    return cloud_documents.parse_account(account)
 
 
 def _in_use(endpoint: JoinEndpoint, keys: Sequence[TrustedKey]) -> JoinEndpoint:

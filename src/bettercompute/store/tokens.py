@@ -19,7 +19,7 @@ NEWEST = "\uffff"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewToken:
-    """A new token. The database stores only the SHA-256 of its secret, or of the endorsement key of the TPM."""
+    """A new token. It is found by the SHA-256 of its secret, of a TPM's endorsement key or of a cloud's account."""
 
     token_id: str
     """UUIDv7: tokens are listed by it."""
@@ -36,6 +36,8 @@ class NewToken:
     """`provisioned` is a credential for one machine, `tpm` expects one TPM. Both must name the node."""
     machine: Mapping[str, Any] = field(default_factory=dict)
     """The machine that the operator expects: fields of HardwareClaims."""
+    account: str | None = None
+    """For attestor `cloud-iid`: the account whose instances may join."""
     uses: int = 1
     """Number of machines that may join. A token that names its node allows one."""
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -65,6 +67,7 @@ class Token:
     uses: int
     uses_left: int
     labels: Mapping[str, str]
+    account: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +108,7 @@ async def create(queries: Queries, token: NewToken) -> int:
         created_by=token.created_by,
         attestor=token.attestor,
         machine=json_columns.encode(token.machine),
+        account=token.account,
         uses=token.uses,
         labels=json_columns.encode(token.labels),
     )

@@ -256,7 +256,7 @@ async def test_a_token_that_is_refused_leaves_the_node_as_it_is(node: Node) -> N
     assert (error.status, error.reason) == (16, "old-generation")
     await refused(node, "the join token is malformed", token="nonsense")
     await refused(node, "is not a role", role="king")
-    await refused(node, "attestor cloud-iid is not supported by this version of bcd", attestor="cloud-iid")
+    await refused(node, "is for attestor join-token, not cloud-iid", attestor="cloud-iid")
     assert node.identity().record == before
     assert (await node.status()).connected
 

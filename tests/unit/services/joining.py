@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.pki import certificates, identity, join_token, signatures, trust
@@ -177,7 +176,7 @@ class Plane:
         return self.verified(await self.join.join(node.join_request(secret, self.keys), source="192.0.2.1"), node)
 
 
-async def make_plane(database: Database, folder: Path, *, tpm_manufacturers: Sequence[x509.Certificate] = ()) -> Plane:
+async def make_plane(database: Database, folder: Path, **trusted) -> Plane:
     world = system_world()
     key_folder = KeyFolder(folder / "pki")
     initialise(key_folder, world=world)
@@ -188,8 +187,6 @@ async def make_plane(database: Database, folder: Path, *, tpm_manufacturers: Seq
         world=world,
         keys=keys,
         folder=key_folder,
-        join=JoinService(
-            database, keys=keys, installation=INSTALLATION, world=world, tpm_manufacturers=tpm_manufacturers
-        ),
+        join=JoinService(database, keys=keys, installation=INSTALLATION, world=world, **trusted),
         provision=ProvisionService(database, keys=keys, installation=INSTALLATION, world=world),
     )

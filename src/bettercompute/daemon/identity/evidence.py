@@ -12,7 +12,7 @@ from typing import Protocol
 from bettercompute.daemon.identity.tpm import Tpm
 from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.errors import BetterComputeError, Refused
-from bettercompute.pki import join_token
+from bettercompute.pki import cloud_documents, join_token
 from bettercompute.pki.identity import role_of
 from bettercompute.pki.join_token import JOIN_TOKEN, JoinToken
 from bettercompute.protocol import messages
@@ -24,6 +24,7 @@ from bettercompute.world import Clock
 PROVISIONED = "provisioned"
 DISCOVERY = "discovery"
 TPM = "tpm"
+CLOUD = cloud_documents.ATTESTOR
 
 
 class Evidence(Protocol):
@@ -138,6 +139,21 @@ class TpmEvidence:
     def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - the port's
         """Return False: the evidence does not depend on the refusal."""
         return False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CloudEvidence(TokenEvidence):
+    """The document that a cloud has signed for this instance, sealed like a secret."""
+
+    document: cloud_documents.Document
+    attestor: str = CLOUD
+
+    def show(self, request: messages.JoinRequest) -> None:
+        """Seal the document for this request."""
+        TokenEvidence.show(self, request)
+        request.evidence = cloud_documents.seal(
+            self.document, key=self.token.join_encryption_key, csr_der=request.csr, now_ms=self.clock.now_ms()
+        )
 
 
 def required_role(agent_role: messages.AgentRole.ValueType) -> str:

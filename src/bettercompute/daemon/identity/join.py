@@ -16,7 +16,14 @@ import structlog
 
 from bettercompute.daemon.config import WebSocketSettings
 from bettercompute.daemon.identity import evidence
-from bettercompute.daemon.identity.evidence import DISCOVERY, Evidence, SealedEvidence, TokenEvidence, TpmEvidence
+from bettercompute.daemon.identity.evidence import (
+    DISCOVERY,
+    CloudEvidence,
+    Evidence,
+    SealedEvidence,
+    TokenEvidence,
+    TpmEvidence,
+)
 from bettercompute.daemon.identity.join_attempt import Application, Dial, JoinAttempt, Route
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity, Machine, PendingRequest, RequestPurpose
 from bettercompute.daemon.identity.tpm import Tpm
@@ -33,8 +40,7 @@ from bettercompute.world import Clock, World
 # Long enough for ten thousand machines that join at once, short enough for a provisioning tool.
 GIVE_UP_AFTER_MS = 10 * 60 * 1000
 
-# Attestors of the protocol for which this version has no evidence.
-UNSUPPORTED = frozenset({"cloud-iid"})
+ATTESTORS = (join_token.JOIN_TOKEN, evidence.PROVISIONED, evidence.DISCOVERY, evidence.TPM, evidence.CLOUD)
 
 log = structlog.get_logger("bcd.join")
 
@@ -54,6 +60,8 @@ class JoinSettings:
     """What the attestor needs in addition to the token."""
     tpm_certificate: bytes = b""
     """The certificate of the TPM's endorsement key in DER. Empty: the TPM holds it."""
+    metadata_url: str = ""
+    """Empty: the metadata service of the cloud."""
     hardware: messages.HardwareClaims = field(default_factory=messages.HardwareClaims)
     machine: Machine = field(default_factory=Machine)
     gateway_url: tuple[str, ...] = ()
@@ -77,13 +85,11 @@ async def join(
     """
     token = join_token.parse_token(settings.token)
     check_role(settings.role)
-    in_tpm = attestor_of(settings.attestor, token) == evidence.TPM
-    shown = None if in_tpm else _evidence(settings, token, clock=world.clock)
+    attestor = _checked_attestor(settings, token)
     held = await asyncio.to_thread(_held, store, rejoin=settings.rejoin)
     label = join_token.secret_sha256(token.secret)
-    request = await asyncio.to_thread(store.pending, RequestPurpose.JOIN, label=label, in_tpm=in_tpm)
-    if shown is None:
-        shown = await asyncio.to_thread(_tpm_evidence, settings, token, request, tpm=store.tpm, clock=world.clock)
+    request = await asyncio.to_thread(store.pending, RequestPurpose.JOIN, label=label, in_tpm=attestor == evidence.TPM)
+    shown = await _evidence(settings, token, request, tpm=store.tpm, clock=world.clock)
     route = Route(
         gateway_urls=settings.gateway_url or token.gateway_urls,
         serving_ca_pins=token.serving_ca_pins,
@@ -113,39 +119,49 @@ async def join(
 
 def attestor_of(asked: str, token: JoinToken) -> str:
     """Return the attestor of a join: the one that the user asks for, else the token's."""
-    return asked or token.attestor
+    return asked.strip().lower() or token.attestor
 
 
-def _tpm_evidence(
-    settings: JoinSettings, token: JoinToken, request: PendingRequest, *, tpm: Tpm, clock: Clock
-) -> TpmEvidence:
-    assert isinstance(request.key, TpmKey), "the store was asked for one"
-    certificate = settings.tpm_certificate or tpm.endorsement_certificate() or b""
-    return TpmEvidence(token=token, clock=clock, key=request.key, tpm=tpm, certificate_der=certificate)
-
-
-def _evidence(settings: JoinSettings, token: JoinToken, *, clock: Clock) -> Evidence:
+def _checked_attestor(settings: JoinSettings, token: JoinToken) -> str:
+    """Return the attestor of a join. Refuse settings that do not fit it, before a key is made."""
     attestor = attestor_of(settings.attestor, token)
+    if attestor not in ATTESTORS:
+        raise refuse(
+            Reason.ATTESTOR_UNKNOWN, f"attestor {attestor[:40]!a} is not known to bcd: join by {', '.join(ATTESTORS)}"
+        )
     if settings.evidence and attestor != DISCOVERY:
         raise refuse(Reason.BAD_REQUEST, f"attestor {attestor} takes no evidence beside the token: leave it out")
-    match attestor:
+    if not settings.evidence and attestor == DISCOVERY:
+        raise refuse(
+            Reason.BAD_REQUEST, f"attestor {attestor} needs the site agent's assertion: name it by --evidence-file"
+        )
+    if attestor == evidence.CLOUD and token.secret != join_token.NO_SECRET:
+        raise refuse(
+            Reason.ATTESTATION,
+            f"this token is for attestor {token.attestor}, not {attestor}: leave out --attestor, or make one by "
+            f"`better-compute token create --attestor {attestor}`",
+        )
+    return attestor
+
+
+async def _evidence(
+    settings: JoinSettings, token: JoinToken, request: PendingRequest, *, tpm: Tpm, clock: Clock
+) -> Evidence:
+    match attestor_of(settings.attestor, token):
         case join_token.JOIN_TOKEN:
             return TokenEvidence(token=token, clock=clock)
-        case evidence.PROVISIONED:
-            return SealedEvidence(token=token, clock=clock, attestor=attestor)
-        case evidence.DISCOVERY:
-            if not settings.evidence:
-                raise refuse(
-                    Reason.BAD_REQUEST,
-                    f"attestor {attestor} needs the site agent's assertion: name it by --evidence-file",
-                )
+        case evidence.TPM:
+            assert isinstance(request.key, TpmKey), "the store was asked for one"
+            certificate = settings.tpm_certificate or await asyncio.to_thread(tpm.endorsement_certificate) or b""
+            return TpmEvidence(token=token, clock=clock, key=request.key, tpm=tpm, certificate_der=certificate)
+        case evidence.CLOUD:
+            # Imported late, because most nodes need no HTTP client.
+            from bettercompute.daemon.identity.cloud_metadata import fetch_document
+
+            document = await fetch_document(settings.metadata_url, csr_der=request.csr_der)
+            return CloudEvidence(token=token, clock=clock, document=document)
+        case attestor:
             return SealedEvidence(token=token, clock=clock, attestor=attestor, assertion=settings.evidence)
-    known = f"{join_token.JOIN_TOKEN}, {evidence.PROVISIONED}, {evidence.DISCOVERY} or {evidence.TPM}"
-    if attestor in UNSUPPORTED:
-        raise refuse(
-            Reason.ATTESTOR_UNKNOWN, f"attestor {attestor} is not supported by this version of bcd: join by {known}"
-        )
-    raise refuse(Reason.ATTESTOR_UNKNOWN, f"attestor {attestor[:40]!a} is not known to bcd: join by {known}")
 
 
 def _held(store: IdentityStore, *, rejoin: bool) -> Trust | None:

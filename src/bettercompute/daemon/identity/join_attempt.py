@@ -173,7 +173,8 @@ class JoinAttempt:
         for _ in range(CHALLENGES_MAX):
             if not isinstance(answer, Challenged):
                 return answer
-            request.challenge_answer = self._evidence.answer(answer.challenge, request)
+            # A TPM takes seconds to derive its endorsement key, and the connection must answer pings meanwhile.
+            request.challenge_answer = await asyncio.to_thread(self._evidence.answer, answer.challenge, request)
             answer = await self._ask(connection, request)
         if not isinstance(answer, Challenged):
             return answer

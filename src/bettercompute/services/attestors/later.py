@@ -1,7 +1,4 @@
-"""The attestor `cloud-iid`: named by the protocol, and refused in words until it is built.
-
-Nothing of their evidence is looked at. See docs/joining.md, "Other proofs than a token".
-"""
+"""An attestor that refuses every join. JoinService has none; programs of the first release may import it."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.issuing import Request
 
-LATER = ("cloud-iid",)
+LATER: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

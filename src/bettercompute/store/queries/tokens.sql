@@ -3,10 +3,10 @@
 -- name: tokens.insert
 -- other: created by an operator
 INSERT INTO join_tokens (token_id, secret_sha256, site, role, tenant_controlled, node_id, allowed_kinds, expires_at,
-                         created_by, attestor, machine, uses, labels)
+                         created_by, attestor, machine, uses, labels, account)
 VALUES (:token_id, :secret_sha256, :site, :role, :tenant_controlled, :node_id, :allowed_kinds::text[],
         compute_now() + ms(:lifetime_ms), :created_by, :attestor, :machine::text::jsonb, :uses,
-        :labels::text::jsonb)
+        :labels::text::jsonb, :account)
 RETURNING to_ms(expires_at) AS expires_at_ms;
 
 -- name: tokens.redeem
@@ -48,7 +48,7 @@ SELECT token_id, site, role, tenant_controlled, node_id, allowed_kinds, used_csr
 SELECT token_id, site, role, tenant_controlled, node_id, allowed_kinds, to_ms(expires_at) AS expires_at_ms,
        to_ms(created_at) AS created_at_ms, created_by, to_ms(used_at) AS used_at_ms, used_node_id, used_source,
        to_ms(revoked_at) AS revoked_at_ms, revoked_by, expires_at <= compute_now() AS expired, attestor, uses,
-       CASE WHEN used_at IS NULL THEN uses - uses_made ELSE 0 END AS uses_left, labels::text AS labels
+       CASE WHEN used_at IS NULL THEN uses - uses_made ELSE 0 END AS uses_left, labels::text AS labels, account
   FROM join_tokens
  WHERE token_id < :before
  ORDER BY token_id DESC
@@ -61,7 +61,7 @@ UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
 RETURNING token_id;
 
 -- name: tokens.replace
--- other: requested by an operator, who expects the same TPM again; the older token stays in the list
+-- other: requested by an operator, who expects the same TPM or account again; the older token stays in the list
 UPDATE join_tokens
    SET secret_sha256 = sha256(secret_sha256 || convert_to(token_id, 'UTF8')),
        revoked_at = CASE WHEN used_at IS NULL THEN coalesce(revoked_at, compute_now()) ELSE revoked_at END,
@@ -73,5 +73,5 @@ UPDATE join_tokens
 SELECT token_id, site, role, tenant_controlled, node_id, allowed_kinds, to_ms(expires_at) AS expires_at_ms,
        to_ms(created_at) AS created_at_ms, created_by, to_ms(used_at) AS used_at_ms, used_node_id, used_source,
        to_ms(revoked_at) AS revoked_at_ms, revoked_by, expires_at <= compute_now() AS expired, attestor, uses,
-       CASE WHEN used_at IS NULL THEN uses - uses_made ELSE 0 END AS uses_left, labels::text AS labels
+       CASE WHEN used_at IS NULL THEN uses - uses_made ELSE 0 END AS uses_left, labels::text AS labels, account
   FROM join_tokens WHERE token_id = :token_id;

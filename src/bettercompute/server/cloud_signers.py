@@ -1,0 +1,32 @@
+"""The configured certificates of clouds. They are read for each join, because Google changes its keys often."""
+
+from __future__ import annotations
+
+import structlog
+from cryptography import x509
+
+from bettercompute.errors import Refused
+from bettercompute.pki.cloud_documents import Cloud
+from bettercompute.server.config import CloudSection
+from bettercompute.server.keys import read_certificates
+
+_log = structlog.get_logger("bettercompute.server")
+
+
+class CloudSignerFiles:
+    """The files under [cloud]. Refuses an unreadable one at the start."""
+
+    def __init__(self, section: CloudSection) -> None:
+        self._paths = {Cloud.AWS: section.aws_certificates, Cloud.GCP: section.gcp_certificates}
+        self._last = {cloud: self._read(cloud) for cloud in Cloud}
+
+    def current(self, cloud: Cloud) -> list[x509.Certificate]:
+        """Return the certificates in a cloud's file, or the last good ones while it is being rewritten."""
+        try:
+            self._last[cloud] = self._read(cloud)
+        except Refused as refusal:
+            _log.warning("the cloud's earlier certificates stay in use", why=refusal.message)
+        return self._last[cloud]
+
+    def _read(self, cloud: Cloud) -> list[x509.Certificate]:
+        return read_certificates(self._paths[cloud], key=f"cloud.{cloud}_certificates")

@@ -1,0 +1,102 @@
+"""Attestor `cloud-iid`: a cloud has signed that the machine is an instance of an account that an operator expects.
+
+The token is found by the account, so the machine needs no secret. The node is named after the instance. Any process of
+an instance can get its document, so an instance joins once and never replaces a node. See docs/joining.md, "Instances
+in a cloud".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from bettercompute.errors import Refused
+from bettercompute.pki import cloud_documents
+from bettercompute.pki.cloud_documents import Cloud, Instance, refuse_instance
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.attestors.challenges import Challenges
+from bettercompute.services.attestors.join_token import granted
+from bettercompute.services.attestors.port import Grant, Moment
+from bettercompute.services.issuing import IssuedIdentity, Request, answered_before
+from bettercompute.store import nodes, replay, tokens
+from bettercompute.store.database import Transaction
+from bettercompute.store.tokens import RedeemedToken
+
+NAME = cloud_documents.ATTESTOR
+
+CloudSigners = Callable[[Cloud], Sequence[x509.Certificate]]
+"""Returns the certificates that sign a cloud's documents now."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CloudClaim:
+    """An instance whose document its cloud has signed."""
+
+    instance: Instance
+    request: Request
+    role: str
+    sealed_to: ec.EllipticCurvePublicKey
+
+    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
+        """Use the document and the token of its account."""
+        node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
+        instead = f"join it by `better-compute token create --node-id {node_id}`"
+        # This comes first: a second join of the instance waits here for the transaction of the first.
+        first = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
+        issued = await answered_before(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
+        if issued is not None:
+            return issued
+        redeemed = await self._redeem_token(transaction, moment)
+        # A request that the token has served before would cost no use of it.
+        if not first or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
+            raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {instead}")
+        if expires_at_ms <= moment.now_ms:
+            raise refuse_instance(f"its document is good for an hour, on aws from the instance's start: {instead}")
+        return granted(redeemed)
+
+    async def _redeem_token(self, transaction: Transaction, moment: Moment) -> RedeemedToken:
+        try:
+            return await tokens.redeem(
+                transaction,
+                secret_sha256=cloud_documents.account_sha256(self.instance.account),
+                csr_sha256=self.request.sha256,
+                role=self.role,
+                drawn_node_id=self.instance.instance_id,
+                asked_node_id=None,
+                source=moment.source,
+                attestor=NAME,
+            )
+        except Refused as refusal:
+            if refusal.reason != Reason.TOKEN_UNKNOWN:
+                raise
+            raise refuse_instance(
+                "no operator expects its account: if it is yours, run "
+                f"`better-compute token create --attestor {NAME} --account {self.instance.account} --uses N`"
+            ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class CloudAttestor:
+    """Verifies the documents of instances."""
+
+    challenges: Challenges
+    signers: CloudSigners
+
+    def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> CloudClaim:
+        """Decrypt the document and verify its signature."""
+        # The join string has no secret, but its sealed form names the join keys that it pins.
+        _, key = self.challenges.open(request.sealed_token, csr, role=role)
+        now_ms = self.challenges.world.clock.now_ms()
+        document = cloud_documents.unseal(request.evidence, key=key, csr_der=csr.csr_der, now_ms=now_ms)
+        instance = cloud_documents.verify(document, signers=self.signers(document.cloud), csr_der=csr.csr_der)
+        if request.node_id not in {"", instance.instance_id}:
+            raise refuse(
+                Reason.NODE_MISMATCH,
+                f"the node of an instance has its id, {instance.instance_id}, not {request.node_id}: "
+                "leave out --node-id",
+            )
+        return CloudClaim(instance=instance, request=csr, role=role, sealed_to=key.public_key())
