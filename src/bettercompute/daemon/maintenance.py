@@ -134,6 +134,7 @@ async def join_with(identities: IdentityStore, request: JoinRequest, *, root: Ho
         attestor=request.attestor,
         evidence=request.evidence,
         tpm_certificate=b"" if config.tpm_certificate is None else _certificate(config.tpm_certificate),
+        metadata_url=config.cloud_metadata_url,
         hardware=machine.hardware_claims(root, boot_id=machine.read_boot_id(root, config.reboot.boot_id_file)),
         machine=machine.read_machine(root),
         gateway_url=config.gateway_url,

@@ -194,6 +194,31 @@ async def test_tokens_for_tpms_have_one_text(clients: Clients) -> None:
         assert (refused.status_code, says in refused.json()["detail"]) == (400, True), refused.text
 
 
+async def test_tokens_for_accounts_of_clouds_have_one_text_and_may_live_long(clients: Clients) -> None:
+    async def make(**body: object) -> httpx.Response:
+        return await clients["operator"].post("/v1/tokens", json={"attestor": "cloud-iid", **body})
+
+    year_ms = 365 * 86_400_000
+    accounts = ("aws:123456789012", "gcp:example-project", "AWS:1234-5678-9012")
+    assert len({(await make(account=account, ttl_ms=year_ms, uses=9)).json()["token"] for account in accounts}) == 1
+    listed = (await clients["operator"].get("/v1/tokens")).json()["items"]
+    assert [(item["account"], item["state"]) for item in listed] == [
+        (accounts[0], "unused"),
+        (accounts[1], "unused"),
+        (accounts[0], "revoked"),
+    ]
+    for body, says in (
+        ({}, "needs an account"),
+        ({"account": accounts[0], "node_id": "n1"}, "leave out node_id"),
+        ({"account": accounts[0], "machine": {"serial": "S1"}}, "checks no serial"),
+        ({"account": accounts[0], "attestor": "join-token"}, "ask for attestor cloud-iid"),
+        ({"account": accounts[0], "ttl_ms": 11 * year_ms}, "ttl_ms"),
+        ({"attestor": "join-token", "ttl_ms": year_ms}, "ttl_ms"),
+    ):
+        refused = await make(**body)
+        assert (refused.is_client_error, says in refused.json()["detail"]) == (True, True), refused.text
+
+
 async def test_unknown_tokens(clients: Clients) -> None:
     assert (await clients["operator"].delete("/v1/tokens/none")).status_code == 404
     assert (await clients["viewer"].get("/v1/tokens")).status_code == 403

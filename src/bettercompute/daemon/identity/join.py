@@ -135,7 +135,7 @@ def _checked_attestor(settings: JoinSettings, token: JoinToken) -> str:
         raise refuse(
             Reason.BAD_REQUEST, f"attestor {attestor} needs the site agent's assertion: name it by --evidence-file"
         )
-    if attestor == evidence.CLOUD and token.secret != join_token.NO_SECRET:
+    if attestor == evidence.CLOUD and token.attestor != attestor:
         raise refuse(
             Reason.ATTESTATION,
             f"this token is for attestor {token.attestor}, not {attestor}: leave out --attestor, or make one by "
