@@ -251,6 +251,7 @@ async def _open_joining(
         store=secrets,
         vault=vault,
         environment=environment(),
+        allowed_references=config.secrets.allow,
         signing=functools.cache(lambda: worker_signing(folder, world=world)),
     )
     tokens = WorkloadTokenIssuer(
