@@ -83,7 +83,8 @@ def running(folder: Path, *, maker: CertificateAuthority | None = None) -> Itera
         server = f"type=unixio,fd={listener.fileno()}"
         command = ["swtpm", "socket", "--tpm2", "--tpmstate", f"dir={folder}", "--server", server]
         process = subprocess.Popen(
-            [*command, "--flags", "not-need-init,startup-clear"],
+            # tpm2-openssl expects the control channel beside the socket.
+            [*command, "--ctrl", f"type=unixio,path={place}.ctrl", "--flags", "not-need-init,startup-clear"],
             pass_fds=[listener.fileno()],
             stdout=log,
             stderr=log,

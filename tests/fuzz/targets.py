@@ -23,6 +23,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from bettercompute.api import spec_json
 from bettercompute.cli import profile
 from bettercompute.daemon import config as daemon_config
+from bettercompute.daemon.identity import tpm_key
+from bettercompute.daemon.identity.tpm import KeyBlob, Tpm
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
 from bettercompute.daemon.journal.records import AppendEvents, EventEntry, JournalLimits, PutDocument
 from bettercompute.daemon.status import control
@@ -30,6 +32,7 @@ from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.pki import (
     certificates,
+    cloud_documents,
     discovery,
     identity,
     identity_file,
@@ -43,7 +46,9 @@ from bettercompute.pki import (
     websocket_proofs,
 )
 from bettercompute.pki import jwe as pki_jwe
+from bettercompute.pki.cloud_documents import Cloud, Document
 from bettercompute.pki.identity import NodeIdentity
+from bettercompute.pki.keyfiles import key_to_pem
 from bettercompute.pki.trust import TrustContent
 from bettercompute.protocol import messages, tunnel_frames, websocket
 from bettercompute.protocol.envelopes import x509pop_input
@@ -76,6 +81,7 @@ from bettercompute.transport.grpc_call import MessageReader
 from bettercompute.transport.h2_client import H2Client
 from bettercompute.transport.h2_server import H2Server
 from bettercompute.transport.limits import DEFAULT_LIMITS
+from tests import clouds
 from tests.e2e.releases import make_release
 
 NOW_MS = 1_800_000_000_000
@@ -273,6 +279,37 @@ def key_attestation(data: bytes) -> None:
 @functools.cache
 def _tpm_vectors() -> dict[str, str]:
     return json.loads((Path(__file__).parents[1] / "vectors" / "tpm.json").read_text())
+
+
+def endorsement(data: bytes) -> None:
+    root = certificates.load_certificate(bytes.fromhex(_tpm_vectors()["manufacturer"]))
+    tpm.verify_endorsement([data], roots=[root], now_ms=NOW_MS)
+
+
+def tpm_key_file(data: bytes) -> None:
+    tpm_key.read_key(tpm_key._BEGIN + base64.encodebytes(data) + tpm_key._END, name="node.key", tpm=Tpm(Path()))
+
+
+def _tpm_key_files() -> list[bytes]:
+    public = messages.KeyAttestation.FromString(bytes.fromhex(_tpm_vectors()["attestation"])).key_public
+    pem = key_to_pem(tpm_key.TpmKey(Tpm(Path()), KeyBlob(public=public, private=bytes(126))))
+    return [base64.b64decode(pem.split(b"-----")[2])]
+
+
+def aws_document(data: bytes) -> None:
+    document = Document(Cloud.AWS, base64.b64encode(data).decode())
+    instance = cloud_documents.verify(document, signers=clouds.signer()[:1], csr_der=b"csr")
+    assert instance.instance_id == clouds.INSTANCES[Cloud.AWS]
+
+
+def gcp_document(data: bytes) -> None:
+    document = Document(Cloud.GCP, data.decode(errors="replace"))
+    instance = cloud_documents.verify(document, signers=clouds.signer()[:1], csr_der=b"csr")
+    assert instance.instance_id == clouds.INSTANCES[Cloud.GCP]
+
+
+def _cloud_document(cloud: Cloud) -> str:
+    return clouds.Machine(cloud, NOW_MS).document(cloud_documents.audience(b"csr")).text
 
 
 def discovery_assertion(data: bytes) -> None:
@@ -572,6 +609,10 @@ TARGETS = {
     "spiffe": Target(spiffe, _uris),
     "x509pop_evidence": Target(x509pop_evidence, _x509pops),
     "key_attestation": Target(key_attestation, lambda: [bytes.fromhex(_tpm_vectors()["attestation"])]),
+    "endorsement": Target(endorsement, lambda: [bytes.fromhex(_tpm_vectors()["endorsement_certificate"])]),
+    "tpm_key_file": Target(tpm_key_file, _tpm_key_files),
+    "aws_document": Target(aws_document, lambda: [base64.b64decode(_cloud_document(Cloud.AWS))]),
+    "gcp_document": Target(gcp_document, lambda: [_cloud_document(Cloud.GCP).encode()]),
     "discovery_assertion": Target(discovery_assertion, _assertions),
     "challenge_answer": Target(challenge_answer, _challenge_answers),
     "control_request": Target(

@@ -198,8 +198,11 @@ def verify_endorsement(
         )
     try:
         leaf, *intermediates = map(certificates.load_certificate, chain_der)
+        issuer = leaf.issuer.rfc4514_string()[:200]
     except Refused as refusal:
         raise refuse_tpm(f"its endorsement certificate cannot be read: {refusal.message}") from None
+    except UNREADABLE:
+        raise refuse_tpm("the issuer of its endorsement certificate cannot be read") from None
     anything = verification.ExtensionPolicy.permit_all()
     authority = anything.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
     builder = (
@@ -212,7 +215,6 @@ def verify_endorsement(
         builder.build_client_verifier().verify(leaf, intermediates)
         key = leaf.public_key()
     except (verification.VerificationError, *UNREADABLE):
-        issuer = leaf.issuer.rfc4514_string()[:200]
         raise refuse_tpm(
             f"its endorsement certificate does not lead to a listed manufacturer (issued by {issuer!a}): "
             "if you trust that one, add its certificate to `roots` under [tpm]"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives import hashes
@@ -12,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bettercompute.cli import bcd
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity import tpm_tls
-from bettercompute.daemon.identity.tpm import DEFAULT_DEVICE, Tpm
+from bettercompute.daemon.identity.tpm import DEFAULT_DEVICE, Tpm, _Socket
 from bettercompute.daemon.identity.tpm_key import TpmKey, read_key
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, join_token, keyfiles, signatures, tpm
@@ -54,10 +56,21 @@ def test_a_machine_without_a_tpm(tmp_path):
     assert DaemonConfig().tpm_device == DEFAULT_DEVICE
     with pytest.raises(Refused, match=r"switch the TPM 2\.0 on in the firmware"):
         Tpm(tmp_path / "tpmrm0").create_key()
-    nonsense = tmp_path / "file"
-    nonsense.write_bytes(b"")
     with pytest.raises(Refused, match=r"gives an answer that is no TPM 2\.0's"):
-        Tpm(nonsense).create_key()
+        Tpm(Path(os.devnull)).create_key()
+    file = tmp_path / "file"
+    file.write_bytes(b"kept")
+    with pytest.raises(Refused, match="is not a TPM's device"):
+        Tpm(file).create_key()
+    assert file.read_bytes() == b"kept"
+
+
+@swtpm.needs_swtpm
+def test_a_tpm_that_yields_is_asked_again(machine, monkeypatch):
+    made, _ = machine
+    exchange, yielded = _Socket.exchange, [bytes.fromhex("8001 0000000a 00000908")] * 2
+    monkeypatch.setattr(_Socket, "exchange", lambda *asked: yielded.pop() if yielded else exchange(*asked))
+    assert made.endorsement_certificate() is not None
 
 
 def test_key_files_that_are_damaged(tmp_path):

@@ -1,14 +1,15 @@
 """Keys in this machine's TPM: make them, sign with them, and prove that the TPM has them.
 
 It speaks the few commands of the TPM 2.0 Library Specification, part 3, that a node needs, directly to the kernel's
-device. So `bcd` needs neither a TPM library nor a compiler to install one. The parent of each stored key is the storage
-key of the owner hierarchy. Storage key, endorsement key and attestation key are primary keys: the TPM derives them from
-its seeds when they are needed, so nothing of them is on disk. See docs/joining.md, "Other proofs than a token".
+device. tpm2-pytss has no wheels: each node would need a compiler and the headers of tpm2-tss to install it.
+
+The parent of each stored key is the storage key of the owner hierarchy. Storage key, endorsement key and attestation
+key are primary keys: the TPM derives them from its seeds when they are needed, so nothing of them is on disk. See
+docs/joining.md, "Machines with a TPM".
 """
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import os
 import socket
@@ -46,6 +47,8 @@ _HASH_CHECK = 0x8024  # TPM_ST_HASHCHECK
 _POLICY_SESSION = 0x01
 _HEADER_BYTES = 10
 _RESPONSE_BYTES_MAX = 4096
+_ASK_AGAIN = frozenset({0x908, 0x90A, 0x922})  # TPM_RC_YIELDED, TPM_RC_TESTING, TPM_RC_RETRY
+_ATTEMPTS_MAX = 5
 _NV_PART_BYTES = 512  # every TPM reads as much at once
 
 _ACTIVATE_CREDENTIAL = 0x147
@@ -201,8 +204,8 @@ class Tpm:
             public.sized()  # the policy for its use
             size_bytes = public.uint16()
             data = b""
-            while len(data) < size_bytes:
-                part = _uint16(min(_NV_PART_BYTES, size_bytes - len(data)), len(data))
+            for at in range(0, size_bytes, _NV_PART_BYTES):
+                part = _uint16(min(_NV_PART_BYTES, size_bytes - at), at)
                 data += commands.run(_NV_READ, [CERTIFICATE_INDEX] * 2, part, sessions=[_PASSWORD]).sized()
         return _without_padding(data)
 
@@ -287,7 +290,7 @@ class _Commands:
         tag = _AUTHORIZED if used else _PLAIN
         command = _uint16(tag) + _uint32(_HEADER_BYTES + len(body), code) + body
         try:
-            response = self._channel.exchange(command)
+            response = self._exchange(command)
         except OSError as error:
             raise unusable(f"{self._device} does not answer: {error.strerror or error}") from error
         reader = Reader(response)
@@ -302,6 +305,13 @@ class _Commands:
             raise unusable(f"{self._device} gives an answer that is no TPM 2.0's: {error}") from error
         return handle, reader
 
+    def _exchange(self, command: bytes) -> bytes:
+        for _ in range(_ATTEMPTS_MAX - 1):
+            response = self._channel.exchange(command)
+            if int.from_bytes(response[6:_HEADER_BYTES], "big") not in _ASK_AGAIN:
+                return response
+        return self._channel.exchange(command)
+
 
 class _DeviceFile:
     """The kernel's device: one write is a command, one read its response."""
@@ -315,31 +325,29 @@ class _DeviceFile:
 
 
 class _Socket:
-    """The socket of an emulated TPM, such as swtpm's."""
+    """The socket of an emulated TPM. swtpm serves one connection at a time, so OpenSSL waits while one is open."""
 
-    def __init__(self, connection: socket.socket) -> None:
-        self._connection = connection
+    def __init__(self, path: Path) -> None:
+        self._path = path
 
     def exchange(self, command: bytes) -> bytes:
-        self._connection.sendall(command)
-        response = b""
-        while len(response) < _HEADER_BYTES or len(response) < int.from_bytes(response[2:6], "big"):
-            received = self._connection.recv(_RESPONSE_BYTES_MAX)
-            if not received or len(response) > _RESPONSE_BYTES_MAX:
-                raise OSError(errno.EPIPE, "it closed the connection")
-            response += received
-        return response
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
+            connection.settimeout(TIMEOUT_S)
+            connection.connect(str(self._path))
+            connection.sendall(command)
+            connection.shutdown(socket.SHUT_WR)
+            return answer.read(_RESPONSE_BYTES_MAX)
 
 
 @contextmanager
 def _opened(device: Path) -> Iterator[_Channel]:
     try:
-        if stat.S_ISSOCK(device.stat().st_mode):
-            with socket.socket(socket.AF_UNIX) as connection:
-                connection.settimeout(TIMEOUT_S)
-                connection.connect(str(device))
-                yield _Socket(connection)
+        mode = device.stat().st_mode
+        if stat.S_ISSOCK(mode):
+            yield _Socket(device)
             return
+        if not stat.S_ISCHR(mode):  # a command would overwrite the start of a file or a disk
+            raise unusable(f"{device} is not a TPM's device: name one as {DEFAULT_DEVICE} in `device` under [tpm]")
         descriptor = os.open(device, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:
         raise unusable(

@@ -2,7 +2,7 @@
 
 Python's `ssl` takes a key only as a file. The provider tpm2-openssl lets OpenSSL read the file of a TPM's key, and has
 the TPM sign each handshake. OpenSSL 3.0 (Debian 12) cannot use such a key for TLS, so `check` tries one handshake in
-memory before a token is used. See docs/joining.md, "Other proofs than a token".
+memory before a token is used. See docs/joining.md, "Machines with a TPM".
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import _ssl
 import ctypes
 import functools
+import gc
 import os
 import ssl
 import stat
@@ -32,8 +33,11 @@ _CURE = f"run bcd by the Python of Debian 13 or newer with the package tpm2-open
 
 
 def prepare(key: ec.EllipticCurvePrivateKey) -> None:
-    """Let OpenSSL read the file of this key, if it is in a TPM."""
+    """Let OpenSSL read the file of this key, if it is in a TPM. Refuse TPM_UNUSABLE if that TPM cannot use it."""
     if isinstance(key, TpmKey):
+        # Each TLS context keeps its key loaded, also that of a failed dial, and a TPM has room for three keys.
+        gc.collect()
+        key.check()  # OpenSSL would give no reason
         _load_provider(key.device)
 
 
@@ -47,10 +51,11 @@ def check(tpm: Tpm) -> None:
         client.check_hostname = False
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode = ssl.CERT_REQUIRED
-        for context, own, other in ((client, key, server_key), (server, server_key, key)):
+        for context, own, peer in ((client, key, server), (server, server_key, client)):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            tls.load_identity(context, TlsIdentity(_self_signed(own), keyfiles.key_to_pem(own)))
-            context.load_verify_locations(cadata=_self_signed(other).decode("ascii"))
+            certificate = _self_signed(own)
+            tls.load_identity(context, TlsIdentity(certificate, keyfiles.key_to_pem(own)))
+            peer.load_verify_locations(cadata=certificate.decode("ascii"))
         _shake_hands(client, server)
     except (ssl.SSLError, OSError) as error:
         raise unusable(f"{ssl.OPENSSL_VERSION} makes no TLS connection with a key in it: {_CURE}") from error
@@ -61,6 +66,7 @@ def _load_provider(device: Path) -> None:
     """Load tpm2-openssl beside OpenSSL's own provider, for the whole process."""
     kind = "swtpm:path=" if stat.S_ISSOCK(device.stat().st_mode) else "device:"
     os.environ["TPM2OPENSSL_TCTI"] = f"{kind}{device}"
+    os.environ.setdefault("TSS2_LOG", "all+none")  # its lines would stand among the JSON of the log
     try:
         load = ctypes.CDLL(_ssl.__file__).OSSL_PROVIDER_load
     except (AttributeError, OSError):
@@ -84,7 +90,9 @@ def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
 
 
 def _self_signed(key: ec.EllipticCurvePrivateKey) -> bytes:
-    name, now = x509.Name([]), datetime.now(UTC)
+    # With one name for both ends, OpenSSL would take the other end's certificate for the issuer.
+    name = x509.Name.from_rfc4514_string(f"CN={certificates.spki_sha256(key.public_key())}")
+    now = datetime.now(UTC)
     builder = x509.CertificateBuilder(
         subject_name=name,
         issuer_name=name,

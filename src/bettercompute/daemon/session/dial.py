@@ -8,13 +8,14 @@ tried twice. See docs/daemon.md, "When it is not connected".
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
 from bettercompute.daemon.config import WebSocketSettings
 from bettercompute.daemon.identity.server_time import ReportedServerTime
 from bettercompute.daemon.identity.store import LoadedIdentity
-from bettercompute.errors import Unavailable
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import service
 from bettercompute.protocol.statuses import ATTEMPT_METADATA
 from bettercompute.session.node.effects import Redial
@@ -111,7 +112,7 @@ class GatewayLink:
             self.connection = self._by_websocket(identity, settings)
             return self.connection
         self.url = self._next_url(settings.gateway_url or identity.record.gateway_urls)
-        self.connection = await self._dial_pinned(identity, settings)
+        self.connection = await (self._dial_by_tpm if identity.in_tpm else self._dial_pinned)(identity, settings)
         pem = self.connection.serving_ca_pem
         if pem is not None and pem != self.serving_ca_pem:
             self.serving_ca_pem = pem
@@ -160,13 +161,23 @@ class GatewayLink:
             world=self._world,
         )
 
+    async def _dial_by_tpm(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
+        """Dial with a key in the TPM. Each connection keeps its key loaded there, and two leave no room for a third."""
+        from bettercompute.daemon.identity import tpm, tpm_tls
+
+        self.leave()
+        try:
+            await asyncio.to_thread(tpm_tls.prepare, identity.key)
+            return await self._dial_pinned(identity, settings)
+        except (ssl.SSLError, Refused) as error:
+            self.close()  # makes room for the next dial: the session matters more than tunnels on earlier connections
+            if isinstance(error, Refused):
+                raise
+            raise tpm.unusable(f"OpenSSL cannot load the node's key into it ({error}); bcd tries again") from error
+
     async def _dial_pinned(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
         """Dial under each pinned serving CA, the one in use first: during a rotation there are two."""
         mismatch: DialFailed | None = None
-        if identity.in_tpm:
-            from bettercompute.daemon.identity import tpm_tls
-
-            tpm_tls.prepare(identity.key)
         for pin in identity.trust.content.serving_ca_pins:
             target = DialTarget(
                 url=self.url,
