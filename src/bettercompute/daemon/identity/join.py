@@ -152,7 +152,9 @@ async def _evidence(
             return TokenEvidence(token=token, clock=clock)
         case evidence.TPM:
             assert isinstance(request.key, TpmKey), "the store was asked for one"
-            certificate = settings.tpm_certificate or await asyncio.to_thread(tpm.endorsement_certificate) or b""
+            certificate = settings.tpm_certificate or await asyncio.to_thread(
+                lambda: tpm.endorsement_certificate() or b""
+            )
             return TpmEvidence(token=token, clock=clock, key=request.key, tpm=tpm, certificate_der=certificate)
         case evidence.CLOUD:
             # Imported late, because most nodes need no HTTP client.
