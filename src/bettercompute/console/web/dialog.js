@@ -64,7 +64,7 @@ export function formDialog(title, { button, content, submit, isReady = () => tru
         "form",
         { onsubmit },
         content(),
-        error && h("p", { role: "alert" }, error),
+        error && h("p", { role: "alert", mounted: (/** @type {Element} */ alert) => alert.scrollIntoView() }, error),
         h(
           "div",
           { key: "buttons", class: "buttons" },

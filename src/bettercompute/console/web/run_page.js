@@ -61,7 +61,7 @@ function rolloutView(rollout) {
       pace: run.counts.total > 1 && pace(rollout),
       window: rollout.window,
       why: rollout.why,
-      "waits until": isOpen && run.counts.away && time(rollout.not_after),
+      "away nodes": isOpen && run.counts.away && ["are waited for until ", time(rollout.not_after)],
       id: h("code", null, run.id),
     }),
     payloadView(command),
