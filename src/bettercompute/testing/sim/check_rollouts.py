@@ -1,7 +1,7 @@
-"""Rules of rollouts: every node is asked, none twice, and never more are at work than allowed.
+"""Invariants of rollouts: every node gets its command exactly once, and the concurrency limit is never exceeded.
 
-They go by the commands and by what nodes have begun, not by the controller's own account. They expect a database that
-loses no commit, and an operator who does not ask failed nodes again.
+They check the commands and what nodes have started, not the controller's own records. They expect a database that loses
+no commit, and an operator who does not retry failed nodes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from bettercompute.testing.sim.ledger import Ledger, RowChange, Values
 
 
 class RolloutRules:
-    """Checks each transaction that asks a node or ends a rollout."""
+    """Checks each transaction that starts work on a node or ends a rollout."""
 
     def __init__(self, ledger: Ledger, violations: Violations, frames: FrameRules) -> None:
         self._ledger = ledger
@@ -60,7 +60,7 @@ class RolloutRules:
         self._frames.met.update("rollout-turn-missed" for row in self._commands(rollout) if self._is_void(row))
         for node in self._nodes(rollout):
             turns = self._turns(rollout, node["subject"])
-            if len(turns) > 1:  # a command that was taken for void has begun after all
+            if len(turns) > 1:  # a command that was considered void has begun after all
                 yield "no node is asked twice", str(turns)
             elif not turns and node["reason"] != "node-forgotten":
                 yield "every node is asked", str(node)
@@ -83,7 +83,7 @@ class RolloutRules:
 
 
 def _is_at_work(command: Values) -> bool:
-    """Return whether a command takes a place. That of a node which was given up is cancelled, and takes none."""
+    """Return whether a command occupies a concurrency slot. The cancelled command of an abandoned node does not."""
     return command["state"] < TERMINAL_FROM and command["cancel_requested_at"] is None
 
 

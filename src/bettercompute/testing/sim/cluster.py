@@ -24,7 +24,7 @@ from bettercompute.testing.sim.process import SimulatedProcess
 from bettercompute.testing.transport.memory import MemoryServer
 from bettercompute.world import World
 
-# As systemd does.
+# The same restart delay as under systemd.
 RESTART_S = 10.0
 
 
@@ -91,7 +91,7 @@ class Cluster:
         self.workers: dict[str, WorkerHost] = {}
         self.processes: list[SimulatedProcess] = []
         self.trust_domain: str | None = None
-        """With it, workers make commands and so lead rollouts."""
+        """If set, workers can create commands and so drive rollouts."""
         self._server = server
         self._network = network
         self._registrar = registrar

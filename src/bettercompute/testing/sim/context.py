@@ -65,7 +65,7 @@ class SimulationContext:
     trace: hashlib._Hash = field(default_factory=hashlib.sha256)
     running_faults: set[asyncio.Future[None]] = field(default_factory=set)
     certificate_ends: dict[str, int] = field(default_factory=dict)
-    """The end of each issued certificate by serial, also of those that a restored database has lost."""
+    """The expiry of each issued certificate by serial, including those that a restored database has lost."""
 
     @property
     def services(self) -> ServiceContext:

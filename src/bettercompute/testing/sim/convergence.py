@@ -36,7 +36,7 @@ async def settle(context: SimulationContext, *, after: str) -> float | None:
 
 
 def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
-    """Return what has not settled yet: each time the rule and a sentence."""
+    """Return what has not settled yet: a rule and a message for each item."""
     return [
         *_nodes(context),
         *_commands(context),

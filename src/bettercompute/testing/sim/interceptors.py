@@ -61,7 +61,7 @@ class FrameRules:
         self._stale_streams = 0
         """Streams up to this number are older than the last restore. Their frames may be about lost rows."""
         self._dispatch_lost: set[str] = set()
-        """Commands that were sent, and that a restored database takes for unsent."""
+        """Commands that were sent, and that a restored database records as unsent."""
         self._journal_gone: dict[str, int] = {}
         """When each node's journal was last lost, damaged or replaced."""
         self._epochs: dict[str, tuple[int, int]] = {}
@@ -150,7 +150,7 @@ class FrameRules:
     def lost_end(self, command_id: str, node_id: str, *, state: int) -> End | None:
         """Return the end that a node has reported of a command, if the command is stored with another one.
 
-        A restored database may take a command for unsent and let it expire before the node reports its end.
+        A restored database may record a command as unsent and let it expire before the node reports its end.
         """
         if command_id in self._dispatch_lost:
             return None
@@ -163,7 +163,7 @@ class FrameRules:
         return min(back_ms, self._journal_gone.get(node_id, -1)) >= since_ms
 
     def _waited_beside_its_copy(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
-        """Return whether the last run is of a machine that had no Welcome since the copy of its disk ran the command.
+        """Return whether a disk copy ran the command first, and the machine that ran it last has had no Welcome since.
 
         A healthy node is in the same state if the Welcome was lost.
         """
