@@ -29,8 +29,8 @@ from bettercompute.world import World
 if TYPE_CHECKING:
     from bettercompute.daemon.access import HostUser
     from bettercompute.daemon.config import DaemonConfig
-    from bettercompute.daemon.drivers.link import DriverLink
     from bettercompute.daemon.releases import Releases
+    from bettercompute.protocol import messages
     from bettercompute.transport.calls import Connection
 
 
@@ -220,6 +220,14 @@ class Handler(Protocol):
         ...
 
 
+class InvocableDriver(Protocol):
+    """A configured driver: `drivers.link.DriverLink`."""
+
+    async def invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
+        """Run a method and return its output as JSON; raises `HandlerFailed` or `HandlerCancelled`."""
+        ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandlerDependencies:
     """The parts of the daemon that a handler can be constructed with.
@@ -241,7 +249,7 @@ class HandlerDependencies:
     """The version at which the spec holds this node; empty: none."""
     connection: Callable[[], Connection | None] = lambda: None
     """The connection to the gateway."""
-    drivers: Callable[[], Mapping[str, DriverLink]] = dict
+    drivers: Callable[[], Mapping[str, InvocableDriver]] = dict
     """The configured drivers, by name."""
 
 

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
-from bettercompute.daemon.handlers import Handler, HandlerContext, HandlerDependencies, HandlerFailed
+from bettercompute.daemon.handlers import Handler, HandlerContext, HandlerDependencies, HandlerFailed, InvocableDriver
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
 from bettercompute.text.spelling import hint
-
-if TYPE_CHECKING:
-    from bettercompute.daemon.drivers.link import DriverLink
 
 
 class DriverInvoke:
     """Runs the commands of one of the two kinds."""
 
-    def __init__(self, kind: str, *, drivers: Callable[[], Mapping[str, DriverLink]]) -> None:
+    def __init__(self, kind: str, *, drivers: Callable[[], Mapping[str, InvocableDriver]]) -> None:
         self.kind = kind
         self._drivers = drivers
 

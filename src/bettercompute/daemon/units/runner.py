@@ -11,9 +11,11 @@ import structlog
 
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.sections import SectionFailed, SectionPending
-from bettercompute.daemon.spec.periodic import JITTER
 from bettercompute.daemon.units.unit import Unit, UnitParts
 from bettercompute.protocol import messages
+
+# The nodes of a rollout must not reach a cluster or a receiver in step.
+JITTER = 0.1
 
 log = structlog.get_logger("bcd.host")
 

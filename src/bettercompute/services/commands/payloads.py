@@ -51,7 +51,7 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
                 kind, f"there is no field {shown(name)}; its fields are: {known(name, described.fields_by_name)}"
             )
     value = with_quantities(described, value)
-    if kind.payload is messages.DriverInvokePayload and not isinstance(value.get("input"), str | None):
+    if kind.payload is messages.DriverInvokePayload and isinstance(value.get("input"), dict | list):
         # As text, because protobuf's own JSON type would turn whole numbers into floating-point ones.
         value = {**value, "input": json.dumps(value["input"], sort_keys=True, ensure_ascii=False)}
     try:

@@ -584,9 +584,13 @@ def test_no_more_is_asked_for_than_credits_allow():
 def test_demands_carry_the_fence_and_the_restrictions():
     wanted = demand(session())
     assert (wanted.node_id, wanted.session_id, wanted.epoch, wanted.boot_id) == (NODE_ID, "s-1", 1, "b")
-    assert wanted.kinds == frozenset(KINDS) - {"node.reboot", "script.run", "script.root"}, (
-        "its daemon advertises neither"
-    )
+    assert wanted.kinds == frozenset(KINDS) - {
+        "node.reboot",
+        "script.run",
+        "script.root",
+        "driver.invoke",
+        "driver.invoke.destructive",
+    }, "its daemon advertises neither"
     assert demand(session(lacking=frozenset())).kinds is None
     upgrade = frozenset({"daemon.upgrade"})
     assert demand(session(upgrade_only=True)).kinds == upgrade
