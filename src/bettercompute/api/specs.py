@@ -36,7 +36,7 @@ router = APIRouter(prefix="/v1/nodes/{node_id}/spec", tags=["spec"])
 
 
 class SectionStateShape(BaseModel):
-    """How one section stands at the node, of the generation that it names."""
+    """The status of one section on the node, as of `generation`."""
 
     section: str
     field_number: int
@@ -47,11 +47,11 @@ class SectionStateShape(BaseModel):
 
 
 class SpecShape(BaseModel):
-    """A generation, and, where it is the newest, what the node says of it."""
+    """A spec generation. The newest one includes the status that the node reports."""
 
     node_id: str
     generation: int
-    """0: nothing was ever desired of this node."""
+    """0: this node has never had a spec."""
     spec: dict[str, Any]
     spec_sha256: str
     signed: bool
@@ -82,7 +82,7 @@ class GenerationShape(BaseModel):
 
 
 class History(BaseModel):
-    """Generations, newest first. `next` goes on with older ones; None: there are none that are kept."""
+    """Generations, newest first. `next` is the cursor for older ones, or None if none are kept."""
 
     items: list[GenerationShape]
     next: int | None
@@ -93,10 +93,10 @@ class SetRequest(Body):
 
     spec: JsonObject
     expected_generation: Number | None = None
-    """Refuse where the node's generation is another one; 0: where it has any."""
+    """Refuse unless this is the node's current generation. 0: refuse if the node has a spec."""
     why: Text = ""
     dry_run: bool = False
-    """Judge it and say what would change; publish nothing."""
+    """Validate and report what would change, without publishing."""
 
 
 class ChangeRequest(Body):
@@ -109,7 +109,7 @@ class ChangeRequest(Body):
 
 
 class SetAnswer(BaseModel):
-    """What became of it. No changed sections: it was so already, and no generation was made."""
+    """The result of the request. If no section changed, no generation was created."""
 
     node_id: str
     generation: int
@@ -126,7 +126,7 @@ async def get_spec(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
     generation: Annotated[int | None, Query(ge=1, le=GENERATION_MAX)] = None,
 ) -> SpecShape:
-    """Return what is desired of a node, or an older generation that is still kept."""
+    """Return a node's current spec, or an older generation that is still kept."""
     newest = await _newest(context, node_id, caller)
     if generation is None or generation == newest.generations.generation:
         return _shape(newest)
@@ -181,7 +181,7 @@ async def set_spec(
     spec = read_spec(request.spec)
 
     def edit(held: messages.NodeSpec) -> messages.NodeSpec:
-        # A node that was closed to people must not open because somebody set its huge pages.
+        # An unrelated change, such as setting huge pages, must not lift a node's access restrictions.
         if "access" in request.spec or not held.HasField("access"):
             return spec
         return with_sections(spec, {"access": messages.NodeSpec(access=held.access)})
@@ -271,7 +271,7 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
     if held.generation == 0:
         return "none"
     if held.observed_generation < held.generation or overtaken_by(held) is not None:
-        return "pending"  # where the daemon is ahead, the spec is about to be published above what it holds
+        return "pending"  # if the daemon is ahead, the spec will be republished with a higher generation
     if held.applied_generation >= held.generation:
         return "applied"
     told = [state for state in report.sections if state.generation == held.generation]

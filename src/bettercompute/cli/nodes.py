@@ -1,4 +1,4 @@
-"""`better-compute nodes`: the fleet as the control plane sees it, and identities made for it."""
+"""`better-compute nodes`: inspect and manage nodes, and provision their identities."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ app = typer.Typer(no_args_is_help=True, help="The fleet's nodes.")
 
 
 def standing_of(node: dict[str, Any]) -> str:
-    """Return in a word whether a node may have sessions: a dash when nothing bars it."""
+    """Return the node's restriction in one word, or a dash if it may connect."""
     barred = [name for name in ("revoked", "quarantined") if node[name]]
     if node["lock"]:
         barred.append("locked")
     return ",".join(barred) or "-"
 
 
-# The columns of `nodes list`, each with its value in a node of the API. Scripts count them: a new one goes to the end.
+# The columns of `nodes list`, each with a function that reads its value from a node. Scripts rely on their order, so
+# add new columns at the end.
 LISTED: Final[Sequence[tuple[Column, Callable[[dict[str, Any]], object]]]] = (
     (Column(name="node"), lambda node: node["node_id"]),
     (Column(name="state", state=True), lambda node: node["state"]),
@@ -65,7 +66,7 @@ def list_nodes(
     ] = None,
     wide: Wide = False,
 ) -> None:
-    """List nodes with their state, which machines they are, and how long ago they were heard."""
+    """List nodes with their state, their host details, and when they were last seen."""
     wanted = {"state": state, "site": site, "selector": selector}
     client = output.run(lambda: ApiClient.from_environment(api))
     nodes = output.each(client.pages("/v1/nodes", **wanted))
@@ -172,7 +173,7 @@ def _print_node(node: dict[str, Any]) -> None:
 
 
 def _health(node: dict[str, Any]) -> dict[str, object]:
-    """Return what holds of a node, what is in doubt, and whether its word and its spec are in order."""
+    """Return a node's true and uncertain conditions, and the status of its attestation and its spec."""
     facts: dict[str, object] = {}
     for condition in node["conditions"]:
         if condition["status"] != "false":
@@ -199,7 +200,7 @@ def _health(node: dict[str, Any]) -> dict[str, object]:
 
 
 def print_load(node: dict[str, Any]) -> None:
-    """Print how busy the host is. Of a node without a session it is the last that is known, so its age is shown."""
+    """Print the host's load. For a disconnected node, print the last known load and its age."""
     load = node.get("load")
     if not load:
         return
@@ -215,7 +216,7 @@ def print_load(node: dict[str, Any]) -> None:
 
 
 def print_refusals(refusals: list[dict[str, Any]]) -> None:
-    """Print what the node refused of what gateways relayed: an honest gateway gives it little reason to."""
+    """Print how often the node refused relayed messages. With an honest gateway this is rare."""
     reasons: dict[str, list[str]] = {}
     for item in refusals:
         reasons.setdefault(item["what"], []).append(f"{item['reason']}, {item['count']} times")
@@ -312,7 +313,7 @@ def label(
 
 
 def standing_facts(node: dict[str, Any]) -> dict[str, str]:
-    """Return what bars a node, in words."""
+    """Describe the restrictions on a node."""
     facts = {}
     if lock := node["lock"]:
         end = f"until {dated(lock['until'])}" if lock["until"] else "until it is unlocked"

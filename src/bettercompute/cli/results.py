@@ -20,14 +20,14 @@ OUTPUT_CHARACTERS_MAX: Final = 1_000
 NAMED_MAX: Final = 5
 GAPS_MAX: Final = 2
 
-# Why a part of an inventory is empty on a machine that does not have it.
+# Reasons that mean the machine simply lacks this part of the inventory.
 ABSENT: Final = {"not-found", "no-driver", "unsupported"}
 
 Result = Mapping[str, Any]
 
 
 def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
-    """Print what succeeded with its results, then how many did, then who failed."""
+    """Print the successful results, then their count, then the nodes that failed."""
     ordered = sorted(commands, key=lambda item: str(item["node_id"]))
     print_results([command for command in ordered if command.get("result")])
     failed = [command for command in ordered if command["state"] != "succeeded"]
@@ -49,7 +49,7 @@ def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
 
 
 def print_results(commands: Sequence[dict[str, Any]]) -> None:
-    """Print the results of commands of one kind, so many at most."""
+    """Print the results of commands of one kind, up to a limit."""
     if not commands:
         return
     kind = commands[0]["kind"]
@@ -68,7 +68,7 @@ def print_results(commands: Sequence[dict[str, Any]]) -> None:
 
 
 def print_result(kind: str, result: Result) -> None:
-    """Print one command's result: in words where its kind has them, else as it is."""
+    """Print one command's result, formatted if its kind has a formatter, otherwise raw."""
     if kind not in _WORDS:
         output.console.print_json(data=result)
         return
@@ -80,7 +80,7 @@ def print_result(kind: str, result: Result) -> None:
 
 
 def describe_result(kind: str, result: Result) -> str:
-    """Return a result in one line; of a kind without words of its own, the first fields."""
+    """Return a result in one line. For a kind without a formatter, use the first fields."""
     return _WORDS.get(kind, describe_fields)(result)
 
 
@@ -94,7 +94,7 @@ def _refresh(result: Result) -> str:
 
 
 def _gaps(section: Result) -> str:
-    """Return what a section lacks that this machine should have, and why; all that its own facts lack was asked for."""
+    """List a section's unreadable parts with their reasons. Absent parts are ignored, except in `facts`."""
     gaps = [
         f"{gap['what']}: {gap['reason']}"
         for gap in section.get("unreadable", ())
@@ -180,7 +180,7 @@ _GPU_ORDER: Final = ("node", "gpu", "temp", "busy", "memory", "power", "errors",
 
 
 def _gpu_rows(result: Result) -> list[tuple[object, ...]]:
-    """Return a row for each GPU; what NVML did not tell is left empty."""
+    """Return a row for each GPU; values that NVML did not report are left empty."""
     return [
         (
             gpu.get("index", 0),

@@ -1,4 +1,4 @@
-"""Begin, pause, resume and cancel rollouts. The controller `rollouts` leads them.
+"""Begin, pause, resume and cancel rollouts. The controller `rollouts` drives them.
 
 See docs/rollouts.md.
 """
@@ -46,7 +46,7 @@ _SHARE = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutRequest:
-    """A change and the nodes that it goes over. One of `kind`, `spec` and `version` is given."""
+    """A change and its target nodes. One of `kind`, `spec` and `version` is given."""
 
     kind: str = ""
     payload: Mapping[str, Any] = field(default_factory=dict)
@@ -57,27 +57,27 @@ class RolloutRequest:
     targets: Targets
     asked_by: str
     login: Login = Login.NONE
-    """As which user of a node programs of `asked_by` may run."""
+    """The account on a node that `asked_by` may run programs as."""
     max_concurrency: str = "1"
-    """A number of nodes, or a share of them as `10%`."""
+    """A number of nodes, or a percentage such as `10%`."""
     max_failures: str = "0"
     canary: str = ""
-    """The nodes that go first: a number, a share, or a selector."""
+    """The nodes that go first: a number, a percentage, or a selector."""
     soak_ms: int = 0
     window: str = ""
     timeout_ms: int | None = None
     not_before_in_ms: int = 0
     not_after_in_ms: int | None = None
-    """How long it waits for nodes that are away. None: a day, or a week with a window."""
+    """How long to wait for offline nodes. None: a day, or a week with a window."""
     unbatched: bool = False
-    """Use the few commands an hour that the approver set lets pass without approval."""
+    """Count against the approver set's hourly allowance of commands without approval."""
     why: str = ""
     idempotency_key: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Leader:
-    """The person who begins or resumes a rollout: its next commands run by their right."""
+    """The person who starts or resumes a rollout. Its further commands run with their permissions."""
 
     name: str
     login: Login
@@ -94,7 +94,7 @@ class _Plan:
     approved: bool
     """Approvers must sign its commands."""
     unchanged: frozenset[str] = frozenset()
-    """These nodes have the version already. They are skipped at once, so that nothing waits for one that is away."""
+    """These nodes have the version already. They are skipped at once, so that nothing waits for an offline one."""
 
 
 async def begin(context: ServiceContext, request: RolloutRequest) -> str:
@@ -116,7 +116,7 @@ async def begin(context: ServiceContext, request: RolloutRequest) -> str:
 
 
 async def pause(context: ServiceContext, *, rollout_id: str, asked_by: str) -> None:
-    """Ask no further node until somebody resumes the rollout. What runs goes on."""
+    """Start no more nodes until the rollout is resumed. Work in progress continues."""
     async with context.database.transaction() as transaction:
         found = await _lock(transaction, rollout_id)
         if found.state != RolloutState.RUNNING:
@@ -144,9 +144,9 @@ async def resume(
     max_concurrency: str | None = None,
     max_failures: str | None = None,
 ) -> None:
-    """Go on with a paused or halted rollout, whatever has failed so far. A running one gets the new limits.
+    """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits.
 
-    The id of a batch that an older command line led, and left with held commands, makes a rollout of it.
+    If the id names a batch that an older CLI left with held commands, that batch becomes a rollout.
     """
     async with context.database.transaction() as transaction:
         found = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
@@ -174,7 +174,7 @@ async def resume(
 
 
 async def cancel(context: ServiceContext, *, rollout_id: str, asked_by: str) -> None:
-    """Ask no further node, for good. What runs goes on."""
+    """Stop the rollout permanently. Work in progress continues."""
     async with context.database.transaction() as transaction:
         found = await _lock(transaction, rollout_id)
         if found.state not in OPEN:
@@ -194,12 +194,12 @@ async def cancel_batch(
         if found is not None and found.state in OPEN:
             await _cancel(context, transaction, found, asked_by=cancelled_by)
     if found is not None and not await commands.list_batch(context.database, batch_id=batch_id, page_size=1):
-        return [], []  # no node was asked
+        return [], []  # no node was started
     return await cancelling.cancel_batch(context, batch_id=batch_id, cancelled_by=cancelled_by, reason=reason)
 
 
 async def refuse_led(queries: Queries, *, batch_id: str) -> None:
-    """Refuse to add commands to a batch, or to release some, where a rollout does that."""
+    """Refuse to add or release commands in a batch that belongs to a rollout."""
     if await rollouts.get(queries, rollout_ids=[batch_id]):
         raise refuse(
             Reason.CONFLICT,
@@ -216,7 +216,7 @@ async def _cancel(context: ServiceContext, transaction: Transaction, found: Stor
 async def end_rest(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
 ) -> None:
-    """Cancel a locked rollout, with the commands that are held for its nodes. The controller ends it after the last."""
+    """Cancel a locked rollout and its held commands. The controller closes it when the last running node finishes."""
     held = await rollouts.end_waiting(
         transaction, rollout, state=WorkflowState.CANCELLED, reason="cancelled", message=message
     )
@@ -234,7 +234,7 @@ async def end_rest(
 async def cancel_commands(
     context: ServiceContext, transaction: Transaction, command_ids: Sequence[str], *, asked_by: str, why: str
 ) -> None:
-    """Cancel commands that no node is to begin any more."""
+    """Cancel commands that must no longer start."""
     if command_ids:
         await commands.request_cancel(
             transaction,
@@ -358,7 +358,7 @@ async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _P
         kind=kind.name,
         nodes=nodes,
         timeout_ms=request.timeout_ms or kind.timeout_ms,
-        approved=False,  # the kind is in no tier of approvers: hosts ask for the signature of a release key instead
+        approved=False,  # upgrades need no approval: hosts require a release key's signature instead
         unchanged=unchanged,
     )
 
@@ -394,7 +394,7 @@ async def _hold_commands(
     rollout_id: str,
     not_after: int,
 ) -> dict[str, str]:
-    """Make all commands now where approvers sign them as a whole. Return the command of each node."""
+    """Create all commands up front if approvers must sign them as a whole. Return the command of each node."""
     if not plan.approved:
         return {}
     held = replace(
@@ -411,7 +411,7 @@ async def _hold_commands(
 
 
 async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> StoredRollout:
-    """Make a rollout of a run that a command line led, and left with commands that are held."""
+    """Convert a run that the CLI left with held commands into a rollout."""
     batch = await approvers.lock_batch(transaction, batch_id=batch_id)
     held = (
         set(await approvers.held_of(transaction, batch_id=batch_id)) if batch is not None and batch.stepwise else set()
@@ -504,7 +504,7 @@ async def _set_limits(
         at_once = max(1, share_of(max_concurrency, total, name="max_concurrency"))
     if max_failures is not None:
         failures_max = share_of(max_failures, total, name="max_failures")
-    # Nodes that are away get as long again as they had, unless approvers have signed a deadline.
+    # Offline nodes get the original waiting time again, unless approvers have signed the deadline.
     waits_ms = min(found.not_after_ms - found.created_at_ms, MAX_NOT_AFTER_MS)
     not_after_ms = found.not_after_ms if found.held else max(found.not_after_ms, found.now_ms + waits_ms)
     await rollouts.set_limits(
@@ -522,7 +522,7 @@ async def _lock(transaction: Transaction, rollout_id: str) -> StoredRollout:
 
 
 async def find(queries: Queries, rollout_id: str) -> StoredRollout:
-    """Return a rollout, or refuse NOT_FOUND an id that none has."""
+    """Return a rollout. Refuses with NOT_FOUND if the id is unknown."""
     found = await rollouts.get(queries, rollout_ids=[rollout_id])
     if not found:
         raise refuse(Reason.NOT_FOUND, f"no rollout {shown(rollout_id)}: `better-compute rollouts list` shows them")

@@ -1,4 +1,7 @@
-"""The spec by which a node gets secrets and tokens. The signature is verified: a row in the database proves nothing."""
+"""The spec that entitles a node to secrets and tokens.
+
+The signature is verified: a row in the database proves nothing.
+"""
 
 from __future__ import annotations
 

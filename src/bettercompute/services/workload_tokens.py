@@ -1,7 +1,7 @@
-"""Tokens by which instances prove to others who they are: JWTs that any OIDC library verifies.
+"""Identity tokens for instances: JWTs that any OIDC library verifies.
 
-The key that signs them lies in our own store of secrets, so all API processes have it. See docs/secrets.md, "Tokens of
-instances".
+The key that signs them is kept in our own store of secrets, so all API processes have it. See docs/secrets.md, "Tokens
+of instances".
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class WorkloadTokenIssuer:
         return audience
 
     async def _check_bound(self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int) -> None:
-        """Refuse an instance that does not run on this node by its newest signed spec."""
+        """Refuse an instance unless the newest signed spec of this node lists it as running."""
         database = self._context.database
         try:
             await check_node_signature(

@@ -44,10 +44,10 @@ _UNSIGNED = frozenset({FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_U
 
 def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
     """Return the payload. Raises `Refused` for an unknown field, a value it does not take, or a name not allowed."""
-    described = _described(kind)
+    described = _descriptor(kind)
     for name in value:
         if name not in described.fields_by_name and name not in described.fields_by_camelcase_name:
-            raise _wrong(
+            raise _invalid_payload(
                 kind, f"there is no field {shown(name)}; its fields are: {known(name, described.fields_by_name)}"
             )
     value = with_quantities(described, value)
@@ -57,7 +57,7 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
     try:
         payload = ParseDict(dict(value), kind.payload())
     except _FAULTS:
-        raise _wrong(kind, _fault(kind, value)) from None
+        raise _invalid_payload(kind, _fault(kind, value)) from None
     check = _CHECKS.get(kind.payload)
     if check is not None:
         check(kind, payload)
@@ -71,17 +71,17 @@ def known(name: str, names: Iterable[str]) -> str:
     return (", ".join(allowed) or "none") + (f"; did you mean {near}?" if near else "")
 
 
-def _described(kind: CommandKind) -> Descriptor:
-    return cast("Descriptor", kind.payload.DESCRIPTOR)  # or its twin in C, which the stubs tell apart
+def _descriptor(kind: CommandKind) -> Descriptor:
+    return cast("Descriptor", kind.payload.DESCRIPTOR)  # or the C implementation, a separate type in the stubs
 
 
-def _wrong(kind: CommandKind, why: str) -> Refused:
+def _invalid_payload(kind: CommandKind, why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"payload of {kind.name}: {why}")
 
 
 def _fault(kind: CommandKind, value: Mapping[str, Any]) -> str:
-    """Name the wrong field: the first one that is refused on its own, too."""
-    described = _described(kind)
+    """Describe the first field that also fails to parse on its own."""
+    described = _descriptor(kind)
     for name, item in value.items():
         try:
             ParseDict({name: item}, kind.payload())
@@ -94,7 +94,7 @@ def _fault(kind: CommandKind, value: Mapping[str, Any]) -> str:
 def with_quantities(described: Descriptor, value: Mapping[str, Any]) -> dict[str, Any]:
     """Return `value` with `"10m"` and `"2MiB"` as the numbers that its fields take.
 
-    Only unsigned fields are durations and sizes: a moment is signed, and a duration in it would mean the year 1970.
+    Only unsigned fields are durations and sizes: timestamps are signed, and a duration there would mean the year 1970.
     """
     return {name: _quantity(described.fields_by_name.get(name), item) for name, item in value.items()}
 
@@ -132,32 +132,36 @@ def _check_sections(kind: CommandKind, payload: messages.ProtoMessage) -> None:
     allowed = [field.name for field in messages.NodeInventory.DESCRIPTOR.fields]
     for name in payload.sections:
         if name not in allowed:
-            raise _wrong(kind, f"there is no section {shown(name)}; the sections are: {', '.join(allowed)}")
+            raise _invalid_payload(kind, f"there is no section {shown(name)}; the sections are: {', '.join(allowed)}")
 
 
 def _check_script(kind: CommandKind, payload: messages.ProtoMessage) -> None:
     assert isinstance(payload, messages.ScriptPayload)
     if not payload.script and not (payload.argv and payload.argv[0]):
-        raise _wrong(kind, "there is nothing to run: name a program in argv, or give the text of a script")
+        raise _invalid_payload(kind, "there is nothing to run: name a program in argv, or give the text of a script")
     if payload.directory and not payload.directory.startswith("/"):
-        raise _wrong(kind, f"directory {shown(payload.directory)} does not begin with /: write the whole path")
+        raise _invalid_payload(
+            kind, f"directory {shown(payload.directory)} does not begin with /: write the whole path"
+        )
     seen = set()
     for variable in payload.variables:
         if not _VARIABLE.fullmatch(variable.name):
-            raise _wrong(kind, f"a variable is named {shown(variable.name)}: a name has letters, digits and _")
+            raise _invalid_payload(
+                kind, f"a variable is named {shown(variable.name)}: a name has letters, digits and _"
+            )
         if variable.name in seen:
-            raise _wrong(kind, f"variable {variable.name} is given twice: take one out")
+            raise _invalid_payload(kind, f"variable {variable.name} is given twice: take one out")
         seen.add(variable.name)
 
 
 def _check_invocation(kind: CommandKind, payload: messages.ProtoMessage) -> None:
     assert isinstance(payload, messages.DriverInvokePayload)
     if not payload.driver or not payload.method:
-        raise _wrong(kind, 'name a driver and its method, as in {"driver": "pdu", "method": "status"}')
+        raise _invalid_payload(kind, 'name a driver and its method, as in {"driver": "pdu", "method": "status"}')
     with contextlib.suppress(ValueError):
         if isinstance(parse_json(payload.input), dict):
             return
-    raise _wrong(kind, f'input is {shown(payload.input)}: it takes a JSON object, as in {{"outlet": 3}}')
+    raise _invalid_payload(kind, f'input is {shown(payload.input)}: it takes a JSON object, as in {{"outlet": 3}}')
 
 
 # Rules beyond the payload's types: what a node would ignore or fail at is refused here.

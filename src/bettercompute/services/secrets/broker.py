@@ -1,8 +1,8 @@
 """Answer nodes that ask for a secret: only if their spec or a running command was signed with its reference.
 
-The request comes through a gateway, which may have been taken over and can write states into the database. So the
-broker itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and
-sealed to the node's one-use key. See docs/secrets.md, "How a secret reaches a node".
+The request comes through a gateway, which may be compromised and can write states into the database. So the broker
+itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and sealed to the
+node's one-use key. See docs/secrets.md, "How a secret reaches a node".
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class SecretBroker:
         return response
 
     async def _check_bound(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
-        """Refuse a reference that neither the spec nor a running command of this node was signed with."""
+        """Refuse a reference unless it is in the node's signed spec or in one of its signed, running commands."""
         try:
             await check_node_signature(
                 self._database, request.node_sig, secret_request_input(request), node_id=node_id, now_ms=now_ms
@@ -142,12 +142,12 @@ class SecretBroker:
         return body
 
     async def _value(self, reference: Reference) -> bytes:
-        value = await self._found(reference)
+        value = await self._resolve(reference)
         if len(value) > VALUE_BYTES_MAX:
             raise NoSecret(SecretError.UNAVAILABLE, f"it has {len(value)} bytes, the limit is {VALUE_BYTES_MAX}")
         return value
 
-    async def _found(self, reference: Reference) -> bytes:
+    async def _resolve(self, reference: Reference) -> bytes:
         if isinstance(reference, VaultReference):
             if self._vault is None:
                 raise NoSecret(SecretError.UNAVAILABLE, "no Vault is configured: set [secrets.vault] address")

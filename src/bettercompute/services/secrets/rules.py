@@ -27,7 +27,7 @@ async def check_references(
 ) -> None:
     """Refuse a payload with a reference that these nodes would not get, or that the caller may not use.
 
-    Whoever may run scripts on a node can read the secrets that it gets, so all uses take the same right.
+    Anyone who may run scripts on a node can read its secrets, so every use of a secret requires the same permission.
     """
     references = sorted(references_in(payload))
     if not references:
