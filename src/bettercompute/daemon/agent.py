@@ -137,7 +137,7 @@ class Agent:
             await asyncio.gather(*ends, return_exceptions=True)
 
     async def _rejoin(self, request: RejoinRequest) -> Rejoined:
-        """Join again by an operator's token. If that changes the node's name, another `Node` starts under it."""
+        """Join again with an operator's token. If that changes the node's name, another `Node` starts under it."""
         if self._rejoining.locked():
             raise refuse(Reason.CONFLICT, "another re-join of this node is under way: wait for it, or end it")
         running, parts = self.node, self._parts

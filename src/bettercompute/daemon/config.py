@@ -32,10 +32,10 @@ LOG_LEVELS = ("debug", "info", "warning", "error")
 LOG_FORMATS = ("auto", "json", "text")
 GATEWAYS_MAX = 16
 LIST_MAX = 64
-# What Linux takes (PATH_MAX counts the NUL).
+# Linux's limit (PATH_MAX includes the NUL).
 PATH_BYTES_MAX = 4_095
 NAME_BYTES_MAX = 255
-# As useradd takes it, with the dots, capitals and domains that directories have.
+# The names that useradd accepts, plus the dots, capitals and domains of directory services.
 _USER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@\\-]{0,255}\$?", re.ASCII)
 
 # A collection takes a second of one core; more often than each minute it would show in the host's own load.
@@ -63,7 +63,7 @@ class LogSettings:
 
 @dataclass(frozen=True, slots=True)
 class WebSocketSettings:
-    """The `[websocket]` table, for a host whose proxy opens TLS."""
+    """The `[websocket]` table, for a host whose proxy terminates TLS."""
 
     url: str = ""
     """Empty: the node connects by gRPC."""
@@ -75,9 +75,9 @@ class UpdateSettings:
     """The `[update]` table."""
 
     release_keys: tuple[Path, ...] = ()
-    """The public keys that sign releases. Empty: the host takes none."""
+    """The public keys that sign releases. Empty: the host accepts no releases."""
     version_min: str = ""
-    """The oldest version that the host takes. Empty: the one that was installed by hand."""
+    """The oldest version that the host accepts. Empty: the one that was installed by hand."""
     trial_s: int = 60
     """How long a new version must hold its session."""
 
@@ -361,7 +361,7 @@ class _Reader:
         return tuple(self._checked_url(key, url) for url in found)
 
     def _checked_url(self, key: str, url: str) -> str:
-        # Imported late: with it comes all of the cryptography, which `bcd status` has no other use for.
+        # Imported late: it loads the cryptography library, which `bcd status` has no other use for.
         from bettercompute.pki.join_token import check_gateway_url
 
         try:

@@ -93,7 +93,7 @@ class CurrentConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeParts:
-    """The surroundings of a node, which outlive it."""
+    """The dependencies of a node, which outlive it."""
 
     world: World
     config: CurrentConfig
@@ -164,7 +164,7 @@ class Node:
         self._tasks: list[asyncio.Task[None]] = []
         self._storing: set[asyncio.Future[None]] = set()
 
-    # Its life.
+    # Lifecycle.
 
     async def start(self) -> None:
         """End leftover programs, judge unfinished commands, and start to dial."""
@@ -260,7 +260,7 @@ class Node:
         """Connect to the drivers of the present configuration."""
         sockets = self._parts.config.value.drivers
         if self._drivers is None and sockets:
-            # Imported late: few hosts have drivers, and an idle daemon is to be small.
+            # Imported late: few hosts have drivers, and an idle daemon must stay small.
             from bettercompute.daemon.drivers.registry import DriverRegistry
 
             self._drivers = DriverRegistry(
@@ -415,7 +415,7 @@ class Node:
     # Steps of `start`.
 
     async def _serve_metadata(self) -> MetadataService:
-        # Imported late: few hosts have instances, and an idle daemon is to be small.
+        # Imported late: few hosts have instances, and an idle daemon must stay small.
         from bettercompute.daemon.metadata import MetadataService
 
         service = MetadataService(
@@ -444,7 +444,7 @@ class Node:
             self.conditions.set("StateInMemory", holds=True, reason="memory-file-system", message=warning)
 
     async def _end_upgrade(self, releases: Releases, command_id: str) -> None:
-        """End the command that brought this version, when it has held a session for long enough."""
+        """Complete the upgrade command once this version has held a session for long enough."""
         entry = self.driver.state.entries.get(command_id)
         await releases.until_proved(
             holds=lambda: self.driver.state.phase is StreamPhase.LIVE and not self.driver.state.upgrade_only,
@@ -509,7 +509,7 @@ class Node:
         return await self.secrets.fetch(ref, command=body)
 
     def _start_unit(self, name: str) -> UnitRunner:
-        # Imported late: an idle daemon is to be small.
+        # Imported late: an idle daemon must stay small.
         from bettercompute.daemon.units.runner import UnitRunner
         from bettercompute.daemon.units.unit import UnitParts
 

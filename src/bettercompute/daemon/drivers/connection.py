@@ -36,7 +36,7 @@ _REASON = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class DriverConnection:
-    """A connection with its description. After a restart, a driver may call other methods destructive."""
+    """A connection and the driver's description. A restarted driver may declare different methods destructive."""
 
     transport: Connection
     description: messages.driver.DescribeResponse

@@ -27,7 +27,7 @@ class DriverLink:
     def __init__(self, name: str, socket: Path, *, world: World, on_change: Callable[[], None]) -> None:
         self.socket = socket
         self.manifest: messages.DriverManifest | None = None
-        """It stays while the driver is away, so that a restart of the driver does not end the node's session."""
+        """Kept while the driver is down, so that a driver restart does not end the node's session."""
         self.problem: HandlerFailed | None = None
         self._name = name
         self._world = world

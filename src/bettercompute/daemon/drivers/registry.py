@@ -13,7 +13,7 @@ from bettercompute.protocol import messages
 from bettercompute.world import World
 
 UNHEALTHY: Final = "DriverUnhealthy"
-# New manifests take a new session. A driver in a crash loop might have another version at each start.
+# New manifests require a new session. A driver in a crash loop might have another version at each start.
 ANNOUNCE_PAUSE_S: Final = 30.0
 
 

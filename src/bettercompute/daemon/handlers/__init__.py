@@ -67,9 +67,9 @@ class ProgramOutcome:
 class ProgramRunner(Protocol):
     """Starts a program in a session of its own, which is journaled before the program may begin.
 
-    The program gets exactly the given environment. It has ended, with all that it started, when this returns: by
-    itself, at `timeout_ms`, or because the command was cancelled (which raises `HandlerCancelled`) or timed out. Raises
-    OSError when it cannot be started.
+    The program gets exactly the given environment. When this returns, the program and its descendants have ended: on
+    their own, at `timeout_ms`, or because the command was cancelled (which raises `HandlerCancelled`) or timed out.
+    Raises OSError when it cannot be started.
     """
 
     async def __call__(
@@ -89,9 +89,9 @@ class ProgramRunner(Protocol):
     ) -> ProgramOutcome:
         """Run to the end; the first `limit_bytes` of each output stream are kept, or the last with `keep_last`.
 
-        With `live`, what is printed also becomes the command's live output as it comes, unbounded by `limit_bytes`.
-        Without `user` it runs as the daemon's own. An empty `directory` is the user's home. `inherited` are file
-        descriptors that it has under the same numbers. `secrets` become `***` in all that is kept of its output.
+        With `live`, output is also streamed as the command's live output, unbounded by `limit_bytes`. Without `user` it
+        runs as the daemon's user. An empty `directory` is the user's home. `inherited` are file descriptors that it
+        inherits under the same numbers. `secrets` become `***` in all captured output.
         """
         ...
 
@@ -125,7 +125,7 @@ class HandlerConfig(Protocol):
 class HandlerContext(Protocol):
     """One delivery of one command, as its handler sees it.
 
-    It does not grow with the kinds: what one kind needs comes to its constructor from `HandlerDependencies`.
+    It does not grow with new kinds: a handler's constructor gets any extras from `HandlerDependencies`.
     """
 
     @property

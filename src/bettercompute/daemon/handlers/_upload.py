@@ -43,9 +43,9 @@ METADATA = tuple(
         ),
     )
 )
-# "This host on this network" (RFC 6890): no address of any other.
+# "This host on this network" (RFC 6890): never the address of another host.
 THIS_NETWORK = ipaddress.ip_network("0.0.0.0/8")
-# Those decide what a request is and where it ends.
+# These headers control the routing and framing of a request.
 _OWN_HEADERS = frozenset({"host", "content-length", "transfer-encoding", "connection", "te", "trailer", "upgrade"})
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 
@@ -87,7 +87,7 @@ async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsS
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=SOCK_STREAM)
     except OSError as error:
         raise HandlerFailed("upload-failed", f"the name {host} cannot be looked up: {error.strerror}") from None
-    except UnicodeError:  # a part of it that is empty, or longer than 63 characters
+    except UnicodeError:  # a DNS label is empty or longer than 63 characters
         raise _not_allowed(f"upload_url names {host[:64]!r}, which is no host name") from None
     addresses = [str(entry[4][0]) for entry in found]
     for address in addresses:
@@ -106,7 +106,7 @@ async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsS
 
 
 def is_forbidden(address: str, allow_networks: Sequence[str]) -> bool:
-    """Return whether an address is the host's own, its link's, a metadata service's or no host's at all."""
+    """Return whether an address is this host's, link-local, a metadata service's, or not a host address."""
     judged: Address = ipaddress.ip_address(address.partition("%")[0])
     if isinstance(judged, ipaddress.IPv6Address):
         judged = judged.ipv4_mapped or judged.sixtofour or judged
@@ -128,7 +128,7 @@ async def send(
     method: str, target: Target, body: bytes | AsyncIterator[bytes], *, size_bytes: int, ca_file: Path | None, cure: str
 ) -> int:
     """Return the status of one request; raises `HandlerFailed`. `cure` says how to make a CA known."""
-    # Imported late: an idle daemon does not carry it.
+    # Imported late to keep an idle daemon small.
     import httpx
 
     context: ssl.SSLContext | bool = False

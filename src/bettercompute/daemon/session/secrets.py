@@ -1,4 +1,4 @@
-"""Ask the control plane for the secrets that a command or the spec was signed with.
+"""Fetch from the control plane the secrets that a signed command or spec refers to.
 
 The request goes over the session and is signed by the node. The answer is signed, and sealed to a key that is used
 once, so the gateway in between can neither read nor replace it. See docs/secrets.md, "How a secret reaches a node".
@@ -41,7 +41,7 @@ _WHY: Final[Mapping[str, str]] = MappingProxyType(
 
 
 class SecretClient:
-    """One per daemon."""
+    """Fetches secrets over the session. A daemon has one."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class SecretClient:
         return await self._fetch(ref, workflow_id=command.workflow_id, step_id=command.command_id, kind=command.kind)
 
     async def fetch_for_unit(self, ref: str, *, unit: str) -> bytes:
-        """Do the same for a unit of the spec's section `host`."""
+        """Return the value of a reference for a unit of the spec's section `host`. Raises like `fetch`."""
         workflow_id, step_id = HOST_UNITS[unit]
         return await self._fetch(ref, workflow_id=workflow_id, step_id=step_id, kind=intent.DESIRED_STATE)
 
@@ -84,7 +84,7 @@ class SecretClient:
         raise HandlerFailed(f"secret-{error}", f"the secret {ref} {_WHY.get(error, f'was refused: {error}')}")
 
     def deliver(self, response: messages.SecretResponse) -> None:
-        """Take an answer. One to nothing is ignored."""
+        """Deliver an answer to its request. An unsolicited answer is ignored."""
         self._answers.deliver(response.request_id, response)
 
     def _request(

@@ -247,7 +247,7 @@ def _state_after(section: SpecSection, spec: messages.NodeSpec, *, name: str, nu
         state.convergence = messages.SECTION_CONVERGENCE_FAILED
         state.reason, state.message = failure.reason, failure.message[:MAX_SENTENCE_CHARS]
     except Exception as error:
-        # A section with a fault of its own is parked like any other; the rest of the node goes on.
+        # A section that hits a bug is parked like any failed section. The rest of the node keeps running.
         log.exception("a section failed", section=name)
         state.convergence = messages.SECTION_CONVERGENCE_FAILED
         state.reason, state.message = "section-fault", repr(error)[:MAX_SENTENCE_CHARS]

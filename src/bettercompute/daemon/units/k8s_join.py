@@ -45,7 +45,7 @@ _REFUSED = re.compile(
 
 
 class KubernetesJoin:
-    """A `Unit`."""
+    """The `Unit` that joins the host to a Kubernetes cluster."""
 
     def __init__(self, parts: UnitParts) -> None:
         self._parts = parts

@@ -34,7 +34,7 @@ class UnitRunner:
         self._task = asyncio.create_task(self._run(), name=f"host.{name}")
 
     def want(self, host: messages.HostSection | None) -> None:
-        """Take a new generation. None: it lacks this unit. A running attempt is not cut short."""
+        """Set the unit's desired state. None: the new generation lacks this unit. A running attempt continues."""
         self._wanted = host
         self.problem = None if host is None else SectionPending(f"{self._name} is being applied")
         self._new_spec.set()

@@ -1,6 +1,6 @@
-"""`host.telemetry`: send the figures of heartbeat and status report by OTLP. See docs/desired-state.md, "Sections".
+"""`host.telemetry`: send heartbeat and status metrics by OTLP. See docs/desired-state.md, "Sections".
 
-Nothing is queued: figures that the receiver does not take are dropped.
+Nothing is queued: metrics that the receiver does not accept are dropped.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ _HEADER_LINE = re.compile(r"([^=:]+):(.*)")
 
 
 class Telemetry:
-    """A `Unit`."""
+    """The `Unit` that exports the host's metrics."""
 
     def __init__(self, parts: UnitParts) -> None:
         self._parts = parts
         self._headers: Mapping[str, str] = {}
         self._headers_for: messages.HostTelemetry | None = None
-        """The headers are kept in memory, so that figures flow while the control plane is away."""
+        """The headers are cached in memory, so that exports continue while the control plane is unreachable."""
 
     async def apply(self, host: messages.HostSection) -> None:
-        """Send the present figures."""
+        """Send the current metrics."""
         wanted = host.telemetry
         if wanted != self._headers_for:
             secret = await self._parts.secret(wanted.headers_ref, "telemetry") if wanted.headers_ref else b""
@@ -103,7 +103,7 @@ class Telemetry:
 
 
 def metrics_url(endpoint: str) -> str:
-    """Return the URL for metrics. The endpoint may have their path already."""
+    """Return the URL for metrics. The endpoint may already include the metrics path."""
     split = urlsplit(endpoint)
     return split._replace(path=split.path.rstrip("/").removesuffix(METRICS_PATH) + METRICS_PATH).geturl()
 
@@ -120,7 +120,7 @@ def parse_headers(secret: bytes) -> Mapping[str, str]:
                 pairs += [(name, unquote(value)) for name, value in entries]
         return upload.checked_headers([(name.strip(), value.strip()) for name, value in pairs])
     except (ValueError, HandlerFailed):
-        # Their own messages would quote the secret.
+        # The original error messages would quote the secret.
         raise SectionFailed(
             "bad-secret", f"the secret of headers_ref must have up to {upload.HEADERS_MAX} ASCII lines of `Name: value`"
         ) from None

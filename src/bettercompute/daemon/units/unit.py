@@ -37,5 +37,5 @@ class Unit(Protocol):
         ...
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
-        """Return the time until the next attempt, after so many failures in a row."""
+        """Return the time until the next attempt, after this many failures in a row."""
         ...
