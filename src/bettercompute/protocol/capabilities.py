@@ -95,7 +95,10 @@ def labels(names: Iterable[str]) -> dict[str, str]:
 
 
 def driver_labels(versions: Mapping[str, str]) -> dict[str, str]:
-    """Return the system labels for the versions of drivers, by name. Those that no selector could name are dropped."""
+    """Return the system labels for the versions of drivers, by name.
+
+    Labels that no selector could match are dropped.
+    """
     return {
         DRIVER_LABEL_PREFIX + name: version
         for name, version in versions.items()

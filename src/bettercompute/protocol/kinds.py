@@ -21,7 +21,7 @@ NODE = messages.AGENT_ROLE_NODE
 SITE = messages.AGENT_ROLE_SITE
 RAMDISK = messages.AGENT_ROLE_RAMDISK
 
-# A program of an operator's can do anything, so it counts as destructive in every tier.
+# An operator's program can do anything, so it counts as destructive in every tier.
 EVERY_TIER = frozenset(
     {messages.DESTRUCTIVE_TIER_NODE, messages.DESTRUCTIVE_TIER_DISK, messages.DESTRUCTIVE_TIER_FLEET}
 )
@@ -58,7 +58,7 @@ class CommandKind:
     # The default time limit.
     timeout_ms: int
     proof: Proof | None = None
-    # It needs an approval where the approvers answer for one of these tiers.
+    # It needs an approval if the approver set covers one of these tiers.
     destructive_tiers: frozenset[messages.DestructiveTier.ValueType] = frozenset()
     # A cancel ends its running program. Otherwise it only stops the command before its next program.
     cancel_ends_program: bool = True
@@ -155,12 +155,13 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 roles=frozenset({NODE, SITE}),
                 payload=messages.DaemonUpgradePayload,
                 result=messages.DaemonUpgradeResult,
-                # The new version has as long again for its first session. A busy gateway may delay that by 15 minutes.
+                # The new version gets the same time again to open its first session. A busy gateway may delay that by
+                # 15 minutes.
                 timeout_ms=30 * MINUTE_MS,
                 proof=Proof.DAEMON_VERSION,
             ),
-            # Scripts have two kinds and one handler, because rights, approvals and signing roots go by the kind. So no
-            # rule reads a payload.
+            # Scripts have two kinds and one handler, because rights, approvals and signing roots depend on the kind. So
+            # no rule reads a payload.
             CommandKind(
                 name="script.run",
                 lane=messages.LANE_SCRIPT,
@@ -188,7 +189,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
             ),
-            # Drivers have two kinds for the same reason. They need the lane that came with scripts.
+            # Drivers have two kinds for the same reason. They use the same lane as scripts.
             CommandKind(
                 name="driver.invoke",
                 lane=messages.LANE_SCRIPT,

@@ -1,7 +1,7 @@
 """References to secrets in payloads and specs: every text field whose name ends in `_ref`.
 
-A command or a spec never contains a secret. The node asks for the value when it needs it, and gets it only if what was
-signed for this node names the reference. See docs/secrets.md.
+A command or a spec never contains a secret. The node asks for the value when it needs it, and gets it only if a command
+or spec signed for this node contains the reference. See docs/secrets.md.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ HOST_UNITS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("host:tel
 
 
 def references_in(message: Message) -> frozenset[str]:
-    """Return the references in a message and in those within it."""
+    """Return the references in a message and its nested messages."""
     found: set[str] = set()
     for field, value in message.ListFields():
         if field.type == FieldDescriptor.TYPE_MESSAGE:
             for inner in value if field.is_repeated else (value,):
-                if isinstance(inner, Message):  # the keys of a map are no messages
+                if isinstance(inner, Message):  # map keys are not messages
                     found |= references_in(inner)
         elif field.name.endswith(SUFFIX) and isinstance(value, str):
             found.add(value)
