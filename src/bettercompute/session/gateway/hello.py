@@ -29,7 +29,7 @@ from bettercompute.session.gateway.hello_records import (
 from bettercompute.session.gateway.replay import replay
 
 ROLLED_BACK = "rolled-back:"
-"""Stands before a journal id in the row when the control plane knows more than that journal: it waits for a new id."""
+"""Prefix of a stored journal id: the control plane is ahead of that journal and waits for a new id."""
 INTEGER_MAX = 2**31 - 1
 """Versions are a 4-byte column; a higher number is stored as this one."""
 
@@ -180,8 +180,8 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: 
 def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalSeen:
     """Compare the journal with the row. A fork, or an ack past the journal's end, shows that it was rolled back.
 
-    The row then keeps the id with the `ROLLED_BACK` mark, and the next Hello with the same id is rolled back again
-    although its nonce continues. Otherwise a lost Welcome would leave the old journal in use.
+    The row then keeps the id with the `ROLLED_BACK` mark, and the next Hello with the same id counts as rolled back
+    even if its nonce matches. Otherwise a lost Welcome would leave the old journal in use.
     """
     same = row.journal_id == hello.journal_id
     rolled_back = (

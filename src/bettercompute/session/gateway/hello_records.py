@@ -65,7 +65,7 @@ class SessionRow:
     boot_id: str
     recent_boots: tuple[KnownBoot, ...]
     journal_id: str
-    """The last Hello's; with `hello.ROLLED_BACK` before it when that daemon had to take a new id."""
+    """The last Hello's journal id, prefixed with `hello.ROLLED_BACK` if that daemon had to take a new one."""
     hello_nonce: bytes
     role: int
     daemon_version: str
@@ -91,9 +91,9 @@ class NodeFacts:
     conditions: frozenset[str] = frozenset()
     """Types of the conditions that hold and that the control plane owns (`DuplicateIdentity`, `RebootLoop`)."""
     lock: Lock | None = None
-    """By an operator; it may have ended by itself."""
+    """An operator's lock. It may have expired."""
     revocation: Revocation | None = None
-    """By an operator, of the present identity."""
+    """An operator's revocation of the current identity."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +102,7 @@ class GatewayFacts:
 
     gateway_id: str
     session_id: str
-    """A new one."""
+    """A newly generated id."""
     protocol_min: int
     protocol_max: int
     capabilities: tuple[str, ...]
@@ -112,14 +112,14 @@ class GatewayFacts:
     """`liveness.heartbeat_interval_ms(live sessions)`."""
     peer_address: str
     signed_only: bool = False
-    """A WebSocket session, whose TLS a proxy may end: it is sent nothing unsigned, and what it reports unsigned is
-    stored as
-    unauthenticated.
+    """A WebSocket session, whose TLS a proxy may terminate.
+
+    It is sent only signed content, and its unsigned reports are stored as unauthenticated.
     """
     hello_proven: bool = True
     """False: a WebSocket Hello without `hsh`. It never causes a quarantine, nor resume rules 5 and 6."""
     trust_version: int = 0
-    """Of the newest published bundle; 0: none."""
+    """The version of the newest published bundle; 0: none."""
     duplicate_hellos_max: int = 3
     duplicate_window_ms: int = 600_000
     drawn: float = 0.0
@@ -138,7 +138,7 @@ class HelloFacts:
     node: NodeFacts
     commands: tuple[CommandInFlight, ...] = ()
     inventory_hashes: Mapping[str, bytes] | None = None
-    """Of the stored sections; None, or no name: never stored."""
+    """The hashes of the stored sections. None, or a missing name, means never stored."""
 
 
 # --- The plan
@@ -197,7 +197,7 @@ class HeldCommand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HelloEvent:
-    """A row for the outbox. Attribute values are what JSON holds."""
+    """A row for the outbox. Attribute values must be JSON-serializable."""
 
     name: str
     node_id: str
@@ -297,7 +297,7 @@ class RefusalWrites:
 
     events: tuple[HelloEvent, ...]
     revoke: IdentityRevocation | None = None
-    """The shell adds the revoked serials to the events, and sends `NodeRevoked` to a clone that is connected here."""
+    """The caller adds the revoked serials to the events, and sends `NodeRevoked` to a clone that is connected here."""
     reset_duplicates: bool = False
     """duplicate_hellos = 0, duplicate_since = NULL."""
     conditions: tuple[ConditionChange, ...] = ()
