@@ -33,7 +33,7 @@ class ApiContext(ServiceContext):
     secrets: SecretStore
     tokens: WorkloadTokenIssuer
     doctor: DoctorService | None = None
-    """None: nothing can be examined here."""
+    """None: this process cannot run the checks."""
     tunnels: TunnelService | None = None
     """None: this process reaches no gateway."""
     node_link: str = ""

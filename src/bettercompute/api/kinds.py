@@ -27,7 +27,7 @@ class FieldShape(BaseModel):
     type: FieldType
     """`list`: of texts or numbers. `json`: an object, or a list of objects."""
     takes: str
-    """The values in words."""
+    """A description of the accepted values."""
     choices: list[str]
     """All values, if they are few."""
 
@@ -39,7 +39,7 @@ class KindShape(BaseModel):
     destructive: bool
     """It interrupts a node, or destroys data."""
     roles: list[str]
-    """The nodes that run it: node, site, ramdisk."""
+    """The node roles that run it: node, site, ramdisk."""
     login: str
     """The login that a token needs for it: none, user or root."""
     timeout_ms: int

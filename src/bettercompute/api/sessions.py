@@ -1,7 +1,7 @@
 """`/v1/sessions` and `/v1/me`: who is signed in to the console.
 
-A session is a bearer token that ends by itself. The browser keeps it in place of the API token. Its rights are those
-of the API token at each request, so revoking that token ends its sessions.
+A session is a bearer token that expires. The browser keeps it in place of the API token. Its rights are those of the
+API token at each request, so revoking that token ends its sessions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class MeShape(BaseModel):
     name: str
     role: str
     login: str
-    """As which user of a node its programs may run: none, user or root."""
+    """The account on a node that the token may run programs as: none, user or root."""
     labels: dict[str, str] | None
     """Null: every node."""
     session_id: str | None
@@ -44,7 +44,7 @@ class SessionShape(BaseModel):
 
     session_id: str
     name: str
-    """Of the API token that it was made with."""
+    """The name of the API token that created the session."""
     created_at: str | None
     expires_at: str | None
 
@@ -71,7 +71,7 @@ async def get_me(context: Context, caller: Caller) -> MeShape:
 
 @router.post("/sessions", status_code=201)
 async def begin_session(context: Context, caller: Caller) -> NewSessionShape:
-    """Begin a session with an API token. A session begins no other one."""
+    """Create a session from an API token. A session token cannot create another session."""
     session, token = await services.begin(context, caller)
     return NewSessionShape(**_shape(session).model_dump(), token=token)
 

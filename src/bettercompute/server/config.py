@@ -131,7 +131,7 @@ class GatewaySection(_Section):
 
 
 class WebSocketSection(_Section):
-    """The gateway's endpoint for nodes behind a proxy that opens TLS. Empty `host`: off."""
+    """The gateway's endpoint for nodes behind a proxy that terminates TLS. Empty `host`: off."""
 
     host: str = ""
     port: Port = 8445
@@ -165,13 +165,13 @@ class PkiSection(_Section):
 
 
 class TpmSection(_Section):
-    """Machines that join by their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: none join so."""
+    """Machines that join by their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: off."""
 
     roots: str = ""
 
 
 class CloudSection(_Section):
-    """Instances that join by a document of their cloud: files of the certificates that sign those. Empty: none."""
+    """Joining by cloud identity document: the certificate files that verify such documents. Empty: off."""
 
     aws_certificates: str = ""
     gcp_certificates: str = ""
@@ -228,7 +228,7 @@ class WorkerSection(_Section):
 
 
 class TunnelsSection(_Section):
-    """Tunnels into nodes. `recordings` is the folder for what terminals show. Empty: nothing is recorded."""
+    """Tunnels into nodes. `recordings` is the folder for terminal recordings. Empty: nothing is recorded."""
 
     recordings: str = ""
 
@@ -309,7 +309,7 @@ def _clause(problem: dict[str, Any]) -> str:
 
 
 def _fitting(text: str, pattern: str) -> str:
-    """Return what a name must be, and `text` as it would be one."""
+    """Describe the rule for names, and suggest a valid form of `text`."""
     small = re.sub(r"[\s_]+", "-", text.strip().lower())
     example = f", as in {small}" if re.fullmatch(pattern, small) else ""
     return f"must be of small letters a-z, digits and -, not be empty or too long, and begin with no -{example}"

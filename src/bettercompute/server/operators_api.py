@@ -43,7 +43,7 @@ def start_api(
 ) -> str:
     """Serve the API until the stack is closed, and return its address. Raises `Refused` if the port is taken.
 
-    `relay` is the way to the nodes. None: no tunnel can be opened here.
+    `relay` connects tunnels to the nodes. None: no tunnel can be opened here.
     """
     keys, installation = joining.keys, joining.installation
     finished = FinishedFeed(dsn, world=world)
