@@ -44,7 +44,7 @@ def message_json(message: messages.ProtoMessage) -> dict[str, Any]:
 
 
 class Label(BaseModel):
-    """A label and whose it is."""
+    """A label and its owner."""
 
     key: str
     value: str
@@ -71,7 +71,7 @@ class SessionShape(BaseModel):
 
 
 class LockShape(BaseModel):
-    """A lock that is in force. `until` None: until it is undone."""
+    """An active lock. `until` is None if it lasts until the node is unlocked."""
 
     by: str
     reason: str
@@ -111,7 +111,7 @@ class NodeShape(BaseModel):
 
 
 class ConditionShape(BaseModel):
-    """Something that holds, or does not, of a node."""
+    """A condition of a node, and whether it is true."""
 
     type: str
     status: str
@@ -121,7 +121,7 @@ class ConditionShape(BaseModel):
 
 
 class SectionShape(BaseModel):
-    """Where an inventory section stands."""
+    """The status of an inventory section."""
 
     sha256: str
     received_at: str | None
@@ -129,7 +129,7 @@ class SectionShape(BaseModel):
 
 
 class LoadShape(BaseModel):
-    """The host at the last heartbeat of the session. 0: it is not known."""
+    """The host's load at the session's last heartbeat. 0 means unknown."""
 
     load1: float
     load5: float
@@ -159,7 +159,7 @@ class NodeDetail(NodeShape):
 
 
 class CommandShape(BaseModel):
-    """A command and what became of it."""
+    """A command and its outcome."""
 
     id: str
     node_id: str
@@ -171,12 +171,12 @@ class CommandShape(BaseModel):
     overdue: bool
     batch_id: str | None
     payload: dict[str, Any]
-    """Of a script, a listing cuts long texts; `GET /v1/commands/ID` has them whole."""
+    """Listings truncate the long strings of a script. `GET /v1/commands/ID` returns them in full."""
     result: dict[str, Any] | None
     withheld: bool
     """Payload, result and output of scripts are shown only to tokens whose login may run them."""
     attestation: str
-    """`none`, `expected`, `verified`, `unsigned` or `forged`: whether the node's own key says how it ended."""
+    """`none`, `expected`, `verified`, `unsigned` or `forged`: whether the node's own key signed the outcome."""
     attestation_reason: str
     progress: dict[str, Any] | None
     attempt: int
@@ -184,9 +184,9 @@ class CommandShape(BaseModel):
     created_at: str | None
     created_by: str
     not_before: str | None
-    """From when it may be sent as things stand: a back-off moves it, and a hold until its approval."""
+    """The earliest time at which it may be sent. A back-off or a pending approval postpones it."""
     asked_not_before: str | None
-    """From when it may be sent as its maker asked; null: at once."""
+    """The earliest send time that its creator requested. Null: immediately."""
     not_after: str | None
     timeout_ms: int
     cancel_requested_at: str | None
@@ -219,7 +219,7 @@ class TokenShape(BaseModel):
     expires_at: str | None
     used_at: str | None
     uses: int
-    """For how many machines it was made."""
+    """How many machines may join with it."""
     uses_left: int
     labels: dict[str, str]
     account: str | None = None
@@ -227,7 +227,7 @@ class TokenShape(BaseModel):
 
 
 def labels_of(node: Node) -> list[Label]:
-    """Return what the control plane says of a node, and what operators say."""
+    """Return a node's labels, both those set by the control plane and those set by operators."""
     labels = [Label(key=key, value=value, source="system") for key, value in node.system_labels.items()]
     return labels + [Label(key=key, value=value, source="operator") for key, value in node.operator_labels.items()]
 
@@ -270,7 +270,7 @@ def node_fields(node: Node, *, host: HostShape | None, now_ms: int) -> dict[str,
 
 
 def _standing_fields(node: Node, *, now_ms: int) -> dict[str, Any]:
-    """Return what bars a node: nothing of it, or what operators and the control plane have said."""
+    """Return the restrictions, if any, that operators or the control plane have put on a node."""
     lock = None
     if node.locked_by is not None:
         lock = node_locks.in_force(
@@ -297,7 +297,7 @@ def node_detail(
     attestation: NodeAttestation | None,
     now_ms: int,
 ) -> NodeDetail:
-    """Return one node whole; a section that does not decode is left out of `inventory` and still listed."""
+    """Return a node's details. An undecodable section is listed, but left out of `inventory`."""
     whole = messages.NodeInventory()
     for name, section in sections.items():
         if name in messages.NodeInventory.DESCRIPTOR.fields_by_name:
@@ -337,7 +337,7 @@ def _load(body: bytes | None) -> LoadShape | None:
 
 
 def _attestation_fields(attestation: NodeAttestation | None) -> dict[str, Any]:
-    """Return what the control plane found of a node's own statement, and what the node says it refused."""
+    """Return the verification result of a node's signed statement, and the refusals that the node reports."""
     return {
         "attestation": "none" if attestation is None else attestation.attestation,
         "attestation_reason": "" if attestation is None else attestation.reason,
@@ -347,7 +347,7 @@ def _attestation_fields(attestation: NodeAttestation | None) -> dict[str, Any]:
 
 
 def command_shape(command: Command, *, now_ms: int, login: Login) -> CommandShape:
-    """Return a command as a token with this login sees it; a result that its kind does not explain is left out."""
+    """Return a command as a token with this login sees it. A result that its kind cannot decode is left out."""
     is_shown = scripts.is_shown(command.kind, login=login)
     return CommandShape(
         id=command.command_id,
@@ -388,8 +388,9 @@ def progress_json(progress: bytes | None) -> dict[str, Any] | None:
 
 
 def output_shapes(pieces: Sequence[OutputPiece], *, from_offset: int) -> list[OutputShape]:
-    """Return pieces of output, each with what is missing before it: by the node's bound, by ours, or for want of a
-    session while it was written.
+    """Return output chunks, each with the size of the gap before it.
+
+    Gaps come from the node's output limit, from ours, or from output written while the node had no session.
     """
     shapes = []
     for piece in pieces:
@@ -401,7 +402,7 @@ def output_shapes(pieces: Sequence[OutputPiece], *, from_offset: int) -> list[Ou
 
 
 def next_offset(pieces: Sequence[OutputPiece], *, from_offset: int) -> int:
-    """Return where to ask on after these pieces."""
+    """Return the offset to request after these chunks."""
     return pieces[-1].output_offset + max(1, len(pieces[-1].data)) if pieces else from_offset
 
 
@@ -409,7 +410,7 @@ def _result(command: Command) -> dict[str, Any] | None:
     kind = KINDS.get(command.kind)
     if kind is None or command.result is None:
         return None
-    # A failure has a result only where it explains more than its reason: what a script wrote.
+    # A failed command has a result only if that adds to its reason, as a script's output does.
     if command.state is not CommandState.SUCCEEDED and not command.result:
         return None
     try:

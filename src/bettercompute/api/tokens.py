@@ -20,7 +20,7 @@ from bettercompute.store import tokens
 
 USES_MAX = 10_000
 TTL_MS = 24 * 3_600_000
-# A token that lies about for longer than a month is a key under the mat.
+# A token that stays valid for more than a month is too likely to leak.
 TTL_MS_MAX = 31 * 24 * 3_600_000
 # The token of a cloud's account has no secret, and instances start for years.
 CLOUD_TTL_MS_MAX = 3650 * 24 * 3_600_000
@@ -29,7 +29,7 @@ router = APIRouter(prefix="/v1/tokens", tags=["tokens"])
 
 
 class MachineRequest(Body):
-    """Which machine a credential is for, as far as that is known; what is not said is not asked for."""
+    """The machine that a credential is for. Omitted fields are not checked."""
 
     dmi_uuid: Text = ""
     serial: Text = ""
@@ -61,7 +61,7 @@ class TokenRequest(Body):
 
 
 class NewTokenShape(TokenShape):
-    """A token with the string that a node joins by: shown this once."""
+    """A token with its join string, which is shown only once."""
 
     token: str
 
@@ -70,7 +70,7 @@ class NewTokenShape(TokenShape):
 async def create(
     request: TokenRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> NewTokenShape:
-    """Make a join token, good for one node once, or for as many as `uses` says."""
+    """Create a join token for one node, or for `uses` nodes."""
     machine = {} if request.machine is None else request.machine.model_dump()
     made, text = await join_tokens.create(
         context,

@@ -1,4 +1,4 @@
-"""`better-compute dev`: the whole product on this machine, and a first round to look at."""
+"""`better-compute dev`: run the whole product on this machine, starting with a short demo."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _dev(folder: Path | None, *, config: Path | None, nodes: int, once: bool, js
 
     given = load(config)
     configure(level="warning")
-    # Until the event loop listens, an end by signal must still remove what was begun.
+    # A signal must trigger cleanup even before the event loop has installed its handlers.
     interrupt_by_signals()
     began = time.monotonic()
     with dev_folder(folder) as home:
@@ -88,7 +88,7 @@ async def _run(home: Path, dsn: str, *, given: ServerConfig, nodes: int, once: b
                     }
                 )
             if connected and not stop.is_set():
-                commands = await asyncio.to_thread(_round, client, connected, quiet=json)
+                commands = await asyncio.to_thread(_run_demo, client, connected, quiet=json)
                 if any(command["state"] != "succeeded" for command in commands):
                     failure = "inventory.refresh did not succeed on every node: " + ", ".join(
                         f"{item['node_id']} {item['state']} {item['reason']}" for item in commands
@@ -111,7 +111,7 @@ async def _until_connected(client: ApiClient, node_ids: list[str], stop: asyncio
     """Wait for these nodes, and return those that are connected: an operator may have locked or revoked some."""
     deadline = time.monotonic() + CONNECT_S
     while node_ids and not stop.is_set():
-        # A gateway that was killed, or is in a backup, had them connected too.
+        # Nodes may still appear connected through a gateway that was killed, or restored from a backup.
         gateways = await asyncio.to_thread(client.get, "/v1/gateways")
         ours = max(gateways["items"], key=lambda gateway: str(gateway["started_at"]))["gateway_id"]
         fleet = {node["node_id"]: node for node in await asyncio.to_thread(lambda: list(client.pages("/v1/nodes")))}
@@ -133,7 +133,7 @@ def _is_connected(node: dict[str, Any], gateway_id: str) -> bool:
     return bool(node["state"] == "connected" and node["session"]["gateway_id"] == gateway_id)
 
 
-def _round(client: ApiClient, node_ids: list[str], *, quiet: bool) -> list[dict[str, Any]]:
+def _run_demo(client: ApiClient, node_ids: list[str], *, quiet: bool) -> list[dict[str, Any]]:
     # Other machines that joined may be off; do not wait for them.
     made = client.post("/v1/commands", {"kind": "inventory.refresh", "nodes": node_ids, "not_after_ms": 60_000})
     return wait_for_batch(client, made, quiet=quiet)

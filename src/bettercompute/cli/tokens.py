@@ -1,4 +1,4 @@
-"""`better-compute token`: join tokens, each good for one node or for as many as it was made for."""
+"""`better-compute token`: create, list and revoke join tokens, for one node or for several."""
 
 from __future__ import annotations
 
@@ -119,10 +119,10 @@ def _explain(made: Mapping[str, Any], *, uses: int) -> None:
 
 
 def _warn_of_replacement(client: ApiClient, node_id: str) -> None:
-    """Say that a node has this id: a token for the wrong one ends the certificates of a machine that works."""
+    """Warn if a node already has this id: joining with the token would revoke a working machine's certificates."""
     try:
         state = client.get(path_of("nodes", node_id))["state"]
-    except BetterComputeError:  # mostly that there is none; the token is made and printed
+    except BetterComputeError:  # usually "not found"; the token is already created and printed
         return
     output.note(
         f"warning: there is a node {node_id} ({state}): the machine that joins by this token takes its place, and the "
@@ -179,12 +179,12 @@ def list_tokens(api: Api = None, json: Json = False, wide: Wide = False) -> None
 
 
 def _uses_left(token: Mapping[str, Any]) -> str:
-    """Return for how many more machines a token is good; a control plane of the first release does not say it."""
+    """Return the token's remaining uses. A control plane of the first release does not report them."""
     return f"{token['uses_left']} of {token['uses']}" if "uses" in token else ""
 
 
 def _node(token: Mapping[str, Any]) -> str | None:
-    """Return the one node of a token; the audit log names those of a token for many."""
+    """Return the node of a single-use token. For a multi-use token, the audit log lists the nodes."""
     return None if token.get("uses", 1) > 1 else token["used_node_id"] or token["node_id"]
 
 

@@ -96,7 +96,7 @@ class RunningServer:
     internal_url: str | None = None
     """The address of JoinService for gateways on other hosts."""
     websocket_url: str | None = None
-    """The address for nodes behind a proxy that opens TLS."""
+    """The address for nodes behind a proxy that terminates TLS."""
 
 
 def needs_service_keys(roles: frozenset[ServerRole], config: ServerConfig) -> bool:
@@ -125,7 +125,7 @@ async def control_plane(
             shared = joining.database if joining is not None else await _open_database(stack, config, dsn, world)
             signing = await _signing(config, database=shared, world=world)
             _start_worker(stack, config, database=shared, registry=registry, signing=signing, world=world)
-            checks.append(lambda: _answers(shared))
+            checks.append(lambda: _check_database_ready(shared))
         gateway = gateway_url = websocket_url = None
         if ServerRole.GATEWAY in roles:
             services, requests = _services(stack, config, joining=joining, world=world)
@@ -139,7 +139,7 @@ async def control_plane(
                 world=world,
             )
             gateway_url = gateway.config.advertise_url
-            checks.append(functools.partial(_admits, gateway))
+            checks.append(functools.partial(_check_gateway_ready, gateway))
         api_url = internal_url = operator_token = None
         if ServerRole.API in roles:
             assert joining is not None, "the api needs the service keys"
@@ -188,11 +188,11 @@ async def control_plane(
         _log.info("stopping")
 
 
-async def _answers(database: Database) -> None:
+async def _check_database_ready(database: Database) -> None:
     await controller_runs.now_ms(database)
 
 
-async def _admits(gateway: Gateway) -> None:
+async def _check_gateway_ready(gateway: Gateway) -> None:
     if not gateway.ready:
         raise Unavailable("the gateway admits no sessions: it has no lease, or it drains", reason=Reason.STARTING)
 
@@ -287,7 +287,7 @@ def _vault(stack: contextlib.AsyncExitStack, config: ServerConfig) -> Vault | No
 def _services(
     stack: contextlib.AsyncExitStack, config: ServerConfig, *, joining: JoinParts | None, world: World
 ) -> tuple[GatewayServices, NodeRequests]:
-    """Return what answers the nodes of this process's gateway: the services here, or a client of remote ones."""
+    """Return the services that this process's gateway calls: local ones, or a client for remote ones."""
     if not config.gateway.services_url:
         assert joining is not None, "a gateway without services_url needs the service keys"
         return joining.service, joining.requests
@@ -397,7 +397,7 @@ async def _start_gateway(
         from bettercompute.server.node_listener import start_node_listener
 
         listener, websocket_url = start_node_listener(config, gateway=gateway, secrets=serving_secrets(folder))
-        # Before the gateway's own stop, which ends the sessions in order and so comes first.
+        # Callbacks run in reverse, so the gateway ends its sessions gracefully before the listener stops.
         stack.push_async_callback(listener.stop)
     await gateway.start()
     stack.push_async_callback(gateway.stop)

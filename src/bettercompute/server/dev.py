@@ -155,7 +155,7 @@ async def dev_stack(
 ) -> AsyncIterator[DevStack]:
     """Migrate the database, create missing keys, run all roles and join `nodes` nodes, until the block ends.
 
-    `say` is called with messages for the user. Of `given`, the stack takes the CONFIGURABLE sections.
+    `say` is called with messages for the user. Only the CONFIGURABLE sections of `given` are used.
     """
     await migrations.migrate(dsn)
     keys = KeyFolder(folder / "pki")
@@ -256,7 +256,7 @@ def _write_node(folder: Path, node_id: str, running: RunningServer) -> DevNode:
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     config_path = home / "config.toml"
     # The nodes run on the user's machine and must not reboot it. Programs run as that user: a bcd that is not root runs
-    # them as itself, whatever it is told.
+    # them as itself, whichever user is requested.
     config_path.write_text(
         f'state_dir = "{home / "state"}"\nvolatile_state = true\ngateway_url = ["{running.gateway_url}"]\n\n'
         f'[update]\nrelease_keys = ["{folder / RELEASE_KEY}.pub"]\ntrial_s = {RELEASE_TRIAL_S}\n\n'

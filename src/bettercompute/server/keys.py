@@ -65,7 +65,7 @@ def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
         return []
     try:
         data = Path(path).read_bytes()
-        if data.startswith(b"\x30"):  # as manufacturers offer them
+        if data.startswith(b"\x30"):  # DER, the format that manufacturers publish
             return [x509.load_der_x509_certificate(data)]
         # Google offers them as strings in JSON.
         return x509.load_pem_x509_certificates(data.replace(rb"\n", b"\n").replace(rb"\u003d", b"="))
@@ -111,7 +111,7 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
     if not with_gateway:
         return
     leaf = folder.authority(GATEWAY).certificate
-    if not any(_issued(leaf, by=ca) for ca in _serving_cas(folder)):
+    if not any(_is_issued(leaf, by=ca) for ca in _serving_cas(folder)):
         names = " ".join(f"--san {name}" for name in names_of(leaf)) or "--san NAME"
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -163,7 +163,7 @@ def _serving_cas(folder: KeyFolder) -> list[x509.Certificate]:
     return [*listed, *held_certificates(folder, keyfiles.SERVING_CA)]
 
 
-def _issued(leaf: x509.Certificate, *, by: x509.Certificate) -> bool:
+def _is_issued(leaf: x509.Certificate, *, by: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(by)
     except (ValueError, TypeError, InvalidSignature):
@@ -179,7 +179,7 @@ def _user(user_id: int) -> str:
 
 
 def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str, now_ms: int) -> None:
-    """Refuse a folder with which `what` cannot start, with INVALID_CONFIG and what is missing or wrong."""
+    """Refuse with INVALID_CONFIG if `what` cannot start with this folder, and name the missing or invalid file."""
     missing = [name for name in files if not folder.path(name).is_file()]
     if missing:
         raise refuse(

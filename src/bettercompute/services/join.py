@@ -1,8 +1,8 @@
 """JoinService: which machine becomes which node, decided in one transaction.
 
-It stands behind the gateway, which relays without being able to read the token or to alter the answer. The evidence is
-examined first; then one transaction uses it up by one atomic statement and records the node, its session row with epoch
-0, its certificate, the published event and the audit entry. Whatever refuses on the way undoes all of it. See
+It sits behind the gateway, which relays without being able to read the token or to alter the answer. The evidence is
+examined first; then one transaction consumes it with one atomic statement and records the node, its session row with
+epoch 0, its certificate, the published event and the audit entry. Any refusal rolls all of it back. See
 docs/joining.md.
 """
 
@@ -41,8 +41,8 @@ from bettercompute.store.nodes import JoinedNode
 from bettercompute.store.sessions import server_time_ms
 from bettercompute.world import World
 
-DRAWN_ID_BYTES = 10  # 80 bits: among a million nodes no two meet
-# Follows a host name that another node has. Two of a thousand hosts with one name rarely draw the same; they try again.
+DRAWN_ID_BYTES = 10  # 80 bits: no collision is expected among a million nodes
+# Appended to a host name that is taken. Collisions are rare even among a thousand hosts with one name, and are retried.
 SUFFIX_CHARACTERS = 5
 SUFFIX_BYTES = 5
 
@@ -75,7 +75,7 @@ class JoinService:
         self._known = ", ".join(self._attestors)
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
-        """Give a node its identity, or refuse and say why. `source` is from where it called."""
+        """Give a node its identity, or refuse and say why. `source` is the caller's address."""
         attestor = self._attestor(request.attestor)
         role = role_of(request.role)
         if role is None:
@@ -200,19 +200,19 @@ class JoinService:
         await audit.record(transaction, entry)
 
     async def _free_node_id(self, transaction: Transaction, wanted: str) -> str:
-        """Return the id of a node whose evidence names none: the wanted one, with a suffix if another node has it."""
+        """Choose an id if the evidence specifies none: the requested id, with a suffix if it is taken."""
         if not wanted:
-            return f"n-{self._draw(DRAWN_ID_BYTES)}"
+            return f"n-{self._random_text(DRAWN_ID_BYTES)}"
         if not await nodes.existing(transaction, node_ids=[wanted]):
             return wanted
-        return f"{wanted}-{self._draw(SUFFIX_BYTES)[:SUFFIX_CHARACTERS]}"
+        return f"{wanted}-{self._random_text(SUFFIX_BYTES)[:SUFFIX_CHARACTERS]}"
 
-    def _draw(self, size_bytes: int) -> str:
+    def _random_text(self, size_bytes: int) -> str:
         return base64.b32encode(self._world.ids.random_bytes(size_bytes)).decode().lower()
 
 
 def _deferral_body(deferral: Deferral, csr: Request, *, now_ms: int) -> bytes:
-    """Return the serialized JoinResponseBody that says: not yet."""
+    """Return the serialized JoinResponseBody for a deferral."""
     body = messages.JoinResponseBody(
         deferral=messages.JoinDeferral(
             retry_after_seconds=deferral.retry_after_s,

@@ -121,7 +121,7 @@ async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> 
 
 
 def _endorsement_key(attestor: str, ek_sha256: str) -> bytes:
-    """Return the digest of an endorsement key, however tools have spelt it."""
+    """Normalize the digest of an endorsement key, which tools format in different ways."""
     if attestor != "tpm":
         raise refuse(Reason.BAD_REQUEST, f"ek_sha256 names a TPM: ask for attestor tpm, not {attestor}")
     digits = re.sub(r"[\s:]|^sha256:", "", ek_sha256.strip().lower())
