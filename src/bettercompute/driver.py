@@ -44,7 +44,7 @@ class Failed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A method yields it to say how far it is."""
+    """A method yields this to report its progress."""
 
     stage: str
     percent: float | None = None
@@ -59,7 +59,7 @@ def serve(
     destructive: Collection[str] = (),
     kind: str = DEFAULT_KIND,
 ) -> None:
-    """Serve until SIGTERM or SIGINT. Wrong arguments end the program with a sentence."""
+    """Serve until SIGTERM or SIGINT. Wrong arguments end the program with an error message."""
 
     async def main() -> None:
         serving = asyncio.create_task(

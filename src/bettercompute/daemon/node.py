@@ -81,7 +81,7 @@ SERVING_CA_DOCUMENT = "serving-ca"
 
 @dataclass(slots=True)
 class CurrentConfig:
-    """The present configuration. A reload replaces `value`."""
+    """The current configuration. A reload replaces `value`."""
 
     value: DaemonConfig
 
@@ -257,7 +257,7 @@ class Node:
             self._stream.dial_now()
 
     def configure_drivers(self) -> None:
-        """Connect to the drivers of the present configuration."""
+        """Connect to the drivers of the current configuration."""
         sockets = self._parts.config.value.drivers
         if self._drivers is None and sockets:
             # Imported late: few hosts have drivers, and an idle daemon must stay small.
@@ -583,5 +583,5 @@ class Node:
 
 
 def boot_id_of(parts: NodeParts) -> str:
-    """Return the id of the host's present boot."""
+    """Return the id of the host's current boot."""
     return machine.read_boot_id(parts.root(), parts.config.value.reboot.boot_id_file)

@@ -1,4 +1,4 @@
-"""Verify the document in which a cloud names an instance and its account, offline and by configured certificates.
+"""Verify a cloud's instance identity document offline, against configured certificates.
 
 `gcp` signs an identity token for an audience that the instance chooses, so the token binds one certificate request.
 `aws` signs the same document for every reader. Documents travel sealed to JoinService, so that the gateway cannot join
@@ -53,7 +53,7 @@ class Cloud(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A signed document, as the metadata service gives it. Nothing of it is true before `verify`."""
+    """A signed document from the metadata service. Trust none of it before `verify` succeeds."""
 
     cloud: Cloud
     text: str = field(repr=False)
@@ -70,7 +70,7 @@ class Instance:
 
 
 def parse_account(text: str) -> str:
-    """Return an account in its one spelling. Refuse an invalid one with BAD_REQUEST."""
+    """Return an account in its canonical form. Refuse an invalid one with BAD_REQUEST."""
     account = "".join(text.lower().split())
     if account.startswith("aws:"):  # its console groups the digits
         account = account.replace("-", "")
@@ -89,7 +89,7 @@ def account_sha256(account: str) -> bytes:
 
 
 def audience(csr_der: bytes) -> str:
-    """Return the name of one certificate request, for which a document is made or sealed."""
+    """Return the audience that binds a document to one certificate request."""
     return f"urn:bc:join:{hashlib.sha256(csr_der).hexdigest()}"
 
 

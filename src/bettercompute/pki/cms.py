@@ -21,7 +21,7 @@ _DIGEST_ATTRIBUTE = bytes.fromhex("302f 06092a864886f70d010904 3122 0420")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SignedMessage:
-    """A parsed message. Its content is true only if `signature` verifies for `signed`."""
+    """A parsed message. Its content can be trusted only if `signature` verifies for `signed`."""
 
     content: bytes
     signed: bytes
@@ -32,7 +32,7 @@ class SignedMessage:
 class _Element:
     encoded: bytes
     content: bytes
-    """Of a constructed element: the contents of its children, joined."""
+    """For a constructed element: the contents of its children, joined."""
     children: tuple[_Element, ...] = ()
 
 

@@ -1,6 +1,6 @@
 """Compact JWS with ES256 and JSON claims (RFC 7515), for tickets and for the proofs of WebSocket sessions.
 
-Each use has a `typ` and claims of its own, which its module checks. None can pass for a command: what is signed for a
+Each use has a `typ` and claims of its own, which its module checks. None can pass for a command: the signing input of a
 command begins with `bettercompute.v1/`.
 """
 
@@ -21,7 +21,7 @@ ALGORITHM: Final = "ES256"
 
 @dataclass(frozen=True, slots=True)
 class Jws:
-    """A parsed JWS. Nothing of it is true before `verify`."""
+    """A parsed JWS. Trust none of it before `verify` succeeds."""
 
     header: Mapping[str, Any]
     claims: Mapping[str, Any]

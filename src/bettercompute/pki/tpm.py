@@ -1,4 +1,4 @@
-"""Verify the statements of a TPM 2.0 about its keys, and make a credential that only one TPM opens.
+"""Verify the statements of a TPM 2.0 about its keys, and make a credential that only one TPM can decrypt.
 
 A TPM has an *endorsement key* that never changes; its manufacturer certifies it. The *attestation key* signs only
 structures that the TPM itself has made. With it, the TPM certifies each new node key for one certificate request. The
@@ -74,7 +74,7 @@ class Attribute(IntFlag):
 
 
 BOUND_TO_TPM = Attribute.FIXED_TPM | Attribute.FIXED_PARENT | Attribute.SENSITIVE_DATA_ORIGIN
-"""The TPM has made the key and never gives it away."""
+"""The TPM generated the key and never exports it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,23 +112,23 @@ class Reader:
         return taken
 
     def uint16(self) -> int:
-        """Return the next number of 2 bytes."""
+        """Read a 16-bit number."""
         return int.from_bytes(self.take(2), "big")
 
     def uint32(self) -> int:
-        """Return the next number of 4 bytes."""
+        """Read a 32-bit number."""
         return int.from_bytes(self.take(4), "big")
 
     def sized(self) -> bytes:
-        """Return the next bytes that follow their length (TPM2B)."""
+        """Read a length-prefixed byte string (TPM2B)."""
         return self.take(self.uint16())
 
     def rest(self) -> bytes:
-        """Return all that follows."""
+        """Return the remaining bytes."""
         return self.take(len(self._data) - self._at)
 
     def expect(self, *numbers: int) -> None:
-        """Read numbers of 2 bytes, which must be these."""
+        """Read 16-bit numbers and check that they have these values."""
         found = tuple(self.uint16() for _ in numbers)
         if found != numbers:
             raise ValueError(f"it has {_listed(found)} in the place of {_listed(numbers)}")
@@ -140,7 +140,7 @@ class Reader:
 
 
 def sized(data: bytes) -> bytes:
-    """Return `data` behind its length (TPM2B)."""
+    """Return `data` with a length prefix (TPM2B)."""
     return _uint16(len(data)) + data
 
 
@@ -164,8 +164,8 @@ def verify_key(
 ) -> PublicArea:
     """Check that the key of a certificate request is in the TPM of an attestation key, and return the latter.
 
-    Refuse ATTESTATION if a key may leave its TPM, if the attestation key also signs structures that the TPM has not
-    made, or if the certification is for another key or request.
+    Refuse with ATTESTATION if a key may leave its TPM, if the attestation key also signs structures that the TPM has
+    not made, or if the certification is for another key or request.
     """
     attester = _key("attestation key", attestation.attestation_public)
     certified = _key("node key", attestation.key_public)
@@ -225,7 +225,7 @@ def verify_endorsement(
 
 
 def endorsement_sha256(key: rsa.RSAPublicKey) -> str:
-    """Return the digest by which an operator expects a TPM: the SHA-256 of the SubjectPublicKeyInfo, in hex."""
+    """Return the digest with which an operator registers a TPM: the SHA-256 of the SubjectPublicKeyInfo, in hex."""
     return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
@@ -299,7 +299,10 @@ def _derive(seed: bytes, label: bytes, context: bytes, *, bits: int) -> bytes:
 
 
 def _encrypt_cfb(key: bytes, data: bytes) -> bytes:
-    """Encrypt by AES in CFB mode from a zero vector. `cryptography` moves that mode about from version to version."""
+    """Encrypt with AES-CFB and a zero IV.
+
+    The mode is built here, because its location in `cryptography` changes between versions.
+    """
     block_cipher = Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305 - one block each, chained below
     encrypted, previous = b"", bytes(_AES_BLOCK_BYTES)
     for at in range(0, len(data), _AES_BLOCK_BYTES):

@@ -1,6 +1,7 @@
-"""Rows of node_sessions and what goes with them: the Hello transaction's reads and writes, liveness, closing.
+"""Session rows (node_sessions): the reads and writes of the Hello transaction, liveness and disconnects.
 
-Typed on top of `queries/sessions.sql`: the pure rules' facts come out, their plans go in. Nothing is decided here.
+These are typed wrappers of `queries/sessions.sql`. They read facts for the pure rules and write the resulting plans.
+They decide nothing.
 """
 
 from __future__ import annotations
@@ -35,25 +36,25 @@ from bettercompute.store import channels
 from bettercompute.store.columns import columns
 from bettercompute.store.database import Queries, Row
 
-# AgentRole on the wire, a word in the tables.
+# Maps the protocol's AgentRole to its name in the database.
 ROLE_NAMES: Mapping[int, str] = {1: "node", 2: "site", 3: "ramdisk"}
 ROLE_NUMBERS: Mapping[str, int] = {name: number for number, name in ROLE_NAMES.items()}
 
 
 HELLO_STATEMENTS = ("sessions.lock_for_hello", "sessions.hello_facts", "sessions.apply_hello", "sessions.newer_specs")
-"""They open a session. With NULL for every argument they find no node and write nothing, so they may be rehearsed."""
+"""The statements that open a session. With all arguments NULL they write nothing, so they can warm up a connection."""
 
 
 @dataclass(frozen=True, slots=True)
 class FencingToken:
-    """The lease that a fenced statement names: the gateway id, and the token that proves that it is this process."""
+    """The lease that a fenced statement checks: the gateway id, and this process's token for it."""
 
     gateway_id: str
     token: str
 
 
 class SessionKey(NamedTuple):
-    """One session of a node: what every fenced write compares with the node's row."""
+    """Identifies one session of a node. Every fenced write compares it with the node's row."""
 
     node_id: str
     session_id: str
@@ -94,8 +95,8 @@ async def read_hello(
 ) -> HelloFacts:
     """Read everything that decides a Hello, under the lock of `lock_for_hello`.
 
-    `certificate` holds what its bytes say. `reported_ids` are the commands whose results the Hello brings: they are
-    locked together with those in flight.
+    `certificate` holds the parsed client certificate. `reported_ids` are the commands whose results the Hello brings:
+    they are locked together with those in flight.
     """
     row = await transaction.fetch_one(
         "sessions.hello_facts",
@@ -191,10 +192,10 @@ async def apply_hello(
     finished: Sequence[str],
     draw_id: Callable[[], str],
 ) -> None:
-    """Write a plan but its results (`delivery.store_command_facts`), in one statement.
+    """Write a plan in one statement, except for its results, which `delivery.store_command_facts` writes.
 
-    `events` are the plan's own and one for each of its ends, and `finished` the ids of the commands that this Hello
-    ends. Raises Unavailable when the lease is not held any more: the transaction must be rolled back.
+    `events` holds the plan's own events and one for each command that it ends. `finished` holds the ids of the commands
+    that this Hello ends. Raises Unavailable when the lease is not held any more: the transaction must be rolled back.
     """
     notices = [(channels.FINISHED, payload) for payload in channels.payloads(finished)]
     if plan.wake_nodes:
@@ -284,7 +285,7 @@ async def refuse_hello(
 
 
 async def flush_last_seen(queries: Queries, *, lease: FencingToken, rows: Sequence[FlushRow]) -> frozenset[str]:
-    """Write last-seen times and loads, sorted by node id. Return the nodes whose rows are still these sessions'."""
+    """Write last-seen times and loads, sorted by node id. Return the nodes whose rows still name these sessions."""
     row = await queries.fetch_one(
         "sessions.flush_last_seen",
         **columns(
@@ -306,7 +307,7 @@ async def flush_last_seen(queries: Queries, *, lease: FencingToken, rows: Sequen
 async def disconnect(
     queries: Queries, *, lease: FencingToken, ends: Sequence[Disconnect], event_type: str
 ) -> frozenset[str]:
-    """Write the ends of sessions; return the nodes whose rows were still theirs."""
+    """Record disconnects. Return the nodes whose rows still named these sessions."""
     row = await queries.fetch_one(
         "sessions.disconnect",
         **columns(

@@ -8,7 +8,7 @@ from typing import Any
 
 # The longest quotation from a text.
 SHOWN_CHARACTERS_MAX = 60
-# The fields of an object that has no words of its own.
+# How many fields are shown of an object that has no description of its own.
 FIELDS_MAX = 6
 
 

@@ -18,7 +18,7 @@ ANNOUNCE_PAUSE_S: Final = 30.0
 
 
 class DriverRegistry:
-    """`announce` begins a new session if the present one has other manifests, and returns whether it did."""
+    """`announce` begins a new session if the current one has other manifests, and returns whether it did."""
 
     def __init__(self, *, world: World, conditions: Conditions, announce: Callable[[], bool]) -> None:
         self.links: dict[str, DriverLink] = {}

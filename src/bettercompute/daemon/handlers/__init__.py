@@ -179,7 +179,7 @@ class HandlerContext(Protocol):
         ...
 
     async def progress(self, message: str, percent: int | None = None) -> None:
-        """Report the present stage to the operator. It may be dropped on a slow connection."""
+        """Report the current stage to the operator. It may be dropped on a slow connection."""
         ...
 
     async def output(self, data: bytes) -> None:

@@ -17,10 +17,10 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
 
 DEFAULT_URL = "http://169.254.169.254"
-# The switch by which hosts keep AWS's own tools away from that address.
+# The variable that disables the metadata service for AWS's own tools.
 DISABLED_VARIABLE = "AWS_EC2_METADATA_DISABLED"
 TIMEOUT_S = 10.0
-# The network of a booting instance comes late, and the services throttle.
+# A booting instance's network may not be up yet, and the services throttle requests.
 PAUSES_S = (1.0, 4.0)
 
 _FLAVOR, _GOOGLE = "Metadata-Flavor", "Google"

@@ -40,7 +40,7 @@ class Evidence(Protocol):
         ...
 
     def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:
-        """Return the answer to a challenge, for the request that was shown."""
+        """Return the answer to a challenge, for the request that `show` filled in."""
         ...
 
     def cures(self, error: BetterComputeError) -> bool:
@@ -113,7 +113,10 @@ class SealedEvidence:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TpmEvidence:
-    """What the TPM says of the key that it has made. The join string has no secret; sealing it names its join keys."""
+    """The TPM's attestation of the key that it generated.
+
+    The join token has no secret, and is sealed only to identify its join keys.
+    """
 
     token: JoinToken
     clock: Clock

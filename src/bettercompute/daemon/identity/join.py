@@ -1,4 +1,4 @@
-"""Joining by a token of an operator.
+"""Joining with an operator's token.
 
 The key and its certificate request are on disk before anything is sent. After a lost answer, a crash or a deferral the
 daemon sends the same request again and gets the same certificate. The token is sealed to JoinService. The answer is
@@ -109,7 +109,7 @@ async def join(
         issued = await attempt.until_answered(give_up_after_ms=settings.give_up_after_ms)
     except Refused:
         if token.secret == join_token.NO_SECRET:
-            # The next token has the same text, and must not meet a request whose certificate has expired.
+            # The next token has the same text, and must not reuse a request whose certificate has expired.
             await asyncio.to_thread(store.drop_pending, RequestPurpose.JOIN)
         raise
     identity = await asyncio.to_thread(store.install, RequestPurpose.JOIN, request, issued, machine=settings.machine)

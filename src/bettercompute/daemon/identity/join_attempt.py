@@ -33,7 +33,7 @@ ANSWER_TIMEOUT_S = 30.0
 # An attestor of this protocol sends one challenge.
 CHALLENGES_MAX = 3
 
-# Errors that may pass by themselves. After any other one, a person must change something.
+# Transient errors. After any other one, a person must change something.
 _TRY_AGAIN = frozenset({Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED, Status.ABORTED})
 
 # A gateway of another installation, a wrong address or an unusable proxy: waiting does not help.
@@ -94,7 +94,7 @@ class JoinAttempt:
     async def until_answered(self, *, give_up_after_ms: int | None) -> Issued:
         """Ask until a certificate is issued.
 
-        Raises an error that waiting does not cure at once, and the last temporary error after `give_up_after_ms`.
+        Raises a permanent error at once, and the last temporary error after `give_up_after_ms`.
         """
         begun_ms = self._world.clock.monotonic_ms()
         backoff = Backoff()

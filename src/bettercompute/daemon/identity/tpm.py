@@ -49,7 +49,7 @@ _HEADER_BYTES = 10
 _RESPONSE_BYTES_MAX = 4096
 _ASK_AGAIN = frozenset({0x908, 0x90A, 0x922})  # TPM_RC_YIELDED, TPM_RC_TESTING, TPM_RC_RETRY
 _ATTEMPTS_MAX = 5
-_NV_PART_BYTES = 512  # every TPM reads as much at once
+_NV_PART_BYTES = 512  # every TPM can read this much at once
 
 _ACTIVATE_CREDENTIAL = 0x147
 _CERTIFY = 0x148
@@ -269,7 +269,7 @@ class _Commands:
         try:
             yield
         finally:
-            with suppress(Refused):  # a session ends by its use
+            with suppress(Refused):  # using the session has already ended it
                 self.run(_FLUSH_CONTEXT, [], _uint32(handle), sessions=[])
 
     def _run(
@@ -376,7 +376,7 @@ def _meaning(result: int) -> str:
 
 
 def _without_padding(data: bytes) -> bytes | None:
-    """Return the certificate at the start of `data`: some manufacturers fill the rest of its place."""
+    """Return the certificate at the start of `data`: some manufacturers append padding."""
     long_form = data[:2] == b"\x30\x82"
     der = data[: 4 + int.from_bytes(data[2:4], "big")] if long_form else data
     try:

@@ -1,4 +1,4 @@
-"""A node's key that the TPM holds, in the place of a key in memory.
+"""A node key held by the TPM, as a drop-in replacement for a key in memory.
 
 It signs wherever `cryptography` takes a private key. Its file has the form `TSS2 PRIVATE KEY` (ASN.1 Specification for
 TPM 2.0 Key Files), which tpm2-openssl reads for TLS. The file is of use only with the TPM that made it.

@@ -42,7 +42,7 @@ def prepare(key: ec.EllipticCurvePrivateKey) -> None:
 
 
 def check(tpm: Tpm) -> None:
-    """Shake hands with this process by a new key of the TPM. Refuse TPM_UNUSABLE, with the cure, if that fails."""
+    """Try an in-process TLS handshake with a new TPM key. Refuse with TPM_UNUSABLE and the cure if it fails."""
     key = TpmKey(tpm, tpm.create_key())
     prepare(key)
     server_key = certificates.generate_key()
@@ -66,13 +66,13 @@ def _load_provider(device: Path) -> None:
     """Load tpm2-openssl beside OpenSSL's own provider, for the whole process."""
     kind = "swtpm:path=" if stat.S_ISSOCK(device.stat().st_mode) else "device:"
     os.environ["TPM2OPENSSL_TCTI"] = f"{kind}{device}"
-    os.environ.setdefault("TSS2_LOG", "all+none")  # its lines would stand among the JSON of the log
+    os.environ.setdefault("TSS2_LOG", "all+none")  # its messages would corrupt the JSON log
     try:
         load = ctypes.CDLL(_ssl.__file__).OSSL_PROVIDER_load
     except (AttributeError, OSError):
         raise unusable(f"this Python has an OpenSSL of its own, which loads no tpm2-openssl: {_CURE}") from None
     load.argtypes, load.restype = [ctypes.c_void_p, ctypes.c_char_p], ctypes.c_void_p
-    # OpenSSL loads its own provider by itself only as long as no other one is named.
+    # OpenSSL loads its default provider automatically only if no other provider is loaded.
     if not all(load(None, name) for name in (b"default", b"tpm2")):
         raise unusable(f"{ssl.OPENSSL_VERSION} finds no provider tpm2: {_CURE}")
 

@@ -60,7 +60,7 @@ class GatewayLink:
         dial: Dial | None = None,
         server_time_ms: Callable[[int | None], int] = lambda known_ms: known_ms or 0,
     ) -> None:
-        """`server_time_ms` dates proofs, from the server time in the last refusal if there was one."""
+        """`server_time_ms` returns the timestamp for proofs, given the server time of the last refusal, if any."""
         self.connection: Connection | None = None
         self.url = ""
         self.serial = ""
@@ -85,7 +85,7 @@ class GatewayLink:
         return 0 if self.connection is None else self.connection.last_heard_ms
 
     async def open_stream(self, *, redial: Redial, attempt: int) -> Stream:
-        """Open a Session stream, on the connection that is there if `redial` says so and it still lives.
+        """Open a Session stream. Reuse the current connection if `redial` allows it and it is still open.
 
         Raises `DialFailed`, `CallEnded`, or what reading the identity raises.
         """
@@ -123,7 +123,7 @@ class GatewayLink:
         """Let the next call dial. The present connection closes after the last tunnel on it has ended.
 
         So a terminal or a copy outlives a new certificate, a new trust bundle and a drain. A node has at most 16
-        tunnels, and so at most as many connections that it has left.
+        tunnels, and so at most 16 such lingering connections.
         """
         if self.connection is not None:
             self.connection.close_when_unused()

@@ -14,7 +14,7 @@ from bettercompute.daemon.sections import SectionFailed, SectionPending
 from bettercompute.daemon.units.unit import Unit, UnitParts
 from bettercompute.protocol import messages
 
-# The nodes of a rollout must not reach a cluster or a receiver in step.
+# The nodes of a rollout must not reach a cluster or a receiver all at once.
 JITTER = 0.1
 
 log = structlog.get_logger("bcd.host")

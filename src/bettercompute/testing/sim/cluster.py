@@ -57,7 +57,7 @@ class ServicesThatMayBeAway:
 
 @dataclass(slots=True)
 class GatewayHost:
-    """A gateway and its present process. It outlives restarts."""
+    """A gateway and its current process. It outlives restarts."""
 
     name: str
     config: GatewayConfig
@@ -75,7 +75,7 @@ class GatewayHost:
 
 @dataclass(slots=True)
 class WorkerHost:
-    """A worker and its present process. It outlives restarts."""
+    """A worker and its current process. It outlives restarts."""
 
     name: str
     clock: SimulatedClock

@@ -88,13 +88,13 @@ def run(scenario: Scenario, *, seed: int, dsn: str) -> Outcome:
             )
     loop = VirtualLoop()
     try:
-        with tempfile.TemporaryDirectory(prefix="bc-sim-", dir=_memory()) as folder:
+        with tempfile.TemporaryDirectory(prefix="bc-sim-", dir=_memory_folder()) as folder:
             return loop.run_until_complete(_run(scenario, seed=seed, dsn=dsn, folder=Path(folder)))
     finally:
         loop.close()
 
 
-def _memory() -> Path | None:
+def _memory_folder() -> Path | None:
     """Return a folder in memory if there is one. Simulated disks need no real durability."""
     return MEMORY if MEMORY.is_dir() and os.access(MEMORY, os.W_OK) else None
 
@@ -138,9 +138,9 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
     clock = SimulatedClock(loop)
     server = SimulatedServer(dsn, clock=clock, channels=CHANNELS)
     ledger.install(server)
-    server.state.latency_s = _drawn(rng, scenario.times.database_ms)
-    loop.disk_latency_s = _drawn(rng, scenario.times.disk_ms)
-    network = Network(_drawn(rng, scenario.times.network_ms))
+    server.state.latency_s = _latency_sampler(rng, scenario.times.database_ms)
+    loop.disk_latency_s = _latency_sampler(rng, scenario.times.disk_ms)
+    network = Network(_latency_sampler(rng, scenario.times.network_ms))
     world = make_world(f"{seed} simulator", clock=SimulatedClock(loop))
     gateways = tuple(f"gw{number}" for number in range(1, scenario.fleet.gateways + 1))
     registrar = Registrar(
@@ -189,7 +189,7 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
     return context
 
 
-def _drawn(rng: random.Random, bounds_ms: Range) -> Any:
+def _latency_sampler(rng: random.Random, bounds_ms: Range) -> Any:
     low, high = bounds_ms[0] / 1000, bounds_ms[1] / 1000
     return lambda: rng.uniform(low, high)
 
@@ -231,9 +231,9 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(rollout_work.begin_for_ever(context)),
         context.operator_process.spawn(work.attend_for_ever(context)),
     ]
-    await _while_sound(context, asyncio.sleep(phases.calm_s))
+    await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))
     injecting = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]
-    await _while_sound(context, asyncio.sleep(phases.faults_s))
+    await _wait_unless_violated(context, asyncio.sleep(phases.faults_s))
     for task in (*injecting, *working):
         task.cancel()
     for came in await asyncio.gather(*injecting, *working, return_exceptions=True):
@@ -248,7 +248,7 @@ async def _phases(context: SimulationContext) -> float | None:
     return settled_s
 
 
-async def _while_sound(context: SimulationContext, lasting: Coroutine[Any, Any, None]) -> None:
+async def _wait_unless_violated(context: SimulationContext, lasting: Coroutine[Any, Any, None]) -> None:
     """Wait, but stop at the first violation."""
     waiting = asyncio.ensure_future(lasting)
     while not waiting.done() and not context.violations.found:
