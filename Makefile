@@ -54,7 +54,7 @@ terminal: $(VENV)/.runtime  ## fetch xterm.js, the terminal of the web console, 
 wheel: terminal  ## a wheel in dist/, with that terminal
 	$(BIN)/python -m hatchling build --target wheel
 
-test: $(VENV)/.dev $(VENV)/.terminal  ## all tests but the exhaustive ones, in under 8 minutes on 2 cores
+test: $(VENV)/.dev $(VENV)/.terminal  ## all tests but the exhaustive ones, in under 10 minutes on 2 cores
 	$(BIN)/python -m pytest -n $(TEST_JOBS) --dist worksteal
 
 test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
