@@ -223,7 +223,7 @@ class TokenShape(BaseModel):
     uses_left: int
     labels: dict[str, str]
     account: str | None = None
-    """The account of a cloud whose instances join by it."""
+    """The cloud account whose instances may join with this token."""
 
 
 def labels_of(node: Node) -> list[Label]:

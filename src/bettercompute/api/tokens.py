@@ -22,7 +22,7 @@ USES_MAX = 10_000
 TTL_MS = 24 * 3_600_000
 # A token that stays valid for more than a month is too likely to leak.
 TTL_MS_MAX = 31 * 24 * 3_600_000
-# The token of a cloud's account has no secret, and instances start for years.
+# A cloud account's token has no secret, and new instances keep using it for years.
 CLOUD_TTL_MS_MAX = 3650 * 24 * 3_600_000
 
 router = APIRouter(prefix="/v1/tokens", tags=["tokens"])

@@ -1,4 +1,4 @@
-"""Attestor `cloud-iid`: a cloud has signed that the machine is an instance of an account that an operator expects.
+"""Attestor `cloud-iid`: a document signed by the cloud proves that the machine is in a registered account.
 
 The token is found by the account, so the machine needs no secret. The node is named after the instance. Any process of
 an instance can get its document, so an instance joins once and never replaces a node. See docs/joining.md, "Instances
@@ -42,7 +42,7 @@ class CloudClaim:
     sealed_to: ec.EllipticCurvePublicKey
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
-        """Use the document and the token of its account."""
+        """Redeem the document and its account's token."""
         node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
         instead = f"join it by `better-compute token create --node-id {node_id}`"
         # This comes first: a second join of the instance waits here for the transaction of the first.
