@@ -7,6 +7,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 # Certificates of the system, so that an inspecting proxy's own authority is believed where the operator installed it.
 export UV_SYSTEM_CERTS ?= 1
+# Many container images set it. Each process of the demo, the tests and the benches would compile all that it imports.
+unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take under 8 minutes on 2 quiet cores.
 BENCHES := gateway_streams commands events journal bcd_idle tunnel rollouts console herd herd_sim
