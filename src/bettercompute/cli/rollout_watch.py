@@ -90,7 +90,7 @@ class RolloutWatch:
         if before["approvals_required"] and not rollout["approvals_required"] and rollout["state"] == "running":
             output.note("approved: the first nodes are asked")
         if rollout["state"] == "paused" != before["state"]:
-            output.note(f"{rollout['message']}; {ways_on(self._id)}")
+            output.note(f"{rollout['message']}; {ways_on(rollout)}")
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
         if waits and not self._said_who_is_awaited:
             self._said_who_is_awaited = True
@@ -129,7 +129,7 @@ class Ended:
                 f"asked: {fold(self.not_asked)}"
             )
         if self.rollout["state"] == "halted":
-            output.note(f"the rollout has halted: {ways_on(self.rollout['rollout_id'])}")
+            output.note(f"the rollout has halted: {ways_on(self.rollout)}")
         elif self.rollout["state"] == "cancelled":
             output.note(f"the rollout was cancelled: {self.rollout['message']}")
 
@@ -171,10 +171,18 @@ def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
     return patiently(read, until=time.monotonic() + RESTART_S)
 
 
-def ways_on(rollout_id: str) -> str:
+def ways_on(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
+    rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
+    # After a failed canary, people must know that resuming is no retry: it sends the change to all the others.
+    rest = (
+        f" with the {output.counted(nodes['waiting'], 'other node')} (--retry-failed: the failed too)"
+        if nodes["failed"] and nodes["waiting"]
+        else ""
+    )
     return (
-        f"`better-compute rollouts resume {rollout_id}` goes on, `better-compute rollouts cancel {rollout_id}` ends it"
+        f"`better-compute rollouts resume {rollout_id}` goes on{rest}, "
+        f"`better-compute rollouts cancel {rollout_id}` ends it"
     )
 
 
@@ -190,5 +198,5 @@ def _pause(client: ApiClient, rollout_id: str) -> None:
         nodes = shown["nodes"]
         output.note(
             f"paused: {output.counted(nodes['running'], 'node')} at work, {nodes['waiting']} not asked; "
-            + ways_on(rollout_id)
+            + ways_on(shown)
         )

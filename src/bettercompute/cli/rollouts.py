@@ -82,6 +82,7 @@ def show(rollout: Rollout, api: Api = None, json: Json = False) -> None:
         output.print_json(shown)
         return
     _print(client, shown)
+    _print_reasons(client, shown, state="failed", style="red")
 
 
 @app.command()
@@ -244,6 +245,8 @@ def _change(rollout: str, action: str, body: dict[str, Any], *, api: str | None,
         output.print_json(shown)
     else:
         _print(client, shown)
+        if shown["state"] == "running":
+            output.note(f"to follow it: better-compute rollouts watch {shown['rollout_id']}")
 
 
 def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
@@ -252,8 +255,7 @@ def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
         output.print_json(rollout)
     else:
         _print(client, rollout)
-        if rollout["version"]:
-            _print_reasons(client, rollout, state="skipped", style="yellow")
+        _print_reasons(client, rollout, state="skipped", style="yellow")
         _print_reasons(client, rollout, state="failed", style="red")
     if rollout["state"] != "succeeded":
         raise typer.Exit(output.EXIT_FAILED)
@@ -287,13 +289,15 @@ def _next(client: ApiClient, rollout: dict[str, Any]) -> str:
     """Return what must happen before the next node starts, and which failure halts the rollout."""
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
-        return f"{rollout['message']}; {ways_on(rollout_id)}"
+        return f"{rollout['message']}; {ways_on(rollout)}"
     moment = f"{local(rollout['waits_until'])} ({relative(rollout['waits_until'])})" if rollout["waits_until"] else ""
     match rollout["waits_for"]:
         case "approval":
             when = f"when approvers have signed: better-compute approve {rollout_id}"
-        case "not-before" | "window":
-            when = moment or "never: the window does not open for long enough"
+        case "not-before":
+            when = moment
+        case "window":
+            when = f"{moment}, when the window opens" if moment else "never: the window does not open for long enough"
         case "soak":
             when = f"{moment}, if the canaries are still connected"
         case "canaries" if not rollout["nodes"]["running"]:
@@ -304,7 +308,8 @@ def _next(client: ApiClient, rollout: dict[str, Any]) -> str:
             when = "now"
         case _:
             when = f"when {_at_work(client, rollout_id)} has ended"
-    halts = f"halts at the {_ordinal(rollout['max_failures'] + 1)} failure"
+    limit = rollout["max_failures"]
+    halts = f"halts at the {'next' if rollout['nodes']['failed'] and not limit else _ordinal(limit + 1)} failure"
     return f"next node: {when}; {halts}" if rollout["nodes"]["waiting"] else "every node was asked"
 
 
@@ -332,4 +337,6 @@ def _done(rollout: dict[str, Any]) -> int:
 
 
 def _describe_reason(node: dict[str, Any]) -> str:
+    if node["message"].startswith(f"{node['reason']} by "):
+        return str(node["message"])
     return ": ".join(part for part in (node["reason"], node["message"]) if part)

@@ -45,6 +45,8 @@ def key_from_pem(data: bytes, *, name: str) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(data, password=None)
     except UNREADABLE as error:
+        if b"BEGIN PUBLIC KEY" in data:
+            raise _unreadable(name, "it contains a public key, and the private key is needed") from error
         raise _unreadable(name, "it does not contain an unencrypted PEM private key") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_p256(key.public_key()):
         raise _unreadable(name, "its key is not on P-256")

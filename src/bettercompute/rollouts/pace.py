@@ -137,7 +137,7 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
     if progress.canaries_failed:
         return Halt("canary-failed", f"{_nodes(progress.canaries_failed, 'canary', 'canaries')} failed")
     if progress.failed > pace.failures_max:
-        return Halt("failures", f"{_nodes(progress.failed, 'node', 'nodes')} failed, {pace.failures_max} may")
+        return Halt("failures", f"{_nodes(progress.failed, 'node', 'nodes')} failed, the limit is {pace.failures_max}")
     if progress.unapproved:
         return Pause(WaitsFor.APPROVAL)
     if now_ms < pace.not_before_ms:

@@ -161,6 +161,9 @@ async def test_the_command_line_shows_and_leads_a_rollout(bettercompute, connect
     watched = await asyncio.wait_for(watching, 30)
     assert (watched.exit_code, "halted: 0 of 4 succeeded, 1 failed" in watched.stdout) == (1, True), watched.output
     assert "n1: broken" in watched.stdout
+    halted = (await bettercompute("rollouts", "show", rollout_id)).stdout
+    assert "n1: broken" in halted
+    assert "goes on with the 3 other nodes (--retry-failed" in halted
     listed = await bettercompute("rollouts", "nodes", rollout_id, "--state", "waiting")
     assert "n2\twaiting\thalted: 1 canary failed" in listed.stdout
     resumed = await bettercompute("rollouts", "resume", rollout_id, "--retry-failed", "--max-concurrency", "4")

@@ -38,7 +38,7 @@ def test_nodes_that_are_away_take_no_place():
 
 def test_it_halts_at_one_failure_more_than_allowed():
     assert step(ready=9, waiting=9, failed=1, ever_failed=1) == Ask(3)
-    assert step(ready=9, waiting=9, failed=2, ever_failed=2) == Halt("failures", "2 nodes failed, 1 may")
+    assert step(ready=9, waiting=9, failed=2, ever_failed=2) == Halt("failures", "2 nodes failed, the limit is 1")
 
 
 def test_it_ends_when_nothing_waits_or_runs():
