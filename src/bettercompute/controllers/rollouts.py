@@ -28,11 +28,11 @@ from bettercompute.rollouts.workflows import (
     CommandSeen,
     End,
     PutBack,
-    SectionSeen,
     Seen,
     WorkflowState,
     WorkflowType,
     next_step,
+    section_seen,
 )
 from bettercompute.services import releases
 from bettercompute.services import rollouts as services
@@ -57,7 +57,6 @@ ACTOR: Final = "controller/rollouts"
 RECONNECT_MS: Final = 60_000
 
 _NODES_AWAITED: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
-_NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
 
 
 class RolloutController:
@@ -371,24 +370,6 @@ def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRo
     if rollout.canaries_chosen:
         return replace(found, canaries_ready=sum(node.canary for node in ready))
     return replace(found, canaries_ready=min(rollout.canaries, len(ready)), canaries_waiting=found.waiting)
-
-
-def section_seen(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSeen:
-    """Return a node's status for these sections, as of the generation published for it or a later one."""
-    # By number: a daemon does not know the name of a section that it does not support.
-    found = {state.field_number: state for state in report.sections if state.generation >= generation}
-    states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[name].number) for name in sections]
-    for state in states:
-        if state is not None and state.convergence in _NOT_CONVERGING:
-            unsupported = state.convergence == messages.SECTION_CONVERGENCE_UNSUPPORTED  # its reason is only a number
-            return SectionSeen(
-                failed=True, reason="unsupported" if unsupported else state.reason, message=state.message
-            )
-    return SectionSeen(
-        converged=all(
-            state is not None and state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states
-        )
-    )
 
 
 def _seen(rollout: StoredRollout, node: RunningNode) -> Seen:

@@ -6,13 +6,14 @@ stores the new state, so that a crash leaves no step half done.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final, TypeAlias
 
 from bettercompute.delivery.commands import IN_FLIGHT, CommandState
+from bettercompute.protocol import messages
 
 SENT_WITHIN_MS: Final = 60_000
 """How long a command may wait to be sent. The node was connected at the start, so a longer wait means it left."""
@@ -114,6 +115,27 @@ NOT_UPGRADED: Final = frozenset({"pinned", "unsupported", "rejected-unsupported"
 # The reason for skipping a node that already has the change. Only this reason lets a skipped canary count as a good
 # one.
 UNCHANGED: Final = "unchanged"
+SPEC_UNCHANGED: Final = "the node's spec was like this already"
+
+_NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
+
+
+def section_seen(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSeen:
+    """Return a node's status for these sections, as of the generation published for it or a later one."""
+    # By number: a daemon does not know the name of a section that it does not support.
+    found = {state.field_number: state for state in report.sections if state.generation >= generation}
+    states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[name].number) for name in sections]
+    for state in states:
+        if state is not None and state.convergence in _NOT_CONVERGING:
+            unsupported = state.convergence == messages.SECTION_CONVERGENCE_UNSUPPORTED  # its reason is only a number
+            return SectionSeen(
+                failed=True, reason="unsupported" if unsupported else state.reason, message=state.message
+            )
+    return SectionSeen(
+        converged=all(
+            state is not None and state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states
+        )
+    )
 
 
 def silent_ms(*, timeout_ms: int, held: bool) -> int:
@@ -134,16 +156,20 @@ def _after_command(seen: Seen) -> Step:
         return End(WorkflowState.SUCCEEDED)
     # In both cases the command never started: it expired before the node accepted it, or it arrived too late.
     if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
-        if seen.last_turn:
-            return End(WorkflowState.FAILED, "not-taken", "the node did not take the command in any of its turns")
-        return PutBack()
+        return _after_missed_turn(seen, cancel=False)
     if command.state is CommandState.PENDING and command.held:
-        return PutBack() if seen.now_ms >= seen.started_at_ms + SENT_WITHIN_MS else Wait()
+        return _after_missed_turn(seen, cancel=True) if seen.now_ms >= seen.started_at_ms + SENT_WITHIN_MS else Wait()
     if command.state in IN_FLIGHT or command.state is CommandState.PENDING:
         return _after_silence(seen)
     if command.state is CommandState.CANCELLED:
         return End(WorkflowState.FAILED, "cancelled", command.message)
     return End(WorkflowState.FAILED, command.reason or command.state.name.lower(), command.message)
+
+
+def _after_missed_turn(seen: Seen, *, cancel: bool) -> Step:
+    if not seen.last_turn:
+        return PutBack()
+    return End(WorkflowState.FAILED, "not-taken", "the node did not take the command in any of its turns", cancel)
 
 
 def _after_silence(seen: Seen) -> Step:
@@ -164,7 +190,7 @@ def _after_upgrade(seen: Seen) -> Step:
 def _after_section(seen: Seen) -> Step:
     section = seen.section or SectionSeen()
     if section.converged and section.unchanged:
-        return End(WorkflowState.SKIPPED, UNCHANGED, "the node's spec was like this already")
+        return End(WorkflowState.SKIPPED, UNCHANGED, SPEC_UNCHANGED)
     if section.converged:
         return End(WorkflowState.SUCCEEDED)
     if section.failed:

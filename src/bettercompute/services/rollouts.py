@@ -15,6 +15,7 @@ from typing import Any, Final
 from bettercompute import telemetry
 from bettercompute.delivery import selectors
 from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
@@ -22,13 +23,21 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import OPEN, RolloutState
 from bettercompute.rollouts.windows import parse_window, starts_at
-from bettercompute.rollouts.workflows import CONVERGE_MS, UNCHANGED, WorkflowState, WorkflowType
+from bettercompute.rollouts.workflows import (
+    CONVERGE_MS,
+    SPEC_UNCHANGED,
+    UNCHANGED,
+    WorkflowState,
+    WorkflowType,
+    section_seen,
+)
 from bettercompute.services import releases, scripts
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, plan_run
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.rules import check_host_units, check_references
+from bettercompute.services.specs import with_access_rules, with_sections
 from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
@@ -38,6 +47,8 @@ from bettercompute.text.quantities import format_duration
 from bettercompute.text.quoting import shown
 
 RUNNING_MAX: Final = 100
+SPECS_PAGE_ROWS: Final = 200
+"""A spec may have a megabyte, so those of a fleet are never in memory together."""
 SPEC_ROLES: Final = frozenset({"node", "site"})
 
 _NO_CANARY: Final = frozenset({"", "0", "0%"})
@@ -94,7 +105,7 @@ class _Plan:
     approved: bool
     """Approvers must sign its commands."""
     unchanged: frozenset[str] = frozenset()
-    """These nodes have the version already. They are skipped at once, so that nothing waits for an offline one."""
+    """These nodes have the change already. They are skipped at once, so that nothing waits for an offline one."""
 
 
 async def begin(context: ServiceContext, request: RolloutRequest) -> str:
@@ -217,6 +228,7 @@ async def end_rest(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
 ) -> None:
     """Cancel a locked rollout and its held commands. The controller closes it when the last running node finishes."""
+    await cancelling.withdraw_approval(transaction, batch_id=rollout.rollout_id, cancelled_by=asked_by, why=message)
     held = await rollouts.end_waiting(
         transaction, rollout, state=WorkflowState.CANCELLED, reason="cancelled", message=message
     )
@@ -273,7 +285,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     not_after_in_ms = _wait_for_away_nodes(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
     canaries, first = await _canaries(transaction, request, plan)
-    held = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id, not_after=not_after_in_ms)
+    held = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
     total = len(plan.nodes)
     rollout = NewRollout(
         rollout_id=rollout_id,
@@ -333,7 +345,10 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
             node_ids=[node.node_id for node in nodes],
             caller=_Leader(name=request.asked_by, login=request.login),
         )
-        return _Plan(type=WorkflowType.SPEC, kind="", nodes=nodes, timeout_ms=CONVERGE_MS, approved=False)
+        unchanged = await _have_applied(context, transaction, request.spec, [node.node_id for node in nodes])
+        return _Plan(
+            type=WorkflowType.SPEC, kind="", nodes=nodes, timeout_ms=CONVERGE_MS, approved=False, unchanged=unchanged
+        )
     command = _command_request(request)
     run = await plan_run(transaction, command)
     node_ids = [node.node_id for node in run.nodes]
@@ -345,6 +360,25 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
         timeout_ms=request.timeout_ms or run.kind.timeout_ms,
         approved=run.approvers is not None,
     )
+
+
+async def _have_applied(
+    context: ServiceContext, queries: Queries, spec: messages.NodeSpec, node_ids: Sequence[str]
+) -> frozenset[str]:
+    """Return the nodes that have the sections of `spec` and have reported them as applied."""
+    wanted = await with_access_rules(queries, spec, signing=context.signing, issuer=context.trust_domain)
+    sections = [field.name for field, _ in wanted.ListFields()]
+    applied = set()
+    for start in range(0, len(node_ids), SPECS_PAGE_ROWS):
+        page = node_ids[start : start + SPECS_PAGE_ROWS]
+        for node in await rollouts.reported_specs(queries, node_ids=page, sections=sections):
+            held = messages.DesiredStateBody.FromString(node.body).full
+            seen = section_seen(
+                messages.StatusReport.FromString(node.report), sections, generation=node.since_generation
+            )
+            if seen.converged and held == with_sections(held, dict.fromkeys(sections, wanted)):
+                applied.add(node.node_id)
+    return frozenset(applied)
 
 
 async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _Plan:
@@ -365,7 +399,7 @@ async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _P
 
 async def _skip_unchanged(transaction: Transaction, rollout: NewRollout, workflows: Sequence[NewWorkflow]) -> None:
     if workflows:
-        message = f"the node runs {rollout.version} already"
+        message = f"the node runs {rollout.version} already" if rollout.version else SPEC_UNCHANGED
         ended = [
             EndedNode(workflow_id=one.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
             for one in workflows
@@ -392,7 +426,6 @@ async def _hold_commands(
     plan: _Plan,
     *,
     rollout_id: str,
-    not_after: int,
 ) -> dict[str, str]:
     """Create all commands up front if approvers must sign them as a whole. Return the command of each node."""
     if not plan.approved:
@@ -401,7 +434,9 @@ async def _hold_commands(
         _command_request(request),
         targets=Targets(node_ids=[node.node_id for node in plan.nodes]),
         not_before_in_ms=request.not_before_in_ms,
-        not_after_in_ms=not_after,
+        # A signed deadline cannot be extended, and connected nodes must still get their turn. The controller cancels
+        # the commands of offline nodes, and unapproved ones, at the rollout's own deadline.
+        not_after_in_ms=MAX_NOT_AFTER_MS,
         batch_id=rollout_id,
         begins_batch=True,
         stepwise=True,
@@ -482,15 +517,19 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Pl
         return 0, frozenset()
     if _SHARE.fullmatch(text):
         return max(1, share_of(text, len(plan.nodes), name="canary")), frozenset()
-    selected = await choose_by_role(
-        transaction,
-        Targets(node_ids=None, requirements=selectors.parse(text)),
-        roles={node.role for node in plan.nodes},
-        work="this rollout",
-    )
+    targets = Targets(node_ids=None, requirements=selectors.parse(text))
+    try:
+        selected = await choose_by_role(transaction, targets, roles={node.role for node in plan.nodes}, work="it")
+    except Refused as refused:
+        if refused.reason != Reason.NOT_FOUND:
+            raise
+        selected = []
     first = frozenset(node.node_id for node in selected) & frozenset(node.node_id for node in plan.nodes)
     if not first:
-        raise refuse(Reason.NOT_FOUND, f"canary {shown(text)} matches no node of the rollout")
+        raise refuse(
+            Reason.NOT_FOUND,
+            f"canary {shown(text)} matches no node of the rollout: write labels that some have, or a number",
+        )
     return len(first), first
 
 
@@ -504,9 +543,11 @@ async def _set_limits(
         at_once = max(1, share_of(max_concurrency, total, name="max_concurrency"))
     if max_failures is not None:
         failures_max = share_of(max_failures, total, name="max_failures")
-    # Offline nodes get the original waiting time again, unless approvers have signed the deadline.
+    # Offline nodes get the original waiting time again, but not beyond a deadline that approvers sign.
     waits_ms = min(found.not_after_ms - found.created_at_ms, MAX_NOT_AFTER_MS)
-    not_after_ms = found.not_after_ms if found.held else max(found.not_after_ms, found.now_ms + waits_ms)
+    not_after_ms = max(found.not_after_ms, found.now_ms + waits_ms)
+    if (batch := await approvers.batch(transaction, batch_id=found.rollout_id)) is not None:
+        not_after_ms = min(not_after_ms, batch.not_after_ms)
     await rollouts.set_limits(
         transaction,
         rollout_id=found.rollout_id,
@@ -532,7 +573,10 @@ async def find(queries: Queries, rollout_id: str) -> StoredRollout:
 async def approval_of(queries: Queries, rollout: StoredRollout) -> str:
     """Return the state of a held rollout's approval. Empty: it needs none."""
     batch = await approvers.batch(queries, batch_id=rollout.rollout_id) if rollout.held else None
-    return "" if batch is None else batch.shown_state
+    if batch is None:
+        return ""
+    overdue = batch.state == approvers.WAITING and rollout.now_ms >= rollout.not_after_ms
+    return approvers.EXPIRED if overdue else batch.shown_state
 
 
 async def publish_end(

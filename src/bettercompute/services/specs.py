@@ -73,7 +73,7 @@ async def set_spec_in(
         raise await no_node(transaction, [node_id])
     before = locked.generations.generation
     held = messages.NodeSpec() if locked.body is None else locked.body.full
-    spec = await _with_access_rules(transaction, edit(held), signing=context.signing, issuer=context.trust_domain)
+    spec = await with_access_rules(transaction, edit(held), signing=context.signing, issuer=context.trust_domain)
     changed = changed_sections(held, spec)
     result = SpecResult(generation=before, before_generation=before, changed=changed, spec=spec)
     if locked.body is not None and not changed:
@@ -143,7 +143,7 @@ def with_sections(held: messages.NodeSpec, sections: Mapping[str, messages.NodeS
     return spec
 
 
-async def _with_access_rules(
+async def with_access_rules(
     queries: Queries, spec: messages.NodeSpec, *, signing: Signing | None, issuer: str
 ) -> messages.NodeSpec:
     """Return the spec with the control plane's own part of the section `access`: see `delivery.access_section`."""

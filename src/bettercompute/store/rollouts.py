@@ -131,6 +131,17 @@ class StartedNode:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ReportedSpec:
+    """A node's current spec and its last status report, both serialized."""
+
+    node_id: str
+    body: bytes
+    report: bytes
+    since_generation: int
+    """The requested sections have not changed since this generation."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EndedNode:
     """How the work on a node ended."""
 
@@ -394,6 +405,20 @@ async def at_version(queries: Queries, *, node_ids: Sequence[str], version: str)
     """Return those of these nodes that run this version of `bcd`."""
     rows = await queries.fetch("rollouts.at_version", node_ids=list(node_ids), version=version)
     return frozenset(row["node_id"] for row in rows)
+
+
+async def reported_specs(queries: Queries, *, node_ids: Sequence[str], sections: Sequence[str]) -> list[ReportedSpec]:
+    """Return the spec and the last status report of each of these nodes that has both."""
+    rows = await queries.fetch("rollouts.reported_specs", node_ids=list(node_ids), sections=list(sections))
+    return [
+        ReportedSpec(
+            node_id=row["node_id"],
+            body=row["spec_body"],
+            report=row["report"],
+            since_generation=row["since_generation"],
+        )
+        for row in rows
+    ]
 
 
 async def touch(transaction: Transaction, *, rollout_id: str) -> None:

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from bettercompute.api.app import create_app
 from bettercompute.api.context import ApiContext
+from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.pki import certificates, quorum, signatures, trust
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.pki.quorum import ApproverSet, Unbatched
@@ -22,6 +23,7 @@ from bettercompute.pki.review import OfferedCommand, review
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import batch_approval_input
 from bettercompute.protocol.kinds import KINDS
+from bettercompute.services.context import ServiceContext
 from bettercompute.services.installation import Installation, publish_trust
 from bettercompute.services.keys import KeyRing
 from bettercompute.services.pki_setup import initialise
@@ -372,3 +374,16 @@ async def test_a_set_that_no_node_could_use_is_refused(api: httpx.AsyncClient, b
     answer = await api.post("/v1/approvers/proposal", json=body)
     assert answer.status_code == 400, answer.text
     assert says in answer.json()["detail"]
+
+
+async def test_a_rollout_is_signed_for_a_week_but_must_be_approved_by_its_own_deadline(api, database):
+    await found(api, ALICE, BOB)
+    rollout_id = (await api.post("/v1/rollouts", json=REBOOT)).json()["rollout_id"]
+    lasting = await database.query("SELECT id FROM commands WHERE not_after > compute_now() + interval '167 hours'")
+    assert len(lasting) == 2
+    await database.query("UPDATE rollouts SET not_after = compute_now()")
+    await RolloutController(ServiceContext(database=database, world=system_world(), trust_domain=DOMAIN)).reconcile()
+    ended = (await api.get(f"/v1/rollouts/{rollout_id}")).json()
+    assert (ended["state"], ended["message"]) == ("cancelled", "its approval is expired")
+    assert not await database.query("SELECT batch_id FROM approval_batches WHERE state = 'waiting'")
+    assert not await database.query("SELECT id FROM commands WHERE finished_at IS NULL")

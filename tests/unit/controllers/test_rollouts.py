@@ -287,10 +287,30 @@ async def test_a_section_of_the_spec_ends_by_its_own_report(context):
     assert await states(context, again) == {"n1": "unchanged", "n2": "unchanged", "n3": "running"}
 
 
+async def test_it_does_not_wait_for_an_offline_node_that_has_applied_the_section(context):
+    debug, info = (messages.NodeSpec(daemon={"log_level": level}) for level in ("debug", "info"))
+    histories = {
+        "n1": [debug],
+        "n2": [debug, messages.NodeSpec(daemon=debug.daemon, host={})],
+        "n3": [info, debug],
+        "n4": [info],
+    }
+    first_applied = {"field_number": 2, "convergence": messages.SECTION_CONVERGENCE_CONVERGED, "generation": 1}
+    report = messages.StatusReport(sections=[first_applied]).SerializeToString()
+    for node_id, history in histories.items():
+        for spec in history:
+            await set_spec(context, node_id=node_id, edit=lambda _, spec=spec: spec, issued_by="ben")
+        await context.database.query("INSERT INTO node_status (node_id, report) VALUES ($1, $2)", node_id, report)
+    await leave(context.database, *FLEET)
+    rollout_id = await begin(context, kind="", spec=debug, canary="1")
+    await step(context)
+    assert list((await states(context, rollout_id)).values()) == ["unchanged"] * 2 + ["waiting"] * 3
+
+
 async def test_bad_requests_are_refused_before_anything_is_stored(context):
     for changes, why in (
         ({"max_concurrency": "many"}, "write a number, as 10, or a share, as 25%"),
-        ({"canary": "ring=9"}, "there is no node that matches the selector"),
+        ({"canary": "ring=9"}, "canary 'ring=9' matches no node"),
         ({"window": "02:00-02:01"}, "shorter than the timeout"),
         ({"not_before_in_ms": 90_000_000}, "leaves no time"),
         ({"kind": "node.dance"}, "is not known"),

@@ -80,3 +80,10 @@ def test_a_section_ends_by_the_nodes_report(section, later_ms, step):
 def test_a_section_has_a_deadline():
     seen = Seen(now_ms=START_MS + CONVERGE_MS, started_at_ms=START_MS, timeout_ms=0)
     assert next_step(WorkflowType.SPEC, seen).reason == "no-answer"
+
+
+def test_an_approved_command_that_misses_its_last_turn_is_cancelled():
+    command = CommandSeen(state=CommandState.PENDING, held=True)
+    seen = Seen(now_ms=SENT_WITHIN_MS, started_at_ms=0, timeout_ms=1, last_turn=True, command=command)
+    step = next_step(WorkflowType.COMMAND, seen)
+    assert (step.reason, step.cancel) == ("not-taken", True)

@@ -14,6 +14,7 @@ from bettercompute.services.commands.unknown import no_batch, no_command
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import approvers, commands, pending_reasons
 from bettercompute.store.commands import CancelOutcome
+from bettercompute.store.database import Transaction
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,15 +59,9 @@ async def cancel_batch(
     A batch that waits for approvals is marked as refused: it has nothing left to approve.
     """
     async with context.database.transaction() as transaction:
-        approval = await approvers.lock_batch(transaction, batch_id=batch_id)
-        if approval is not None and approval.state == approvers.WAITING:
-            await approvers.decide_batch(
-                transaction,
-                batch_id=batch_id,
-                state=approvers.REFUSED,
-                decided_by=cancelled_by,
-                why=reason or f"cancelled by {cancelled_by}",
-            )
+        await withdraw_approval(
+            transaction, batch_id=batch_id, cancelled_by=cancelled_by, why=reason or f"cancelled by {cancelled_by}"
+        )
         found = await commands.states_of_batch(transaction, batch_id=batch_id)
         if not found:
             raise no_batch(batch_id)
@@ -118,4 +113,13 @@ async def abandon(context: ServiceContext, *, command_id: str, abandoned_by: str
             raise refuse(Reason.CONFLICT, f"command {command_id} is {state.name.lower()}, not in flight: {cure}")
         await context.record(
             transaction, actor=abandoned_by, action="command.abandon", target=f"command/{command_id}", why=reason
+        )
+
+
+async def withdraw_approval(transaction: Transaction, *, batch_id: str, cancelled_by: str, why: str) -> None:
+    """Mark a batch as refused if it still waits for approvers, so that they are no longer asked to sign it."""
+    approval = await approvers.lock_batch(transaction, batch_id=batch_id)
+    if approval is not None and approval.state == approvers.WAITING:
+        await approvers.decide_batch(
+            transaction, batch_id=batch_id, state=approvers.REFUSED, decided_by=cancelled_by, why=why
         )

@@ -193,6 +193,15 @@ SELECT s.node_id FROM node_sessions s
  WHERE s.node_id = ANY (:node_ids::text[]) AND s.daemon_version = :version
    AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running');
 
+-- name: rollouts.reported_specs
+-- other: read when a spec rollout begins; before the oldest generation that is kept, the sections may have differed
+SELECT n.node_id, n.spec_body, t.report,
+       (SELECT coalesce(max(s.generation) FILTER (WHERE s.changed && :sections::text[]), min(s.generation),
+                        n.spec_generation)
+          FROM node_specs s WHERE s.node_id = n.node_id) AS since_generation
+  FROM nodes n JOIN node_status t ON t.node_id = n.node_id COLLATE "default"
+ WHERE n.node_id = ANY (:node_ids::text[]) AND n.spec_body IS NOT NULL;
+
 -- name: rollouts.forgive
 -- other: a person resumes the rollout
 UPDATE workflows w SET forgiven = true FROM rollouts r
