@@ -92,9 +92,9 @@ async def test_a_failure_halts_it_until_a_person_asks_again(site):
 
 async def test_each_section_is_judged_by_itself(site):
     for _ in range(2):
-        told = await run(site, "rollouts", "spec", "--section", "host", '{"telemetry": {}}', "--all", code=1)
+        told = await run(site, "rollouts", "spec", "--section", "instances", "{}", "--all", code=1)
         assert "1 canary failed" in told
-        assert await ends(site) == ["unit-unsupported", "halted", "halted"]
+        assert await ends(site) == ["unsupported", "halted", "halted"]
 
     quieter = ("rollouts", "spec", "--section", "daemon", '{"status_interval_ms": 120000}', "--all")
     await run(site, *quieter)
