@@ -32,6 +32,10 @@ def test_a_fleet_joins_once_and_sends_its_figures(stack, tmp_path):
                 config.write(f'[host]\nroot = "{tmp_path / name}"\n')
             joins[name] = install_kubeadm(tmp_path / name)
             running.enter_context(node)
+        desire({"k8s_join": {"api_server": "127.0.0.1:1"}})
+        until(
+            lambda: "host.k8s_join.token_ref is" in stack.run("spec", "get", "k8s-1").stdout, what="the missing value"
+        )
         set_secret(stack, "k8s", EXPIRED)
         desire({"k8s_join": JOIN})
         until(lambda: "token-refused" in stack.run("spec", "get", "k8s-1").stdout, what="the refusal")
@@ -92,3 +96,14 @@ def test_a_token_without_the_right_may_keep_a_unit_but_not_redirect_it(
             client.put(path, {"spec": redirected})
         with pytest.raises(BetterComputeError, match="may run programs"):
             client.post("/v1/rollouts", {"sections": redirected, "nodes": [node_id]})
+
+
+def test_a_spec_takes_incomplete_units_as_in_the_first_release_but_a_rollout_does_not(stack, provisioned):
+    node_id, _ = provisioned
+    path = f"/v1/nodes/{node_id}/spec"
+    spec = {"host": {"k8s_join": {}, "telemetry": {"headers_ref": "secret://not-yet"}}}
+    assert stack.client.put(path, {"spec": spec})["spec"] == spec
+    with pytest.raises(BetterComputeError, match="api_server is"):
+        stack.client.post("/v1/rollouts", {"sections": spec, "nodes": [node_id]})
+    with pytest.raises(BetterComputeError, match="viewers read specs"):
+        stack.client.put(path, {"spec": {"host": {"k8s_join": {"token_ref": TOKEN}}}})

@@ -23,7 +23,7 @@ from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import specs as services
-from bettercompute.services.secrets.rules import check_host_units
+from bettercompute.services.secrets.rules import check_unit_rights
 from bettercompute.services.specs import with_sections
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import specs
@@ -215,9 +215,7 @@ async def _set(
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is not None:
         held = messages.DesiredStateBody.FromString(newest.body).full
-        await check_host_units(
-            context, context.database, edit(held).host, held=held.host, node_ids=[node_id], caller=caller
-        )
+        check_unit_rights(edit(held).host, held=held.host, caller=caller)
     result = await services.set_spec(
         context,
         node_id=node_id,

@@ -146,12 +146,12 @@ def _jwks_fault(text: str) -> str:
     return ""
 
 
-def _host(section: messages.HostSection) -> Iterator[Fault]:
-    yield from _huge_pages(section)
-    if section.HasField("k8s_join"):
-        yield from _k8s_join(section.k8s_join)
-    if section.HasField("telemetry"):
-        yield from _telemetry(section.telemetry)
+def unit_faults(host: messages.HostSection, unit: str) -> list[Fault]:
+    """Return the faults of `k8s_join` or `telemetry`.
+
+    They are no faults of the section: the first release stored any value here, and still reserved the huge pages.
+    """
+    return list(_k8s_join(host.k8s_join) if unit == "k8s_join" else _telemetry(host.telemetry))
 
 
 def _k8s_join(unit: messages.KubernetesJoin) -> Iterator[Fault]:
@@ -192,7 +192,7 @@ def _telemetry(unit: messages.HostTelemetry) -> Iterator[Fault]:
     )
 
 
-def _huge_pages(section: messages.HostSection) -> Iterator[Fault]:
+def _host(section: messages.HostSection) -> Iterator[Fault]:
     if len(section.huge_pages) > HUGE_PAGE_ENTRIES_MAX:
         yield Fault(
             "host.huge_pages",

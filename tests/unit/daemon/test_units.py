@@ -24,7 +24,7 @@ from bettercompute.daemon.units.k8s_join import CLUSTER_CA, KubernetesJoin, join
 from bettercompute.daemon.units.runner import UnitRunner
 from bettercompute.daemon.units.telemetry import Telemetry, parse_headers
 from bettercompute.daemon.units.unit import UnitParts
-from bettercompute.delivery.spec_values import faults
+from bettercompute.delivery.spec_values import faults, unit_faults
 from bettercompute.pki import certificates
 from bettercompute.protocol import messages
 from bettercompute.system import system_world
@@ -210,6 +210,7 @@ def test_any_secret_gives_clean_headers_or_a_failure(secret):
 def test_a_wrong_value_is_named(unit, field, value):
     host = {"k8s_join": dict(JOIN), "telemetry": {"otlp_endpoint": "http://[::1]:4318/otlp"}}
     host[unit][field] = value
-    [fault] = faults(messages.NodeSpec(host=host), "host")
+    assert not faults(messages.NodeSpec(host=host), "host")
+    [fault] = unit_faults(messages.HostSection(**host), unit)
     assert fault.path.startswith(f"host.{unit}.{field}")
     assert TOKEN not in fault.sentence()

@@ -59,7 +59,7 @@ class KubernetesJoin:
             return
         kubeadm = await asyncio.to_thread(shutil.which, "kubeadm", path=self._path)
         if kubeadm is None:
-            raise SectionFailed("no-kubeadm", "this host has no kubeadm: install it with the kubelet")
+            raise SectionFailed("no-kubeadm", f"there is no kubeadm in {self._path}: install it with the kubelet")
         token = (await self._parts.secret(wanted.token_ref, "k8s_join")).decode("utf-8-sig", "replace").strip()
         cure = f"put the output of `kubeadm token create` into {wanted.token_ref}"
         if not _TOKEN.fullmatch(token):

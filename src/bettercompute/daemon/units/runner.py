@@ -12,6 +12,7 @@ import structlog
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.sections import SectionFailed, SectionPending
 from bettercompute.daemon.units.unit import Unit, UnitParts
+from bettercompute.delivery.spec_values import unit_faults
 from bettercompute.protocol import messages
 
 # The nodes of a rollout must not reach a cluster or a receiver all at once.
@@ -35,8 +36,12 @@ class UnitRunner:
 
     def want(self, host: messages.HostSection | None) -> None:
         """Set the unit's desired state. None: the new generation lacks this unit. A running attempt continues."""
-        self._wanted = host
-        self.problem = None if host is None else SectionPending(f"{self._name} is being applied")
+        if host is not None and (wrong := unit_faults(host, self._name)):
+            self._wanted = None
+            self.problem = SectionFailed("bad-value", "; ".join(fault.sentence() for fault in wrong[:3]))
+        else:
+            self._wanted = host
+            self.problem = None if host is None else SectionPending(f"{self._name} is being applied")
         self._new_spec.set()
 
     async def close(self) -> None:

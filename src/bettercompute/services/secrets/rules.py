@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bettercompute.delivery.selectors import Requirement
+from bettercompute.delivery.spec_values import unit_faults
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import HOST_UNITS, references_in
 from bettercompute.protocol.statuses import Reason, refuse
@@ -13,6 +14,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.references import StoredReference, check_allowed, parse_reference
 from bettercompute.store import nodes, secrets
 from bettercompute.store.database import Queries
+from bettercompute.text.quoting import shown
 
 SHOWN_MAX = 5
 
@@ -50,12 +52,32 @@ async def check_host_units(
     node_ids: Sequence[str],
     caller: Caller,
 ) -> None:
-    """Refuse a new or changed unit that the caller may not set. Even a new address alone redirects its secret."""
-    if wanted.HasField("k8s_join") and wanted.k8s_join != held.k8s_join:
-        check_login(caller, root=True)  # a cluster runs programs as root on its members
+    """Refuse a unit that the caller may not set, or that these nodes could not apply."""
+    check_unit_rights(wanted, held=held, caller=caller)
+    for field, unit in wanted.ListFields():
+        if field.name in HOST_UNITS:
+            if wrong := unit_faults(wanted, field.name):
+                raise refuse(Reason.BAD_REQUEST, "; ".join(fault.sentence(shown) for fault in wrong[:SHOWN_MAX]))
+            await check_references(context, queries, unit, node_ids=node_ids, caller=caller)
+
+
+def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSection, caller: Caller) -> None:
+    """Refuse a new or changed unit that the caller may not set. Even a new address alone redirects its secret.
+
+    The node checks the values, and the broker checks whether the node may have the secret.
+    """
     for unit in HOST_UNITS:
-        if getattr(wanted, unit) != getattr(held, unit):
-            await check_references(context, queries, getattr(wanted, unit), node_ids=node_ids, caller=caller)
+        references = references_in(getattr(wanted, unit))
+        if not references or getattr(wanted, unit) == getattr(held, unit):
+            continue
+        # A cluster runs programs as root on its members. Without a token, no node joins.
+        check_login(caller, root=unit == "k8s_join")
+        if any("://" not in text for text in references - references_in(getattr(held, unit))):
+            # Not shown, because it may be the secret itself.
+            raise refuse(
+                Reason.BAD_REQUEST,
+                f"host.{unit} must name its secret as secret://NAME, because viewers read specs: see `secrets set`",
+            )
 
 
 async def check_reach(
