@@ -27,7 +27,9 @@ from bettercompute.daemon.identity import tpm_key
 from bettercompute.daemon.identity.tpm import KeyBlob, Tpm
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
 from bettercompute.daemon.journal.records import AppendEvents, EventEntry, JournalLimits, PutDocument
+from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.status import control
+from bettercompute.daemon.units.telemetry import parse_headers
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.pki import (
@@ -150,6 +152,14 @@ def h2_client(data: bytes) -> None:
     for start in range(0, len(data), 512):
         client.receive(data[start : start + 512], now_ms=start)
         client.output(1 << 16)
+
+
+def telemetry_headers(data: bytes) -> None:
+    with suppress(SectionFailed):
+        for name, value in parse_headers(data).items():
+            assert name
+            assert (name + value).isascii()
+            assert not {"\r", "\n", "\0"} & {*name, *value}
 
 
 def headers(data: bytes) -> None:
@@ -601,6 +611,7 @@ TARGETS = {
     "h2_server": Target(h2_server, _client_bytes),
     "h2_client": Target(h2_client, _server_bytes),
     "headers": Target(headers, lambda: [b"1500", b"caf%C3%A9 %ZZ"]),
+    "telemetry_headers": Target(telemetry_headers, lambda: [b"A: b c\r\nD: e=\n", b"a=b%20c,d=e:f"]),
     "jwe": Target(jwe, _sealed),
     "token": Target(token, _token_bodies),
     "certificate": Target(certificate, _leaves),
