@@ -8,13 +8,14 @@ import inspect
 import json
 import logging
 import signal
+import sys
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, get_type_hints
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.drivers import DEFAULT_KIND, PROTOCOL_VERSION, SERVICE, check_description, parse_json
@@ -88,6 +89,10 @@ async def serve_async(
     kind: str = DEFAULT_KIND,
 ) -> None:
     """Serve until cancelled; running methods then have 10 s to end. Raises ValueError and OSError."""
+    if inspect.isclass(driver):
+        raise ValueError(f"{driver.__name__} is a class: pass an object, as in {driver.__name__}()")
+    if isinstance(destructive, str):
+        destructive = {destructive}
     methods = {
         member: _Method(getattr(driver, member))
         for member, _ in inspect.getmembers(type(driver), lambda found: callable(found) and not inspect.isclass(found))
@@ -101,7 +106,7 @@ async def serve_async(
                 f"destructive names {shown(member)}, not a method; {hint(member, methods, what='methods')}"
             )
     description = messages.driver.DescribeResponse(
-        protocol_version=PROTOCOL_VERSION, name=name, version=version, kind=kind
+        protocol_version=PROTOCOL_VERSION, name=name, version=str(version), kind=kind
     )
     for member, method in methods.items():
         description.methods.add(name=member, destructive=member in destructive, streams=method.streams)
@@ -116,6 +121,7 @@ async def serve_async(
     }
     Path(socket).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     server = await serve_socket(by_path(handlers), Path(socket), world=system_world())
+    print(f"driver {name} offers {', '.join(methods) or 'no methods'} on {socket}", file=sys.stderr)  # noqa: T201
     try:
         await asyncio.Event().wait()
     finally:
@@ -132,8 +138,14 @@ class _Method:
         self._function = function
         parameters = inspect.signature(function).parameters.values()
         named = [one for one in parameters if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}]
-        hints = get_type_hints(function, include_extras=True)
-        self._types = {one.name: TypeAdapter[Any](hints.get(one.name, Any)) for one in named}
+        try:
+            hints = get_type_hints(function, include_extras=True)
+            self._types = {one.name: TypeAdapter[Any](hints.get(one.name, Any)) for one in named}
+        except (NameError, PydanticUserError) as error:
+            raise ValueError(
+                f"{function.__name__} cannot take its input from JSON ({str(error).partition('. ')[0]}): "
+                "change the annotation, or begin the method's name with _"
+            ) from None
         self._required = [one.name for one in named if one.default is one.empty]
         self._takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
 
@@ -174,7 +186,9 @@ class _Method:
         if inspect.iscoroutinefunction(self._function):
             return await self._function(**arguments)
         if not self.streams:
-            return await asyncio.to_thread(self._function, **arguments)
+            returned = await asyncio.to_thread(self._function, **arguments)
+            # A decorator can hide that the method is a coroutine.
+            return await returned if inspect.isawaitable(returned) else returned
         output = None
         async with contextlib.aclosing(self._function(**arguments)) as items:
             async for item in items:

@@ -79,7 +79,7 @@ def check_pdu(host):
     payload = '{"driver": "pdu", "method": "status", "input": {"outlet": 3}}'
     done = host.stack.run("run", "driver.invoke", "--selector", "bc.dev/driver.pdu=1.0", "--payload", payload)
     assert json.loads(re.search(r"\{.*\}", done.stdout)[0]) == {"outlet": 3, "on": True}
-    assert re.search(r"drivers\s+pdu 1\.0", host.stack.run("nodes", "show", host.node_id).stdout)
+    assert re.search(r"pdu 1\.0 +status, cycle \(destructive\)", host.stack.run("nodes", "show", host.node_id).stdout)
     assert host.invoke("pdu", "status", outlet="three")["reason"] == "bad-input"
     assert "did you mean status?" in host.invoke("pdu", "staus")["message"]
     assert host.invoke("pdu", "cycle", outlet=1)["reason"] == "destructive-method"

@@ -16,6 +16,7 @@ from bettercompute.api.hosts import HostShape
 from bettercompute.api.refusals import RefusalShape, refusals_of
 from bettercompute.delivery.commands import TERMINAL, CommandState
 from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import DRIVER_LABEL_PREFIX
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.kinds import KINDS, decode_result
 from bettercompute.services import scripts
@@ -142,6 +143,17 @@ class LoadShape(BaseModel):
     journal_bytes: int
 
 
+class DriverShape(BaseModel):
+    """A driver of the node."""
+
+    name: str
+    version: str
+    methods: list[str]
+    """They run by `driver.invoke`."""
+    destructive_methods: list[str]
+    """They run only by `driver.invoke.destructive`."""
+
+
 class NodeDetail(NodeShape):
     """A node with everything that is known of it."""
 
@@ -156,6 +168,7 @@ class NodeDetail(NodeShape):
     refusals: list[RefusalShape]
     load: LoadShape | None
     """As old as `session.last_seen_at`. None: the session has had no heartbeat."""
+    drivers: list[DriverShape] = []
 
 
 class CommandShape(BaseModel):
@@ -295,6 +308,7 @@ def node_detail(
     conditions: Sequence[Condition],
     sections: Mapping[str, StoredSection],
     attestation: NodeAttestation | None,
+    driver_methods: Mapping[str, Mapping[str, bool]] | None = None,
     now_ms: int,
 ) -> NodeDetail:
     """Return a node's details. An undecodable section is listed, but left out of `inventory`."""
@@ -316,6 +330,16 @@ def node_detail(
                 changed_at=rfc3339(item.changed_at_ms),
             )
             for item in conditions
+        ],
+        drivers=[
+            DriverShape(
+                name=name,
+                version=version,
+                methods=sorted(method for method, destructive in methods.items() if not destructive),
+                destructive_methods=sorted(method for method, destructive in methods.items() if destructive),
+            )
+            for name, methods in sorted((driver_methods or {}).items())
+            if (version := node.system_labels.get(DRIVER_LABEL_PREFIX + name))
         ],
         inventory=message_json(whole),
         inventory_sections={

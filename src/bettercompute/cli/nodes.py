@@ -18,7 +18,6 @@ from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.selector_hints import likely_label
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, local, relative
-from bettercompute.protocol.capabilities import DRIVER_LABEL_PREFIX
 from bettercompute.text.quoting import describe_fields
 
 CERTIFICATES_SHOWN = 3
@@ -144,15 +143,11 @@ def _print_node(node: dict[str, Any]) -> None:
             "boot": session["boot_id"],
             "journal": session["journal_id"],
             "capabilities": ", ".join(session["capabilities"]),
-            "drivers": ", ".join(
-                f"{label['key'].removeprefix(DRIVER_LABEL_PREFIX)} {label['value']}"
-                for label in node["labels"]
-                if label["key"].startswith(DRIVER_LABEL_PREFIX)
-            ),
         },
         title="Session",
     )
     output.print_facts(_health(node), title="Health")
+    _print_drivers(node.get("drivers", []))
     print_load(node)
     print_refusals(node["refusals"])
     print_inventory(inventory)
@@ -199,6 +194,14 @@ def _health(node: dict[str, Any]) -> dict[str, object]:
     return facts
 
 
+def _print_drivers(drivers: list[dict[str, Any]]) -> None:
+    facts = {}
+    for driver in drivers:
+        methods = [*driver["methods"], *(f"{name} (destructive)" for name in driver["destructive_methods"])]
+        facts[f"{driver['name']} {driver['version']}"] = ", ".join(methods) or "no methods"
+    output.print_facts(facts, title="Drivers")
+
+
 def print_load(node: dict[str, Any]) -> None:
     """Print the host's load. For a disconnected node, print the last known load and its age."""
     load = node.get("load")
@@ -232,9 +235,12 @@ def print_inventory(inventory: dict[str, Any]) -> None:
 
 def _print_commands(client: ApiClient, node_id: str) -> None:
     """Print the node's pending and running commands, the newest first."""
-    states = "pending,dispatched,acked,running"
-    page = output.run(lambda: client.get("/v1/commands", node_id=node_id, state=states, limit=COMMANDS_SHOWN + 1))
-    commands = page["items"]
+    found: dict[str, dict[str, Any]] = {}
+    # The API of the first release takes one state at a time. In this order, a command that advances is not missed.
+    for state in ("pending", "dispatched", "acked", "running"):
+        page = output.run(partial(client.get, "/v1/commands", node_id=node_id, state=state, limit=COMMANDS_SHOWN + 1))
+        found |= {item["id"]: item for item in page["items"]}
+    commands = [found[command_id] for command_id in sorted(found, reverse=True)]
     output.print_facts(
         {
             item["id"]: f"{item['kind']}, {item['state']}, asked {format_age(item['age_ms'])} ago"

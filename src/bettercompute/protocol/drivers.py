@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from typing import Final, NoReturn
 
 from bettercompute.protocol import messages
@@ -36,6 +37,17 @@ def check_description(description: messages.driver.DescribeResponse) -> None:
     for name in names:
         if not _METHOD.fullmatch(name) or names.count(name) > 1:
             raise ValueError(f"a method is named {shown(name)}: a name is unique, with 1 to 64 letters, digits and ._-")
+
+
+def methods_by_driver(manifests: Iterable[messages.DriverManifest]) -> dict[str, dict[str, bool]]:
+    """Return for each method of each driver whether it is destructive. Invalid names are dropped."""
+    return {
+        manifest.name: {
+            name: name in manifest.destructive_kinds for name in manifest.command_kinds if _METHOD.fullmatch(name)
+        }
+        for manifest in manifests
+        if DRIVER_NAME.fullmatch(manifest.name)
+    }
 
 
 def parse_json(text: str) -> object:

@@ -42,6 +42,7 @@ COUNTS: Mapping[str, int] = {
     "CommandUpdateBatch.updates": limits.MAX_UPDATES_PER_BATCH,
     "DriverManifest.capabilities": limits.MAX_CAPABILITIES,
     "DriverManifest.command_kinds": limits.MAX_CAPABILITIES,
+    "DriverManifest.destructive_kinds": limits.MAX_CAPABILITIES,
     "EventBatch.events": limits.MAX_EVENTS_PER_BATCH,
     "Heartbeat.inventory_hashes": limits.MAX_INVENTORY_SECTIONS,
     "Heartbeat.lanes": limits.MAX_LANES,

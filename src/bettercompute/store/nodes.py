@@ -234,6 +234,12 @@ async def change_labels(
         )
 
 
+async def driver_methods(queries: Queries, *, node_id: str) -> dict[str, dict[str, bool]]:
+    """Return for each method of each driver whether it is destructive, as of the node's last Hello."""
+    rows = await queries.fetch("nodes.driver_methods", node_id=node_id)
+    return json_columns.decode(rows[0]["driver_methods"]) if rows else {}
+
+
 def _selected_node(row: Row) -> SelectedNode:
     return SelectedNode(node_id=row["node_id"], role=row["role"], state=row["state"])
 

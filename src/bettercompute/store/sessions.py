@@ -230,6 +230,7 @@ def _row_arguments(values: RowValues) -> dict[str, Any]:
     return {
         **{name: getattr(values, name) for name in RowValues.__slots__},
         "recent_boots": json.dumps(boots),
+        "driver_methods": json.dumps(values.driver_methods) if values.driver_methods else None,
         "hello_nonce": values.hello_nonce or None,
         "role": ROLE_NAMES.get(values.role),
     }

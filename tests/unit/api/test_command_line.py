@@ -352,6 +352,18 @@ async def test_a_node_shows_its_own_facts_and_which_files_of_them_are_broken(
     assert "no problem is known" in (await bettercompute("nodes", "show", "n2")).stdout
 
 
+async def test_a_node_shows_its_commands_if_the_api_takes_one_state_only(bettercompute, two_nodes, monkeypatch):
+    get = client.ApiClient.get
+
+    def first_release(self, path, **query):
+        assert "," not in query.get("state", "")
+        return get(self, path, **query)
+
+    await bettercompute("run", "inventory.refresh", "--node", "n1", "--detach")
+    monkeypatch.setattr(client.ApiClient, "get", first_release)
+    assert "inventory.refresh, pending" in (await bettercompute("nodes", "show", "n1")).stdout
+
+
 async def test_a_node_shows_how_busy_its_host_is(bettercompute, database, two_nodes) -> None:
     load = messages.NodeLoad(load1=0.5, load5=1, load15=2, available_memory_bytes=3 << 30, uptime_ms=5 * 86_400_000)
     await database.query(

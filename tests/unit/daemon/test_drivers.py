@@ -47,6 +47,12 @@ class Rack:
     async def crash(self):
         raise KeyError("outlet")
 
+    def decorated(self):
+        return self._refuse()
+
+    async def _refuse(self):
+        raise driver.Failed("No Fan!", "it has none")
+
     async def opaque(self):
         return object()
 
@@ -124,6 +130,20 @@ async def test_each_fault_of_a_method_has_its_reason(bench):
     assert {method: (await bench.run(*call(method))).reason for method in reasons} == reasons
 
 
+async def test_a_returned_coroutine_runs_and_a_malformed_reason_stays_in_the_message(bench):
+    ending = await bench.run(*call("decorated"))
+    assert (ending.reason, ending.message) == ("driver-error", "driver rack: No Fan!: it has none")
+
+
+async def test_the_sdk_refuses_a_class_and_a_parameter_that_is_no_json(tmp_path):
+    class Room:
+        def mount(self, rack: Rack): ...
+
+    for served, said in ((Room, "Room is a class"), (Room(), "mount cannot take its input")):
+        with pytest.raises(ValueError, match=said):
+            await driver.serve_async(served, socket=tmp_path / "s", name="room", version="1")
+
+
 async def test_a_cancel_reaches_the_method(host, bench):
     bench.start(*call("wait"))
     async with asyncio.timeout(TIMEOUT_S):
@@ -166,7 +186,12 @@ async def test_a_socket_that_another_user_controls_is_not_dialled(tmp_path, faul
 
 @pytest.mark.parametrize(
     ("wrong", "said"),
-    [({"destructive": {"flsh"}}, "did you mean flash"), ({"version": "1 0"}, "version is"), ({"name": "A"}, "name is")],
+    [
+        ({"destructive": {"flsh"}}, "did you mean flash"),
+        ({"destructive": "flsh"}, "did you mean flash"),
+        ({"version": "1 0"}, "version is"),
+        ({"name": "A"}, "name is"),
+    ],
 )
 async def test_the_sdk_refuses_wrong_arguments(tmp_path, wrong, said):
     with pytest.raises(ValueError, match=said):

@@ -49,6 +49,7 @@ class DriverConnection:
             version=self.description.version,
             kind=self.description.kind or DEFAULT_KIND,
             command_kinds=sorted(method.name for method in self.description.methods),
+            destructive_kinds=sorted(method.name for method in self.description.methods if method.destructive),
             plugin=True,
         )
 
@@ -76,9 +77,10 @@ class DriverConnection:
         )
         with _explained(name, "; the method may have run, and is not repeated"):
             end = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
+        if _REASON.fullmatch(end.reason):
+            raise _failed(end.reason, name, end.message or end.reason)
         if end.reason:
-            reason = end.reason if _REASON.fullmatch(end.reason) else "driver-error"
-            raise _failed(reason, name, end.message or end.reason)
+            raise _failed("driver-error", name, f"{end.reason}: {end.message}" if end.message else end.reason)
         try:
             parse_json(end.output_json)
         except ValueError as error:

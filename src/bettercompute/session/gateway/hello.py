@@ -12,6 +12,7 @@ from bettercompute.delivery import desired_state, events, inventory
 from bettercompute.delivery.commands import TERMINAL
 from bettercompute.delivery.facts import CommandFact, command_fact
 from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.drivers import methods_by_driver
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import Negotiated, ProtocolRange, negotiate
 from bettercompute.session import epochs, node_locks, resume
@@ -232,6 +233,7 @@ def _row_values(
         proto_max=min(hello.proto_max, INTEGER_MAX),
         trust_version=hello.trust_version,
         capabilities=capabilities.normalise(hello.capabilities),
+        driver_methods=methods_by_driver(hello.drivers),
         approver_set_epoch=hello.approver_set_epoch if holds_set else None,
         approver_set_sha256=hello.approver_set_sha256 if holds_set else None,
         acked_event_seq=journal.cursor.acked_seq,

@@ -8,7 +8,7 @@ the session. The `writes` of a `HelloRefusal` commit before the refusal is sent.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from bettercompute.delivery.commands import OutgoingCommand
 from bettercompute.delivery.facts import CommandFact
@@ -171,6 +171,7 @@ class RowValues:
     duplicate_hellos: int
     duplicate_since_ms: int | None
     peer_address: str
+    driver_methods: Mapping[str, Mapping[str, bool]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

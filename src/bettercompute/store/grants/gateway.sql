@@ -30,7 +30,7 @@ GRANT DELETE ON node_labels TO better_compute_gateway;
 GRANT INSERT (node_id, source, key, value) ON node_labels TO better_compute_gateway;
 GRANT SELECT (node_id, source, key) ON node_labels TO better_compute_gateway;
 GRANT SELECT (node_id, gateway_id, session_id, session_epoch, boot_id, recent_boots, journal_id, hello_nonce, role, daemon_version, trust_version, acked_event_seq, heartbeat_interval_ms, duplicate_hellos, duplicate_since, last_seen, disconnected_at, peer_address) ON node_sessions TO better_compute_gateway;
-GRANT UPDATE (gateway_id, session_id, session_epoch, boot_id, recent_boots, journal_id, hello_nonce, role, daemon_version, proto_max, trust_version, capabilities, approver_set_epoch, approver_set_sha256, acked_event_seq, cert_serial, upgrade_only, signed_only, heartbeat_interval_ms, duplicate_hellos, duplicate_since, connected_at, last_seen, disconnected_at, peer_address, load) ON node_sessions TO better_compute_gateway;
+GRANT UPDATE (gateway_id, session_id, session_epoch, boot_id, recent_boots, journal_id, hello_nonce, role, daemon_version, proto_max, trust_version, capabilities, approver_set_epoch, approver_set_sha256, acked_event_seq, cert_serial, upgrade_only, signed_only, heartbeat_interval_ms, duplicate_hellos, duplicate_since, connected_at, last_seen, disconnected_at, peer_address, load, driver_methods) ON node_sessions TO better_compute_gateway;
 GRANT SELECT (node_id, generation, patch_base, patch_body, patch_signature) ON node_specs TO better_compute_gateway;
 GRANT INSERT (node_id, report) ON node_status TO better_compute_gateway;
 GRANT SELECT (node_id, report) ON node_status TO better_compute_gateway;

@@ -45,6 +45,10 @@ SELECT n.node_id, n.site, n.role, n.tenant_controlled, n.state, n.state_reason,
  WHERE n.node_id = ANY (:node_ids::text[])
  ORDER BY n.node_id;
 
+-- name: nodes.driver_methods
+-- other: read
+SELECT driver_methods::text AS driver_methods FROM node_sessions WHERE node_id = :node_id;
+
 -- name: nodes.choose
 -- other: read; the nodes that meet all requirements, in the order of node ids
 SELECT n.node_id, n.role, n.state

@@ -24,23 +24,23 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$bettercompute/common/v1/common.proto\x12\x17\x62\x65ttercompute.common.v1\"B\n\tSignature\x12\r\n\x05value\x18\x01 \x01(\x0c\x12\x0b\n\x03kid\x18\x02 \x01(\t\x12\x19\n\x11\x63\x65rtificate_chain\x18\x03 \x03(\x0c\"m\n\x12\x43ommandSigningRoot\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x15\n\rallowed_kinds\x18\x02 \x03(\t\x12\x15\n\rnot_before_ms\x18\x03 \x01(\x03\x12\x14\n\x0cnot_after_ms\x18\x04 \x01(\x03\"\xeb\x03\n\x0bTrustBundle\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x14\n\x0ctrust_domain\x18\x02 \x01(\t\x12J\n\x15\x63ommand_signing_roots\x18\x03 \x03(\x0b\x32+.bettercompute.common.v1.CommandSigningRoot\x12\x15\n\rapprover_keys\x18\x04 \x03(\x0c\x12\x1a\n\x12\x61pprover_threshold\x18\x05 \x01(\r\x12>\n\x0cquorum_tiers\x18\x06 \x03(\x0e\x32(.bettercompute.common.v1.DestructiveTier\x12&\n\x1eunbatched_destructive_per_hour\x18\x07 \x01(\r\x12\x1a\n\x12\x61pprover_set_epoch\x18\x08 \x01(\x04\x12\x43\n\x17\x61pprover_set_signatures\x18\t \x03(\x0b\x32\".bettercompute.common.v1.Signature\x12\x19\n\x11join_signing_keys\x18\n \x03(\x0c\x12\x1c\n\x14join_encryption_keys\x18\x0b \x03(\x0c\x12\x1e\n\x16serving_ca_spki_sha256\x18\x0c \x03(\x0c\x12\x14\n\x0cissued_at_ms\x18\r \x01(\x03\"X\n\x11SignedTrustBundle\x12\x0c\n\x04\x62ody\x18\x01 \x01(\x0c\x12\x35\n\tsignature\x18\x02 \x01(\x0b\x32\".bettercompute.common.v1.Signature\"z\n\x0e\x44riverManifest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x14\n\x0c\x63\x61pabilities\x18\x04 \x03(\t\x12\x15\n\rcommand_kinds\x18\x05 \x03(\t\x12\x0e\n\x06plugin\x18\x06 \x01(\x08*i\n\tAgentRole\x12\x1a\n\x16\x41GENT_ROLE_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x41GENT_ROLE_NODE\x10\x01\x12\x13\n\x0f\x41GENT_ROLE_SITE\x10\x02\x12\x16\n\x12\x41GENT_ROLE_RAMDISK\x10\x03*N\n\x04Lane\x12\x14\n\x10LANE_UNSPECIFIED\x10\x00\x12\x10\n\x0cLANE_CONTROL\x10\x01\x12\r\n\tLANE_BULK\x10\x02\x12\x0f\n\x0bLANE_SCRIPT\x10\x03*\xa5\x02\n\x0c\x43ommandState\x12\x1d\n\x19\x43OMMAND_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15\x43OMMAND_STATE_PENDING\x10\x01\x12\x1c\n\x18\x43OMMAND_STATE_DISPATCHED\x10\x02\x12\x17\n\x13\x43OMMAND_STATE_ACKED\x10\x03\x12\x19\n\x15\x43OMMAND_STATE_RUNNING\x10\x04\x12\x1b\n\x17\x43OMMAND_STATE_SUCCEEDED\x10\x05\x12\x18\n\x14\x43OMMAND_STATE_FAILED\x10\x06\x12\x1b\n\x17\x43OMMAND_STATE_CANCELLED\x10\x07\x12\x19\n\x15\x43OMMAND_STATE_EXPIRED\x10\x08\x12\x1a\n\x16\x43OMMAND_STATE_REJECTED\x10\t*\xf1\x02\n\x13\x43ommandRejectReason\x12%\n!COMMAND_REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x43OMMAND_REJECT_REASON_BUSY\x10\x01\x12%\n!COMMAND_REJECT_REASON_UNSUPPORTED\x10\x02\x12!\n\x1d\x43OMMAND_REJECT_REASON_EXPIRED\x10\x03\x12\'\n#COMMAND_REJECT_REASON_BAD_SIGNATURE\x10\x04\x12*\n&COMMAND_REJECT_REASON_KIND_NOT_ALLOWED\x10\x05\x12!\n\x1d\x43OMMAND_REJECT_REASON_INVALID\x10\x06\x12$\n COMMAND_REJECT_REASON_WRONG_NODE\x10\x07\x12+\n\'COMMAND_REJECT_REASON_APPROVAL_REQUIRED\x10\x08*\x85\x01\n\x0f\x44\x65structiveTier\x12 \n\x1c\x44\x45STRUCTIVE_TIER_UNSPECIFIED\x10\x00\x12\x19\n\x15\x44\x45STRUCTIVE_TIER_NODE\x10\x01\x12\x19\n\x15\x44\x45STRUCTIVE_TIER_DISK\x10\x02\x12\x1a\n\x16\x44\x45STRUCTIVE_TIER_FLEET\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$bettercompute/common/v1/common.proto\x12\x17\x62\x65ttercompute.common.v1\"B\n\tSignature\x12\r\n\x05value\x18\x01 \x01(\x0c\x12\x0b\n\x03kid\x18\x02 \x01(\t\x12\x19\n\x11\x63\x65rtificate_chain\x18\x03 \x03(\x0c\"m\n\x12\x43ommandSigningRoot\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x15\n\rallowed_kinds\x18\x02 \x03(\t\x12\x15\n\rnot_before_ms\x18\x03 \x01(\x03\x12\x14\n\x0cnot_after_ms\x18\x04 \x01(\x03\"\xeb\x03\n\x0bTrustBundle\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x14\n\x0ctrust_domain\x18\x02 \x01(\t\x12J\n\x15\x63ommand_signing_roots\x18\x03 \x03(\x0b\x32+.bettercompute.common.v1.CommandSigningRoot\x12\x15\n\rapprover_keys\x18\x04 \x03(\x0c\x12\x1a\n\x12\x61pprover_threshold\x18\x05 \x01(\r\x12>\n\x0cquorum_tiers\x18\x06 \x03(\x0e\x32(.bettercompute.common.v1.DestructiveTier\x12&\n\x1eunbatched_destructive_per_hour\x18\x07 \x01(\r\x12\x1a\n\x12\x61pprover_set_epoch\x18\x08 \x01(\x04\x12\x43\n\x17\x61pprover_set_signatures\x18\t \x03(\x0b\x32\".bettercompute.common.v1.Signature\x12\x19\n\x11join_signing_keys\x18\n \x03(\x0c\x12\x1c\n\x14join_encryption_keys\x18\x0b \x03(\x0c\x12\x1e\n\x16serving_ca_spki_sha256\x18\x0c \x03(\x0c\x12\x14\n\x0cissued_at_ms\x18\r \x01(\x03\"X\n\x11SignedTrustBundle\x12\x0c\n\x04\x62ody\x18\x01 \x01(\x0c\x12\x35\n\tsignature\x18\x02 \x01(\x0b\x32\".bettercompute.common.v1.Signature\"\x95\x01\n\x0e\x44riverManifest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x14\n\x0c\x63\x61pabilities\x18\x04 \x03(\t\x12\x15\n\rcommand_kinds\x18\x05 \x03(\t\x12\x0e\n\x06plugin\x18\x06 \x01(\x08\x12\x19\n\x11\x64\x65structive_kinds\x18\x07 \x03(\t*i\n\tAgentRole\x12\x1a\n\x16\x41GENT_ROLE_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x41GENT_ROLE_NODE\x10\x01\x12\x13\n\x0f\x41GENT_ROLE_SITE\x10\x02\x12\x16\n\x12\x41GENT_ROLE_RAMDISK\x10\x03*N\n\x04Lane\x12\x14\n\x10LANE_UNSPECIFIED\x10\x00\x12\x10\n\x0cLANE_CONTROL\x10\x01\x12\r\n\tLANE_BULK\x10\x02\x12\x0f\n\x0bLANE_SCRIPT\x10\x03*\xa5\x02\n\x0c\x43ommandState\x12\x1d\n\x19\x43OMMAND_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15\x43OMMAND_STATE_PENDING\x10\x01\x12\x1c\n\x18\x43OMMAND_STATE_DISPATCHED\x10\x02\x12\x17\n\x13\x43OMMAND_STATE_ACKED\x10\x03\x12\x19\n\x15\x43OMMAND_STATE_RUNNING\x10\x04\x12\x1b\n\x17\x43OMMAND_STATE_SUCCEEDED\x10\x05\x12\x18\n\x14\x43OMMAND_STATE_FAILED\x10\x06\x12\x1b\n\x17\x43OMMAND_STATE_CANCELLED\x10\x07\x12\x19\n\x15\x43OMMAND_STATE_EXPIRED\x10\x08\x12\x1a\n\x16\x43OMMAND_STATE_REJECTED\x10\t*\xf1\x02\n\x13\x43ommandRejectReason\x12%\n!COMMAND_REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1e\n\x1a\x43OMMAND_REJECT_REASON_BUSY\x10\x01\x12%\n!COMMAND_REJECT_REASON_UNSUPPORTED\x10\x02\x12!\n\x1d\x43OMMAND_REJECT_REASON_EXPIRED\x10\x03\x12\'\n#COMMAND_REJECT_REASON_BAD_SIGNATURE\x10\x04\x12*\n&COMMAND_REJECT_REASON_KIND_NOT_ALLOWED\x10\x05\x12!\n\x1d\x43OMMAND_REJECT_REASON_INVALID\x10\x06\x12$\n COMMAND_REJECT_REASON_WRONG_NODE\x10\x07\x12+\n\'COMMAND_REJECT_REASON_APPROVAL_REQUIRED\x10\x08*\x85\x01\n\x0f\x44\x65structiveTier\x12 \n\x1c\x44\x45STRUCTIVE_TIER_UNSPECIFIED\x10\x00\x12\x19\n\x15\x44\x45STRUCTIVE_TIER_NODE\x10\x01\x12\x19\n\x15\x44\x45STRUCTIVE_TIER_DISK\x10\x02\x12\x1a\n\x16\x44\x45STRUCTIVE_TIER_FLEET\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bettercompute.protocol.gen.common.v1.common_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_AGENTROLE']._serialized_start=952
-  _globals['_AGENTROLE']._serialized_end=1057
-  _globals['_LANE']._serialized_start=1059
-  _globals['_LANE']._serialized_end=1137
-  _globals['_COMMANDSTATE']._serialized_start=1140
-  _globals['_COMMANDSTATE']._serialized_end=1433
-  _globals['_COMMANDREJECTREASON']._serialized_start=1436
-  _globals['_COMMANDREJECTREASON']._serialized_end=1805
-  _globals['_DESTRUCTIVETIER']._serialized_start=1808
-  _globals['_DESTRUCTIVETIER']._serialized_end=1941
+  _globals['_AGENTROLE']._serialized_start=980
+  _globals['_AGENTROLE']._serialized_end=1085
+  _globals['_LANE']._serialized_start=1087
+  _globals['_LANE']._serialized_end=1165
+  _globals['_COMMANDSTATE']._serialized_start=1168
+  _globals['_COMMANDSTATE']._serialized_end=1461
+  _globals['_COMMANDREJECTREASON']._serialized_start=1464
+  _globals['_COMMANDREJECTREASON']._serialized_end=1833
+  _globals['_DESTRUCTIVETIER']._serialized_start=1836
+  _globals['_DESTRUCTIVETIER']._serialized_end=1969
   _globals['_SIGNATURE']._serialized_start=65
   _globals['_SIGNATURE']._serialized_end=131
   _globals['_COMMANDSIGNINGROOT']._serialized_start=133
@@ -49,6 +49,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TRUSTBUNDLE']._serialized_end=736
   _globals['_SIGNEDTRUSTBUNDLE']._serialized_start=738
   _globals['_SIGNEDTRUSTBUNDLE']._serialized_end=826
-  _globals['_DRIVERMANIFEST']._serialized_start=828
-  _globals['_DRIVERMANIFEST']._serialized_end=950
+  _globals['_DRIVERMANIFEST']._serialized_start=829
+  _globals['_DRIVERMANIFEST']._serialized_end=978
 # @@protoc_insertion_point(module_scope)

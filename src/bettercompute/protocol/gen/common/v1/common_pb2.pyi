@@ -398,6 +398,7 @@ class DriverManifest(_message.Message):
     CAPABILITIES_FIELD_NUMBER: _builtins.int
     COMMAND_KINDS_FIELD_NUMBER: _builtins.int
     PLUGIN_FIELD_NUMBER: _builtins.int
+    DESTRUCTIVE_KINDS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """For example `nvidia` or `libvirt-kvm`."""
     version: _builtins.str
@@ -414,6 +415,10 @@ class DriverManifest(_message.Message):
     def command_kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The command kinds it answers through `driver.invoke`."""
 
+    @_builtins.property
+    def destructive_kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of command_kinds that run only through `driver.invoke.destructive`."""
+
     def __init__(
         self,
         *,
@@ -423,10 +428,11 @@ class DriverManifest(_message.Message):
         capabilities: _abc.Iterable[_builtins.str] | None = ...,
         command_kinds: _abc.Iterable[_builtins.str] | None = ...,
         plugin: _builtins.bool = ...,
+        destructive_kinds: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "command_kinds", b"command_kinds", "kind", b"kind", "name", b"name", "plugin", b"plugin", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "command_kinds", b"command_kinds", "destructive_kinds", b"destructive_kinds", "kind", b"kind", "name", b"name", "plugin", b"plugin", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
