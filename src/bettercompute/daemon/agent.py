@@ -3,6 +3,9 @@
 A journal that is found damaged in use, or a re-join under another name, ends the node but not the process. The process
 ends with a message only for a fault that a person must correct: no identity, the identity of another machine, or a
 wrong configuration. It waits for everything else. See docs/daemon.md, "Commands" and docs/architecture.md, "Layers".
+
+The systemd unit is active once journal and identity are open. SIGTERM ends programs first, then the session, then the
+journal.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The order of `start` matters. Programs that an earlier process left running end first. Then the session judges the
 commands of that process, and only then a gateway is dialed. `close` ends programs before the stream, and the caller
 closes the journal last. See docs/architecture.md, "Layers".
+
+`units/` and `drivers/` are imported only on nodes that use them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The state folder: making it private, refusing a file system without reliable locks, and locking it.
 
 See docs/daemon.md, "The state folder".
+
+Beside identity and journal it holds `facts.bin`, the operator's facts as last collected; `lock`, for one daemon per
+folder; and `bcd.sock` and `control.sock`, the sockets of `bcd status` and `bcd rejoin`.
 """
 
 from __future__ import annotations

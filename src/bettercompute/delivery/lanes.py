@@ -4,6 +4,10 @@ A command holds its credit from its sending until the daemon *sends* the termina
 A heartbeat carries the free credits of each lane and the number of commands received on this stream. Frames are
 ordered, so the gateway knows exactly how many commands are still on their way, and corrects its count. See
 docs/delivery.md, "Commands".
+
+free = min(credits, free as reported) - (sent on this stream - received as reported)
+
+An abandoned command is also stopped on its node, because it would keep its credit until its timeout.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ One statement locks the node's session row and a later one reads everything else
 made during the wait for the lock. `session.gateway.hello.decide` makes the plan, and at most two more statements write
 it. Each statement checks the lease. Facts of the node that wait in this gateway's queue are committed first. After any
 failure the stream is closed: there is no stream without a row. See docs/sessions.md, "Hello".
+
+If the outcome of the commit is unknown, the gateway writes a disconnect for exactly that session.
 """
 
 from __future__ import annotations

@@ -2,7 +2,10 @@
 
 The API asks for a tunnel. The gateway checks the ticket, asks the node on its session, and joins the call that the node
 then opens with the API's. An open tunnel belongs to the node's connection, not to its session: a drain, a renewed
-certificate and a new trust bundle leave it open. See docs/gateway.md, "Tunnels".
+certificate and a new trust bundle leave it open. See docs/tunnels.md, "How a tunnel runs".
+
+The end of the session ends only the wait for the node's call. Messages are relayed one at a time, so that a slow reader
+slows the writer.
 """
 
 from __future__ import annotations

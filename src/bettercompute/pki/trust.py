@@ -4,6 +4,8 @@ A daemon accepts a bundle only if a pinned join-signing key signed it, its trust
 higher than the current one. The control plane raises the version exactly when the content changes, so each change
 reaches all nodes. The whole content is checked before publishing and again on the node. See docs/protocol.md,
 "Signatures".
+
+A daemon compares a bundle with the one on disk when it writes it, so that a delayed answer cannot restore an older one.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The client's frames are plain, inside its TLS. Between here and the node they are encrypted, so that the gateway on the
 way can only cut them. Nothing is queued: an end that does not read holds up the other one. See docs/tunnels.md.
+
+Clients connect to the API, not to gateways, because they know its address. Open tunnels continue during a database
+outage, because people may be using them to repair it.
 """
 
 from __future__ import annotations
