@@ -102,4 +102,4 @@ def test_pages_describe_today(path):
 
 def test_the_manual_is_short():
     pages = [*DOCS.glob("*.md"), *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md"))]
-    assert sum(len(path.read_text(encoding="utf-8").split()) for path in pages) < 23_000
+    assert sum(len(path.read_text(encoding="utf-8").split()) for path in pages) < 20_000

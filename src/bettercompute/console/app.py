@@ -1,4 +1,9 @@
-"""Serve the files of the web console. They ask `/v1` like every other client, so nothing here knows the API."""
+"""Serve the files of the web console. They ask `/v1` like every other client, so nothing here knows the API.
+
+The page needs no library and no build, so every installation has it, even without internet. It uses no cookie: browsers
+drop secure cookies over plain HTTP, and a bearer token needs no defence against forged requests. A link with a token
+works only on loopback, because a link from elsewhere could sign the user in as somebody else.
+"""
 
 from __future__ import annotations
 

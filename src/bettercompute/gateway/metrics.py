@@ -16,8 +16,16 @@ class GatewayMetrics:
         self.registry = registry = registry or CollectorRegistry()
         self.sessions = Gauge(telemetry.METRIC_GATEWAY_SESSIONS, "Live sessions", registry=registry)
         self.tunnels = Gauge(telemetry.METRIC_GATEWAY_TUNNELS, "Open tunnels", registry=registry)
-        self.lease_left = Gauge(telemetry.METRIC_GATEWAY_LEASE_LEFT, "How long the lease is trusted. Below 5, renewals fail", registry=registry)
-        self.loop_lag = Gauge(telemetry.METRIC_GATEWAY_LOOP_LAG, "Lag of the main loop. Above 2, new streams are refused `overloaded`", registry=registry)
+        self.lease_left = Gauge(
+            telemetry.METRIC_GATEWAY_LEASE_LEFT,
+            "How long the lease is trusted. Below 5, renewals fail",
+            registry=registry,
+        )
+        self.loop_lag = Gauge(
+            telemetry.METRIC_GATEWAY_LOOP_LAG,
+            "Lag of the main loop. Above 2, new streams are refused `overloaded`",
+            registry=registry,
+        )
         self.hellos_pending = Gauge(
             telemetry.METRIC_GATEWAY_HELLOS_PENDING, "Hello transactions that run or wait", registry=registry
         )
@@ -36,7 +44,9 @@ class GatewayMetrics:
         )
         self.facts_written = Counter(telemetry.METRIC_GATEWAY_FACTS_WRITTEN, "Facts written", registry=registry)
         self.facts_failed = Counter(telemetry.METRIC_GATEWAY_FACTS_FAILED, "Frames not written", registry=registry)
-        self.facts_poisoned = Counter(telemetry.METRIC_GATEWAY_FACTS_POISONED, "Frames that cannot be stored; see the log", registry=registry)
+        self.facts_poisoned = Counter(
+            telemetry.METRIC_GATEWAY_FACTS_POISONED, "Frames that cannot be stored; see the log", registry=registry
+        )
         self.facts_late = Counter(
             telemetry.METRIC_GATEWAY_FACTS_LATE, "Ends of commands that had ended, or are unknown", registry=registry
         )
@@ -48,5 +58,7 @@ class GatewayMetrics:
         self.dispatched = Counter(telemetry.METRIC_GATEWAY_COMMANDS_DISPATCHED, "Commands sent", registry=registry)
         self.busy = Counter(telemetry.METRIC_GATEWAY_COMMANDS_BUSY, "Commands put back", registry=registry)
         self.zombies = Counter(
-            telemetry.METRIC_GATEWAY_ZOMBIES, "Sessions whose node reconnected before the old stream noticed", registry=registry
+            telemetry.METRIC_GATEWAY_ZOMBIES,
+            "Sessions whose node reconnected before the old stream noticed",
+            registry=registry,
         )

@@ -1,5 +1,4 @@
-"""The canonical encoding of an inventory section, from which its hash is computed (docs/inventory.md, "Why it works
-this way").
+"""The canonical encoding of an inventory section, from which its hash is computed (docs/inventory.md).
 
 Every list of every section is sorted, so that two collections of one machine give the same bytes whatever the kernel's
 order is. Then comes protobuf's deterministic serialization, and its SHA-256.
