@@ -98,6 +98,11 @@ def _explain(made: Mapping[str, Any], *, uses: int) -> None:
     if token.secret == join_token.NO_SECRET:
         expected = "account" if made.get("account") else "TPM"
         output.note(f"it has no secret: every machine whose {expected} is expected joins by the same string")
+        output.note(
+            f"it replaces any earlier {token.attestor} token for {made.get('account') or 'this TPM or this node'}"
+        )
+        if made.get("account") and uses == 1:
+            output.note("only one instance can join: for more, create it again with --uses N")
     elif uses > 1:
         output.note(
             "keep it secret: anyone who has it can join a machine until it is used up, expires, or is ended by "

@@ -24,6 +24,7 @@ from bettercompute.daemon.identity.join import JoinSettings, attestor_of, join
 from bettercompute.daemon.identity.join_attempt import Dial
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity, MachineChange
 from bettercompute.daemon.identity.tpm import Tpm
+from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
 from bettercompute.daemon.journal.files import companions
@@ -81,6 +82,8 @@ async def join_here(request: JoinRequest) -> Rejoined:
             )
             request = replace(request, rejoin=True)
         elif held is not None:
+            if isinstance(held.key, TpmKey):  # a new board or a cleared TPM has lost the identity
+                await asyncio.to_thread(held.key.check)
             return JoinedBefore(**asdict(rejoined(held)))
     try:
         with _locked(config.state_dir, make=True):
@@ -108,7 +111,7 @@ async def join_here(request: JoinRequest) -> Rejoined:
 def _held(request: JoinRequest) -> LoadedIdentity | None:
     """Return the identity on disk, if it comes from the token's control plane and fits the options."""
     try:
-        identity = IdentityStore(request.config.state_dir).load()
+        identity = IdentityStore(request.config.state_dir, tpm=Tpm(request.config.tpm_device)).load()
     except NewerIdentity:
         raise
     except Refused:

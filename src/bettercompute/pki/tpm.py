@@ -42,6 +42,7 @@ _GENERATED_BY_TPM = 0xFF544347  # TPM_GENERATED_VALUE: a restricted key signs it
 _ATTEST_CERTIFY = 0x8017  # TPM_ST_ATTEST_CERTIFY
 _CLOCK_AND_FIRMWARE_BYTES = 17 + 8  # TPMS_CLOCK_INFO and the firmware's version
 _AES_BLOCK_BYTES = 16
+_ROOTS = "`roots` under [tpm] of the control plane, and restart it"
 
 
 class Algorithm(IntEnum):
@@ -190,7 +191,7 @@ def verify_endorsement(
 ) -> rsa.RSAPublicKey:
     """Return the endorsement key that one of the listed manufacturers certifies. Refuse any other with ATTESTATION."""
     if not roots:
-        raise refuse_tpm("no manufacturer is trusted here: name their certificates in `roots` under [tpm]")
+        raise refuse_tpm(f"no manufacturer is trusted here: add their certificates to {_ROOTS}")
     if not 1 <= len(chain_der) <= certificates.CHAIN_LENGTH_MAX:
         raise refuse_tpm(
             f"the machine shows {len(chain_der)} endorsement certificates, and 1 to {certificates.CHAIN_LENGTH_MAX} "
@@ -199,16 +200,22 @@ def verify_endorsement(
     try:
         leaf, *intermediates = map(certificates.load_certificate, chain_der)
         issuer = leaf.issuer.rfc4514_string()[:200]
+        begin, end = leaf.not_valid_before_utc, leaf.not_valid_after_utc
     except Refused as refusal:
         raise refuse_tpm(f"its endorsement certificate cannot be read: {refusal.message}") from None
     except UNREADABLE:
-        raise refuse_tpm("the issuer of its endorsement certificate cannot be read") from None
+        raise refuse_tpm("the issuer or dates of its endorsement certificate cannot be read") from None
+    now = datetime.fromtimestamp(now_ms / 1000, UTC)
+    if not begin <= now <= end:
+        raise refuse_tpm(
+            f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: join by a token with a secret"
+        )
     anything = verification.ExtensionPolicy.permit_all()
     authority = anything.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
     builder = (
         verification.PolicyBuilder()
         .store(verification.Store(list(roots)))
-        .time(datetime.fromtimestamp(now_ms / 1000, UTC).replace(tzinfo=None))
+        .time(now.replace(tzinfo=None))
         .extension_policies(ca_policy=authority, ee_policy=anything)
     )
     try:
@@ -217,7 +224,7 @@ def verify_endorsement(
     except (verification.VerificationError, *UNREADABLE):
         raise refuse_tpm(
             f"its endorsement certificate does not lead to a listed manufacturer (issued by {issuer!a}): "
-            "if you trust that one, add its certificate to `roots` under [tpm]"
+            f"if you trust that one, add its certificate to {_ROOTS}"
         ) from None
     if not isinstance(key, rsa.RSAPublicKey) or key.key_size != ENDORSEMENT_KEY_BITS:
         raise refuse_tpm(f"its endorsement key is not an RSA key of {ENDORSEMENT_KEY_BITS} bits")

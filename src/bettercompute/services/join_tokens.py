@@ -81,6 +81,9 @@ async def create(
     async with context.database.transaction() as transaction:
         if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=found_by, replaced_by=created_by)
+        if attestor == "tpm" and node_id is not None:
+            # Every machine has the join string, so one whose digest was named by mistake would take the node's place.
+            await tokens.revoke_tpms(transaction, node_id=node_id, revoked_by=created_by)
         await tokens.create(
             transaction,
             tokens.NewToken(

@@ -220,6 +220,11 @@ async def replace_expected(transaction: Transaction, *, secret_sha256: bytes, re
     await transaction.execute("tokens.replace", secret_sha256=secret_sha256, replaced_by=replaced_by)
 
 
+async def revoke_tpms(transaction: Transaction, *, node_id: str, revoked_by: str) -> None:
+    """Revoke the unused tokens that expect a TPM for this node."""
+    await transaction.execute("tokens.revoke_tpms", node_id=node_id, revoked_by=revoked_by)
+
+
 async def revoke(queries: Queries, *, token_id: str, revoked_by: str) -> bool:
     """Revoke a token. False: no unused and unrevoked token has this id."""
     return await queries.fetch_one("tokens.revoke", token_id=token_id, revoked_by=revoked_by) is not None

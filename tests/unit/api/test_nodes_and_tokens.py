@@ -185,6 +185,9 @@ async def test_tokens_for_tpms_have_one_text(clients: Clients) -> None:
         ("n2", "unused"),
         ("n1", "revoked"),
     ]
+    await make(node_id="n2", ek_sha256="12" * 32)  # an operator corrects a digest
+    listed = (await clients["operator"].get("/v1/tokens")).json()["items"]
+    assert [item["state"] for item in listed] == ["unused", "unused", "revoked", "revoked"]
     for body, says in (
         ({"node_id": "n1"}, "`bcd tpm show` prints it"),
         ({"ek_sha256": digest}, "is for one node: say node_id"),

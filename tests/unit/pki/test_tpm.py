@@ -79,6 +79,8 @@ def test_an_endorsement_certificate_leads_to_a_listed_manufacturer():
     good, bad = swtpm.endorse(maker, key), swtpm.endorse(stranger, key)
     roots = [maker.certificate]
     assert tpm.verify_endorsement([good], roots=roots, now_ms=NOW_MS) == key
+    with pytest.raises(Refused, match="valid only from 2020-01-01 to 2090-01-01"):
+        tpm.verify_endorsement([good], roots=roots, now_ms=3 * NOW_MS)
     for chain, why in (
         ([bad], r"does not lead to a listed manufacturer \(issued by 'O=Strangers'\)"),
         ([bad, stranger.certificate.public_bytes(Encoding.DER)], "does not lead to a listed manufacturer"),

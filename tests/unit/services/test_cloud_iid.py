@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from bettercompute.daemon.identity.store import IdentityStore
+from bettercompute.daemon.identity.store import Machine as MachineIds
 from bettercompute.errors import Refused
 from bettercompute.pki import cloud_documents, join_token
 from bettercompute.pki.cloud_documents import Cloud, Document, audience
@@ -67,6 +68,22 @@ async def test_an_instance_joins_once(plane, machine, tmp_path):
     await plane.database.query("DELETE FROM replay_cache")
     await refused(plane, asking(plane, machine), Reason.ATTESTATION, "an instance joins once")
     assert await site.good(joined)
+
+
+async def test_a_key_that_a_failed_join_left_in_an_image_is_not_used(plane, machine, tmp_path, monkeypatch):
+    site, store, requests = Site(plane), IdentityStore(tmp_path / "state"), []
+
+    async def no_document(_url, *, csr_der):
+        requests.append(csr_der)
+        raise cloud_documents.refuse_instance("no document")
+
+    monkeypatch.setattr("bettercompute.daemon.identity.cloud_metadata.fetch_document", no_document)
+    text = site.token(join_token.NO_SECRET, "cloud-iid")
+    for uuid in ("builder", "builder", "copy"):
+        with pytest.raises(Refused, match="no document"):
+            await site.join(store, text, metadata_url="http://127.0.0.1:0", machine=MachineIds(dmi_uuid=uuid))
+    await site.server.close()
+    assert requests[0] == requests[1] != requests[2]
 
 
 async def test_of_requests_at_once_one_wins_and_may_ask_again(plane, machine):

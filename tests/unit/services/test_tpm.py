@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity.store import IdentityStore, RequestPurpose
 from bettercompute.daemon.identity.store import Machine as MachineIds
 from bettercompute.daemon.identity.tpm_key import attestation_of
+from bettercompute.daemon.maintenance import JoinRequest, join_here
 from bettercompute.daemon.renewal.rejoin import rejoin
 from bettercompute.daemon.renewal.renewal import CertificateRenewal, RenewalParts
 from bettercompute.errors import Refused
@@ -78,6 +80,16 @@ async def test_a_machine_joins_by_its_tpm_renews_and_comes_back(site: Site, tmp_
         joined = await site.join(store, text)
         assert (joined.record.node_id, joined.in_tpm) == ("n1", True)
         assert joined.node.attestation_key_sha256 is not None
+
+        def at_boot(tpm) -> JoinRequest:
+            config = DaemonConfig(state_dir=store.state_dir, tpm_device=tpm.device)
+            return JoinRequest(
+                config=config, token=text, role="node", node_id="", rejoin=False, environment={}, world=site.plane.world
+            )
+
+        assert (await join_here(at_boot(machine))).node_id == "n1"
+        with pytest.raises(Refused, match="this one was cleared; run `bcd rejoin`"):
+            await join_here(at_boot(other))
 
         renewal = CertificateRenewal(
             RenewalParts(

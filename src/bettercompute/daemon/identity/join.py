@@ -88,6 +88,9 @@ async def join(
     attestor = _checked_attestor(settings, token)
     held = await asyncio.to_thread(_held, store, rejoin=settings.rejoin)
     label = join_token.secret_sha256(token.secret)
+    if token.secret == join_token.NO_SECRET:
+        # A join that fails while an image is built leaves its key in the image. No copy may use that key.
+        label += settings.machine.dmi_uuid or settings.machine.machine_id or ""
     request = await asyncio.to_thread(store.pending, RequestPurpose.JOIN, label=label, in_tpm=attestor == evidence.TPM)
     shown = await _evidence(settings, token, request, tpm=store.tpm, clock=world.clock)
     route = Route(

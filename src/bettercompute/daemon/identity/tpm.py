@@ -371,7 +371,7 @@ def _meaning(result: int) -> str:
     if result & 0xFF in {0x8E, 0xA2}:  # TPM_RC_AUTH_FAIL, TPM_RC_BAD_AUTH
         return ": a hierarchy has a password; bcd needs the owner and endorsement hierarchies without one"
     if result & 0xFF == 0xDF:  # TPM_RC_INTEGRITY of a parameter
-        return ": the key was made by another TPM, or this one was cleared"
+        return ": the key was made by another TPM, or this one was cleared; run `bcd rejoin` with a new token"
     return ""
 
 

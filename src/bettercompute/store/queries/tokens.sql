@@ -68,6 +68,11 @@ UPDATE join_tokens
        revoked_by = CASE WHEN used_at IS NULL THEN coalesce(revoked_by, :replaced_by) ELSE revoked_by END
  WHERE secret_sha256 = :secret_sha256;
 
+-- name: tokens.revoke_tpms
+-- other: requested by an operator, who expects another TPM for the node
+UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
+ WHERE attestor = 'tpm' AND node_id = :node_id AND revoked_at IS NULL AND used_at IS NULL;
+
 -- name: tokens.get
 -- other: read
 SELECT token_id, site, role, tenant_controlled, node_id, allowed_kinds, to_ms(expires_at) AS expires_at_ms,
