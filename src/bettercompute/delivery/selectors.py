@@ -43,13 +43,17 @@ class NodeField:
     """All possible values, if there are only a few."""
     check: Callable[[str], str] = str
     """Normalizes a value. Raises `Refused` for a value that no node can have."""
+    is_lower_case: bool = False
+    """Every stored value is in lower case, so a selector may write it in any case."""
 
 
 # To add a field, see docs/extending.md, "A filter".
 NODE_FIELDS: Final[Mapping[str, NodeField]] = {
-    "site": NodeField(sql="n.site", check=lambda text: check_site(text.lower())),
-    "role": NodeField(sql="n.role", check=lambda text: check_role(text.lower())),
-    "state": NodeField(sql="n.state", values=("joined", "connected", "disconnected", "unreachable")),
+    "site": NodeField(sql="n.site", check=lambda text: check_site(text.lower()), is_lower_case=True),
+    "role": NodeField(sql="n.role", check=lambda text: check_role(text.lower()), is_lower_case=True),
+    "state": NodeField(
+        sql="n.state", values=("joined", "connected", "disconnected", "unreachable"), is_lower_case=True
+    ),
 }
 
 
@@ -136,16 +140,16 @@ class _Parser:
             return Requirement(key=self._key(), values=None, negated=True)
         key = self._key()
         if self._take("!="):
-            return Requirement(key=key, values=(self._value(),), negated=True)
+            return Requirement(key=key, values=(self._value(key),), negated=True)
         if self._take("==") or self._take("="):
-            return Requirement(key=key, values=(self._value(),))
+            return Requirement(key=key, values=(self._value(key),))
         listed = _LIST.match(self._text, self._at)
         if listed is None:
             return Requirement(key=key, values=None)
         self._at = listed.end()
-        values = {self._value()}
+        values = {self._value(key)}
         while self._take(","):
-            values.add(self._value())
+            values.add(self._value(key))
         if not self._take(")"):
             raise self._refuse("a comma or ) is expected")
         return Requirement(key=key, values=tuple(sorted(values)), negated=listed[1] == "notin")
@@ -159,7 +163,7 @@ class _Parser:
         self._skip()
         return found[0]
 
-    def _value(self) -> str:
+    def _value(self, key: str) -> str:
         self._skip()
         found = _VALUE.match(self._text, self._at)
         assert found is not None, "it matches nothing, too"
@@ -167,7 +171,7 @@ class _Parser:
             raise self._refuse(f"a value has at most {VALUE_CHARACTERS_MAX} characters")
         self._at = found.end()
         self._skip()
-        return found[0]
+        return found[0].lower() if key in NODE_FIELDS and NODE_FIELDS[key].is_lower_case else found[0]
 
     def _take(self, token: str) -> bool:
         if not self._text.startswith(token, self._at):

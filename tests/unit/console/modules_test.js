@@ -23,6 +23,10 @@ Deno.test("other words are looked for in names, addresses and labels", () => {
   equal(["N3", "10.0.3", "h100 fra", "h10,site=ams1"].map(found), [["n3"], ["n4"], ["n2"], ["n1"]]);
 });
 
+Deno.test("spaces join requirements and words as commas do", () => {
+  equal(["rack=7 site=ams1", "fra gpu=H100", "ams !gpu"].map(found), [["n1"], ["n2"], ["n4"]]);
+});
+
 Deno.test("a duration is read as people write it, and as it is written for the command line", () => {
   equal(["", " 10 MIN ", "1h30m", "1.5d"].map(duration_ms), [undefined, 600_000, 5_400_000, 129_600_000]);
   for (const text of ["10", "-1s", "soon", "1h x"]) throws(() => duration_ms(text), /is no duration/);

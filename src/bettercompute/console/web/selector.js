@@ -16,17 +16,30 @@ const FIELDS = ["site", "state", "role"];
 export function parse(text) {
   /** @type {Requirement[]} */ const requirements = [];
   /** @type {string[]} */ const words = [];
+  /** @param {string} part @returns {boolean} whether it was a requirement */
+  const take = (part) => {
+    const found = requirement(part);
+    if (found) requirements.push(found);
+    return found !== null;
+  };
   // A comma within parentheses separates values.
   for (const part of text.split(/,(?![^(]*\))/).map((one) => one.trim()).filter(Boolean)) {
-    const absent = ABSENT.exec(part), compared = COMPARED.exec(part), listed = LISTED.exec(part);
-    if (absent) requirements.push({ key: absent[1], values: null, negated: true });
-    else if (compared) requirements.push({ key: compared[1], values: [compared[3]], negated: compared[2] === "!=" });
-    else if (listed) {
-      const values = listed[3].split(",").map((one) => one.trim());
-      requirements.push({ key: listed[1], values, negated: listed[2] === "notin" });
-    } else words.push(...part.toLowerCase().split(/\s+/));
+    if (take(part)) continue;
+    // In a search box, people also join terms by spaces.
+    for (const word of part.split(/\s+/)) if (!take(word)) words.push(word.toLowerCase());
   }
   return { requirements, words };
+}
+
+/** @param {string} text @returns {Requirement | null} */
+function requirement(text) {
+  const absent = ABSENT.exec(text), compared = COMPARED.exec(text) ?? LISTED.exec(text);
+  if (absent) return { key: absent[1], values: null, negated: true };
+  if (!compared) return null;
+  const [, key, operator, written] = compared;
+  // A node's own values are stored in lower case. Labels keep their case.
+  const values = (FIELDS.includes(key) ? written.toLowerCase() : written).split(",").map((one) => one.trim());
+  return { key, values, negated: operator === "!=" || operator === "notin" };
 }
 
 /** @param {FleetNode} node @param {string} key @returns {string | undefined} */
