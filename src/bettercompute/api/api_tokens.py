@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field, StringConstraints
+from pydantic import AfterValidator, BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
@@ -22,10 +23,17 @@ NAME = r"^[A-Za-z0-9][A-Za-z0-9._@-]{0,62}$"
 router = APIRouter(prefix="/v1/api-tokens", tags=["api-tokens"])
 
 
+def _check_name(text: str) -> str:
+    name = text.strip()
+    if re.fullmatch(NAME, name) is None:
+        raise ValueError("write 1 to 63 letters, digits and any of . _ @ - that begin with a letter or digit")
+    return name
+
+
 class ApiTokenRequest(Body):
     """A token for a person or a program."""
 
-    name: Annotated[str, StringConstraints(pattern=NAME, strip_whitespace=True)]
+    name: Annotated[str, AfterValidator(_check_name), Field(json_schema_extra={"pattern": NAME})]
     role: Annotated[Literal["viewer", "operator", "admin"], AnyCase] = "viewer"
     ttl_ms: Annotated[int | None, Field(ge=60_000, le=TTL_MS_MAX)] = None
     """None: until it is revoked."""

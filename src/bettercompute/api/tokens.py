@@ -64,6 +64,7 @@ class NewTokenShape(TokenShape):
     """A token with its join string, which is shown only once."""
 
     token: str
+    gateway_urls: list[str]
 
 
 @router.post("", status_code=201)
@@ -87,7 +88,9 @@ async def create(
         labels=request.labels,
         created_by=caller.name,
     )
-    return NewTokenShape(**token_shape(made).model_dump(), token=text)
+    return NewTokenShape(
+        **token_shape(made).model_dump(), token=text, gateway_urls=list(context.join_endpoint.gateway_urls)
+    )
 
 
 @router.get("")

@@ -39,7 +39,10 @@ def test_from_nothing_to_a_run_that_needs_approval(page, tmp_path, with_axe):
                 assert_accessible(page)
         add_node(page, tmp_path)
         refuse_run(page, stack, tmp_path)
+        page.set_viewport_size({"width": 380, "height": 700})
         show(page, "health")
+        for needed in (page.get_by_role("status"), link(page, "Settings"), button(page, "Drain…")):
+            expect(needed).to_be_in_viewport()
         button(page, "Drain…").click()
         expect(page.get_by_text("No other gateway")).to_be_visible()
         submit(page, "Drain")
@@ -50,7 +53,12 @@ def test_from_nothing_to_a_run_that_needs_approval(page, tmp_path, with_axe):
 def add_node(page, folder):
     button(page, "Add a node").click()
     page.get_by_label("Name").fill("rack7-3")
+    page.get_by_label("Labels").fill("rack")
     button(page, "Make a join token").click()
+    expect(page.get_by_role("main").get_by_role("alert")).to_contain_text("is no label")
+    page.get_by_label("Labels").fill("rack=7")
+    button(page, "Make a join token").click()
+    expect(page.get_by_text("No other machine can reach that address")).to_be_visible()
     progress = page.get_by_role("heading", level=2)
     expect(progress).to_contain_text("waiting")
     [token] = re.findall(r"printf %s (\S+) \| bcd join", page.get_by_role("main").inner_text())

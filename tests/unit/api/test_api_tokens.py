@@ -87,7 +87,7 @@ async def test_a_token_has_the_login_of_its_role_or_the_one_it_is_given(
 @pytest.mark.parametrize(
     ("body", "says"),
     [
-        ({"name": "has space"}, "name"),
+        ({"name": "has space"}, "name is 'has space': write 1 to 63 letters"),
         ({"name": "x", "role": "root"}, "role"),
         ({"name": "x", "labels": {"site": "a"}}, "site"),
         ({"name": "x", "labels": {"rack": "no space"}}, "no value"),

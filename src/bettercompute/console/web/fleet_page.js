@@ -69,7 +69,7 @@ export function fleetPage() {
 function headline(text, found, away) {
   const total = number(found.length), connected = found.filter((node) => node.state === "connected").length;
   if (!fleet.nodes.size) return "No node has joined yet";
-  if (!found.length) return "No node is found by this";
+  if (!found.length) return "No node matches";
   if (away.length) {
     return [
       h("b", null, number(away.length)),

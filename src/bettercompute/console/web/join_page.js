@@ -1,19 +1,21 @@
 // @ts-check
 /** Add a node: make a join token, show the line to paste, and wait for the machine. */
-import { ask, read } from "./api.js";
+import { ask, read, reread } from "./api.js";
 import { copyable } from "./copy.js";
-import { attempt, field, fields } from "./dialog.js";
+import { field, fields } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { draw, refusal } from "./frame.js";
 import { labels } from "./inputs.js";
-import { nodeLink, quiet, time, top } from "./lists.js";
+import { nodeLink, quiet, time, top, withCode } from "./lists.js";
 import { counted } from "./words.js";
+
+const LOOPBACK = /\/\/(localhost|127\.[\d.]+|\[::1\])([:/]|$)/;
 
 const values = { name: "", site: "", labels: "", uses: "1" };
 /** The token with its secret, which the API shows once. @type {any} */
 let made = null;
-let isBusy = false;
+let isBusy = false, error = "";
 
 export function joinPage() {
   const why = refusal({ needs: "operator" });
@@ -24,8 +26,8 @@ export function joinPage() {
 async function onsubmit(event) {
   event.preventDefault();
   if (isBusy) return;
-  isBusy = true;
-  await attempt(async () => {
+  [isBusy, error] = [true, ""];
+  try {
     const body = {
       node_id: values.name.trim() || null,
       site: values.site.trim() || null,
@@ -33,8 +35,11 @@ async function onsubmit(event) {
       uses: Number(values.uses),
     };
     made = await ask("/v1/tokens", { method: "POST", body });
-  });
+  } catch (failure) {
+    error = /** @type {Error} */ (failure).message;
+  }
   isBusy = false;
+  reread();
 }
 
 const form = () =>
@@ -48,7 +53,8 @@ const form = () =>
       field("Labels", values, "labels", { placeholder: "rack=7, gpu=h100" }),
       field("Machines", values, "uses", { type: "number", min: 1, required: true }),
     ),
-    h("p", null, h("button", { class: "main" }, "Make a join token")),
+    error && h("p", { role: "alert" }, error),
+    h("p", { key: "button" }, h("button", { class: "main" }, "Make a join token")),
   );
 
 function waiting() {
@@ -64,10 +70,23 @@ function waiting() {
     // `printf` is part of the shell, so the token is in no process's arguments.
     copyable(`bcd install-unit && printf %s ${made.token} | bcd join && systemctl enable --now bcd`),
     quiet(`The token is a secret, good for ${counted(made.uses, "machine")} until `, time(made.expires_at), "."),
+    dialling(made.gateway_urls),
     h("h2", { "aria-live": "polite" }, progress(tokens.find(({ token_id }) => token_id === made.token_id) ?? made)),
     h("p", null, h("button", { onclick }, "Add another")),
   );
 }
+
+/** @param {string[]} urls */
+const dialling = (urls) =>
+  quiet(
+    `The machine will dial ${urls.join(" or ")}. `,
+    urls.every((url) => LOOPBACK.test(url)) && [
+      h("span", { class: "alarm" }, "No other machine can reach that address. "),
+      withCode(
+        "For others, run `better-compute serve` with a name that they can dial: `better-compute pki issue-gateway --san NAME`.",
+      ),
+    ],
+  );
 
 /** @param {any} token */
 function progress({ state, uses, uses_left, used_node_id: id }) {

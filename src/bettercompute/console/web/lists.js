@@ -103,7 +103,9 @@ export const table = (items, key, columns) =>
         h(
           "tr",
           { key: item[key] },
-          Object.entries(columns).map(([name, cell]) => h("td", { class: !name && "end" }, cell(item))),
+          Object.entries(columns).map(([name, cell]) =>
+            h("td", { class: !name && "end", "data-column": name }, cell(item))
+          ),
         )
       ),
     ),
@@ -134,14 +136,16 @@ export function pages(path, empty, view, { whole = false, held = false } = {}) {
   return [items.length ? view(items) : quiet(next ? "Nothing on this page." : empty), pageLinks(next)];
 }
 
+const toTop = () => document.querySelector("main")?.scrollTo(0, 0);
+
 /** @param {string | number | null | false} next */
 export const pageLinks = (next) =>
   (asked("after") || next) &&
   h(
     "p",
     { class: "pages" },
-    asked("after") && h("a", { class: "button", href: address({ after: "" }) }, "First page"),
-    next && h("a", { class: "button", href: address({ after: next }) }, "Next page"),
+    asked("after") && h("a", { class: "button", href: address({ after: "" }), onclick: toTop }, "First page"),
+    next && h("a", { class: "button", href: address({ after: next }), onclick: toTop }, "Next page"),
   );
 
 /** @type {Set<string>} */

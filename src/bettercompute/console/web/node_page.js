@@ -111,7 +111,7 @@ function overview({ host, session, load, inventory, site, role, labels }) {
       processor: cpu && joined(cpu.sockets?.[0]?.model_name, counted(cpu.online ?? 0, "CPU")),
       memory: memory && size(Number(memory.total_bytes ?? 0)),
       GPUs: gpus.length && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`,
-      load: load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} free`,
+      load: load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} of memory free`,
     }),
   );
 }

@@ -19,6 +19,8 @@ const CONFIRMED_ABOVE = 100;
 const FIELDS_SHOWN_MAX = 4;
 // As on the command line: a script should not surprise a node that comes back hours later.
 const SCRIPT_WAITS_MS = 10_000;
+/** @type {Record<string, string>} */
+const LABELS = { max_concurrency: "At once", max_failures: "Failures allowed" };
 
 /** @param {string[]} ids @param {{kind?: string, payload?: Values}} [preset] */
 export const runDialog = (ids, { kind = "inventory.refresh", payload = {} } = {}) =>
@@ -36,11 +38,17 @@ export const runDialog = (ids, { kind = "inventory.refresh", payload = {} } = {}
         h("button", { type: "button", class: "aside", onclick: () => form.copyCommand() }, "Copy as command"),
       isReady: () => form.isReady,
       submit: async () => {
-        const { rollout_id } = await ask("/v1/rollouts", { method: "POST", body: form.body(), key });
+        const { rollout_id } = await ask("/v1/rollouts", { method: "POST", body: form.body(), key }).catch(relabel);
         go(`/console/runs/${rollout_id}`);
       },
     });
   });
+
+/** The API begins a refusal with its own name of the field. Use the form's. @param {Error} failure */
+function relabel(failure) {
+  failure.message = failure.message.replace(/^max_\w+/, (name) => LABELS[name] ?? name);
+  throw failure;
+}
 
 class RunForm {
   /** What was typed for each kind. @type {Record<string, Values>} */
@@ -121,8 +129,8 @@ class RunForm {
       choice("What", values, "what", this.#options()),
       h("div", { key: values.what, class: "part" }, this.#work()),
       ids.length > 1 && fields(
-        field("At once", values, "max_concurrency", { required: true, placeholder: "5 or 10%" }),
-        field("Failures allowed", values, "max_failures", { placeholder: "0" }),
+        field(LABELS.max_concurrency, values, "max_concurrency", { required: true, placeholder: "5 or 10%" }),
+        field(LABELS.max_failures, values, "max_failures", { placeholder: "0" }),
         field("Canaries first", values, "canary", { placeholder: "1, 5% or ring=0" }),
         field("Then wait", values, "soak", { placeholder: "e.g. 10m" }),
       ),
@@ -161,13 +169,16 @@ class RunForm {
     const controls = fields(others.map(({ name, type, takes, choices }) => {
       if (type === "boolean") return checkbox(name, typed, name);
       if (choices.length) return choice(name, typed, name, ["", ...choices]);
-      return field(name, typed, name, { title: takes, placeholder: { list: "a, b", json: "JSON" }[type] });
+      return field(name, typed, name, {
+        title: takes,
+        placeholder: { list: "a list, with commas", json: "JSON" }[type],
+      });
     }));
     if (!hasScript && others.length <= FIELDS_SHOWN_MAX) return controls;
     // A preset must not hide in a closed fold.
     const mounted = (/** @type {HTMLDetailsElement} */ fold) => fold.open = others.some(({ name }) => typed[name]);
     return [
-      hasScript && field("Script", typed, "script", { rows: 5, placeholder: "uptime" }),
+      hasScript && field("Script", typed, "script", { rows: 5, required: !typed.argv, placeholder: "uptime" }),
       h("details", { mounted }, h("summary", null, "Options"), controls),
     ];
   }

@@ -113,7 +113,10 @@ const pace = ({ max_concurrency, max_failures, canaries, soak_ms }) =>
   [
     `${number(max_concurrency)} at once`,
     max_failures ? `halts after more than ${counted(max_failures, "failure")}` : "halts at the first failure",
-    canaries && `first ${number(canaries)}${soak_ms ? `, then wait ${lasting(soak_ms)}` : ""}`,
+    canaries &&
+    `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${
+      soak_ms ? `, then wait ${lasting(soak_ms)}` : ""
+    }`,
   ].filter(Boolean).join(" · ");
 
 /** @param {any} rollout @param {RunNode[]} nodes */

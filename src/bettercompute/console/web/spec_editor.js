@@ -13,8 +13,11 @@ const OPERATOR = { needs: "operator" };
 /** By node. A draft outlives a look at other views. @type {Map<string, Draft>} */
 const drafts = new Map();
 
-/** @param {any} spec */
-const written = (spec) => JSON.stringify(spec, null, 2);
+/** `access` goes last: its long keys would push the operator's sections out of sight. @param {any} spec */
+function written(spec) {
+  const { access, ...others } = spec ?? {};
+  return JSON.stringify({ ...others, access }, null, 2);
+}
 
 /** @param {string} id */
 export function specEditor(id) {
