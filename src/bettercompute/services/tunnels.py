@@ -504,7 +504,7 @@ def _refusal_of(order: EndOrder, tunnel: _Tunnel) -> Refused:
         case _:
             return refuse_tunnel(
                 order.reason,
-                f"{order.by} ended the tunnel by `better-compute tunnels end`: ask them before the next one",
+                f"{order.by} ended the tunnel: ask them before you open another",
             )
 
 
