@@ -16,7 +16,7 @@ from bettercompute.api.fields import Body, Id, JsonObject, NodeId, Text
 from bettercompute.api.id_prefixes import RolloutId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.schemas import rfc3339
-from bettercompute.api.spec_json import read_spec
+from bettercompute.api.spec_json import read_parts
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -28,6 +28,7 @@ from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.rollouts import RolloutRequest
+from bettercompute.services.specs import with_sections
 from bettercompute.store import approvers, channels, rollouts
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
@@ -43,7 +44,7 @@ class NewRollout(Body):
     kind: Text | None = None
     payload: JsonObject = Field(default_factory=dict)
     sections: JsonObject | None = None
-    """Sections of the spec by name, in place of `kind`. A node's other sections are kept."""
+    """Sections of the spec by name, or units such as `host.telemetry`, in place of `kind`. The rest is kept."""
     version: Id | None = None
     """A version of `/v1/releases`, in place of `kind`. Each node gets the release for its platform."""
     nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
@@ -169,6 +170,7 @@ async def begin(
             kind=request.kind or "",
             payload=request.payload,
             spec=None if request.sections is None else _sections(request.sections),
+            parts=tuple(request.sections or ()),
             version=request.version or "",
             targets=Targets(node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *wanted)),
             asked_by=caller.name,
@@ -196,7 +198,7 @@ def _sections(given: dict[str, Any]) -> messages.NodeSpec:
             Reason.BAD_REQUEST,
             f"spec: {removed[0]} is null: a rollout sets sections; `better-compute spec set` takes one out of a node",
         )
-    return read_spec(given)
+    return with_sections(messages.NodeSpec(), read_parts(given))
 
 
 @router.get("")

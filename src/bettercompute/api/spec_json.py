@@ -16,6 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from bettercompute.api.schemas import message_json
 from bettercompute.api.validation_errors import SENTENCES_MAX
 from bettercompute.delivery.spec_generations import SECTIONS
+from bettercompute.delivery.spec_parts import PARTS, UNITS
 from bettercompute.delivery.spec_values import faults
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -36,6 +37,20 @@ def read_spec(value: Mapping[str, Any]) -> messages.NodeSpec:
         if section is not None:
             spec.MergeFrom(read_section(name, section))
     return spec
+
+
+def read_parts(given: Mapping[str, Any]) -> dict[str, messages.NodeSpec | None]:
+    """Return a spec for each named section or unit, and None for one that is to be removed. Raises `Refused`."""
+    parts: dict[str, messages.NodeSpec | None] = {}
+    for name, value in given.items():
+        section, dot, unit = name.partition(".")
+        require_known(section)
+        if name not in PARTS:
+            raise _invalid_spec(
+                f"{shown(name)} cannot be set alone: set all of {section}, or one of {', '.join(UNITS)}"
+            )
+        parts[name] = None if value is None else read_section(section, {unit: value} if dot else value)
+    return parts
 
 
 def require_known(name: str) -> None:

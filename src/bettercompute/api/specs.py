@@ -18,7 +18,7 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Body, JsonObject, NodeId, Text
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
-from bettercompute.api.spec_json import read_section, read_spec, require_known, spec_json
+from bettercompute.api.spec_json import read_parts, read_spec, spec_json
 from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
@@ -196,10 +196,8 @@ async def change_spec(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> SetAnswer:
-    """Set the named sections of a node's spec. The others stay as they are."""
-    for name in request.sections:
-        require_known(name)
-    read = {name: None if value is None else read_section(name, value) for name, value in request.sections.items()}
+    """Set the named sections of a node's spec, or units such as `host.telemetry`. The others stay as they are."""
+    read = read_parts(request.sections)
     return await _set(context, node_id, request, edit=lambda held: with_sections(held, read), caller=caller)
 
 

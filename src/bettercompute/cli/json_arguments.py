@@ -10,8 +10,8 @@ from bettercompute.cli import output
 from bettercompute.text import files
 
 
-def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False) -> Any:
-    """Parse a JSON object, or None if `null` allows it. Otherwise exit with an error that mentions `name`."""
+def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False, array: bool = False) -> Any:
+    """Parse a JSON object, or `null` or an `array` where allowed. Otherwise exit with an error about `name`."""
     try:
         value = files.parse_json(_content(text, limit_bytes=limit_bytes))
     except OSError as error:
@@ -19,7 +19,7 @@ def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False) -
     except ValueError as error:
         where = f"{text[1:]}: " if text.startswith("@") else ""
         output.fail(f"{name}: {where}{error}: write a JSON object, or @FILE{_named_file(text)}", code=output.EXIT_USAGE)
-    if not isinstance(value, dict) and not (null and value is None):
+    if not isinstance(value, dict | list if array else dict) and not (null and value is None):
         output.fail(f"{name}: a JSON object is needed, this is {_kind(value)}", code=output.EXIT_USAGE)
     return value
 

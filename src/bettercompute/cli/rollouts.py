@@ -155,7 +155,8 @@ def cancel(rollout: Rollout, api: Api = None, json: Json = False) -> None:
 def spec(
     value: Annotated[str, typer.Argument(metavar="SPEC", help="JSON, @FILE, or - for standard input.")],
     section: Annotated[
-        str | None, typer.Option(help="SPEC is this section. Default: an object with sections by name.")
+        str | None,
+        typer.Option(help="SPEC is this section, or a unit such as host.telemetry. Default: sections by name."),
     ] = None,
     node: options.Node = None,
     selector: options.Selector = None,
@@ -172,7 +173,7 @@ def spec(
     json: Json = False,
 ) -> None:
     """Set sections of the spec on many nodes. Nodes that have them already are skipped; other sections stay."""
-    given = read_object(value, name="the spec", limit_bytes=SPEC_BYTES_MAX)
+    given = read_object(value, name="the spec", limit_bytes=SPEC_BYTES_MAX, array="." in (section or ""))
     wanted = RunOptions(
         node=node,
         selector=selector,

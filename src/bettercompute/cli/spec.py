@@ -45,7 +45,9 @@ def set_spec(
     spec: Annotated[
         str, typer.Argument(help="JSON, @FILE, or - for standard input. With --section: null takes it out.")
     ],
-    section: Annotated[str | None, typer.Option(help="Set this section alone; the others stay as they are.")] = None,
+    section: Annotated[
+        str | None, typer.Option(help="Set only this section, or a unit such as host.telemetry.")
+    ] = None,
     expect: Annotated[
         int | None, typer.Option(min=0, help="Refuse unless the node is at this generation. Default: as it is now.")
     ] = None,
@@ -58,7 +60,9 @@ def set_spec(
     json: Json = False,
 ) -> None:
     """Set the desired state of a node: the whole spec, or one section with --section."""
-    value = read_object(spec, name="the spec", limit_bytes=SPEC_BYTES_MAX, null=section is not None)
+    value = read_object(
+        spec, name="the spec", limit_bytes=SPEC_BYTES_MAX, null=section is not None, array="." in (section or "")
+    )
     wait_ms = None if wait is None else parse_duration_ms(wait, option="--wait")
     client = output.run(lambda: ApiClient.from_environment(api))
     before = output.run(lambda: client.get(_path(node_id)))

@@ -16,6 +16,7 @@ import structlog
 
 from bettercompute import telemetry
 from bettercompute.delivery.pending_reasons import WaitingFor
+from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
@@ -346,7 +347,7 @@ def _is_known(rollout: StoredRollout) -> bool:
     return (
         rollout.type in set(WorkflowType)
         and (not rollout.kind or rollout.kind in KINDS)
-        and all(name in messages.NodeSpec.DESCRIPTOR.fields_by_name for name in rollout.sections)
+        and all(name in PARTS for name in rollout.sections)
     )
 
 

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Final, TypeAlias
 
 from bettercompute.delivery.commands import IN_FLIGHT, CommandState
+from bettercompute.delivery.spec_parts import section_of
 from bettercompute.protocol import messages
 
 SENT_WITHIN_MS: Final = 60_000
@@ -124,7 +125,7 @@ def section_seen(report: messages.StatusReport, sections: Sequence[str], *, gene
     """Return a node's status for these sections, as of the generation published for it or a later one."""
     # By number: a daemon does not know the name of a section that it does not support.
     found = {state.field_number: state for state in report.sections if state.generation >= generation}
-    states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[name].number) for name in sections]
+    states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[section_of(name)].number) for name in sections]
     for state in states:
         if state is not None and state.convergence in _NOT_CONVERGING:
             unsupported = state.convergence == messages.SECTION_CONVERGENCE_UNSUPPORTED  # its reason is only a number

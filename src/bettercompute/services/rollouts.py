@@ -15,6 +15,7 @@ from typing import Any, Final
 from bettercompute import telemetry
 from bettercompute.delivery import selectors
 from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.delivery.spec_parts import section_of
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
@@ -63,6 +64,8 @@ class RolloutRequest:
     payload: Mapping[str, Any] = field(default_factory=dict)
     spec: messages.NodeSpec | None = None
     """Its sections replace those of each node."""
+    parts: tuple[str, ...] = ()
+    """The sections or units of `spec` to set. Empty: all sections that it has."""
     version: str = ""
     """The version of `bcd` to upgrade to."""
     targets: Targets
@@ -293,7 +296,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         kind=plan.kind,
         payload=request.payload,
         spec=None if request.spec is None else request.spec.SerializeToString(deterministic=True),
-        sections=() if request.spec is None else tuple(field.name for field, _ in request.spec.ListFields()),
+        sections=_parts(request),
         version=request.version,
         at_once=max(1, share_of(request.max_concurrency, total, name="max_concurrency")),
         failures_max=share_of(request.max_failures, total, name="max_failures"),
@@ -345,7 +348,9 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
             node_ids=[node.node_id for node in nodes],
             caller=_Leader(name=request.asked_by, login=request.login),
         )
-        unchanged = await _have_applied(context, transaction, request.spec, [node.node_id for node in nodes])
+        unchanged = await _have_applied(
+            context, transaction, request.spec, parts=_parts(request), node_ids=[node.node_id for node in nodes]
+        )
         return _Plan(
             type=WorkflowType.SPEC, kind="", nodes=nodes, timeout_ms=CONVERGE_MS, approved=False, unchanged=unchanged
         )
@@ -362,12 +367,18 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
     )
 
 
+def _parts(request: RolloutRequest) -> tuple[str, ...]:
+    if request.spec is None:
+        return ()
+    return request.parts or tuple(field.name for field, _ in request.spec.ListFields())
+
+
 async def _have_applied(
-    context: ServiceContext, queries: Queries, spec: messages.NodeSpec, node_ids: Sequence[str]
+    context: ServiceContext, queries: Queries, spec: messages.NodeSpec, *, parts: Sequence[str], node_ids: Sequence[str]
 ) -> frozenset[str]:
-    """Return the nodes that have the sections of `spec` and have reported them as applied."""
+    """Return the nodes that have these parts of `spec` and have reported them as applied."""
     wanted = await with_access_rules(queries, spec, signing=context.signing, issuer=context.trust_domain)
-    sections = [field.name for field, _ in wanted.ListFields()]
+    sections = [section_of(part) for part in parts]
     applied = set()
     for start in range(0, len(node_ids), SPECS_PAGE_ROWS):
         page = node_ids[start : start + SPECS_PAGE_ROWS]
@@ -376,7 +387,7 @@ async def _have_applied(
             seen = section_seen(
                 messages.StatusReport.FromString(node.report), sections, generation=node.since_generation
             )
-            if seen.converged and held == with_sections(held, dict.fromkeys(sections, wanted)):
+            if seen.converged and held == with_sections(held, dict.fromkeys(parts, wanted)):
                 applied.add(node.node_id)
     return frozenset(applied)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from bettercompute.delivery.access_section import with_ticket_keys
 from bettercompute.delivery.desired_state import next_generation
 from bettercompute.delivery.spec_generations import SpecContext, changed_sections, compose
+from bettercompute.delivery.spec_parts import replace_part
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
@@ -133,13 +134,11 @@ async def publish(
 
 
 def with_sections(held: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
-    """Return a spec with these sections replaced, each by the same section of its value. None removes a section."""
+    """Return a spec with these sections or units replaced, each by the same one of its value. None removes it."""
     spec = messages.NodeSpec()
     spec.CopyFrom(held)
-    for name, section in sections.items():
-        spec.ClearField(name)  # type: ignore[arg-type]  # the caller has checked that it is one of its fields
-        if section is not None:
-            getattr(spec, name).CopyFrom(getattr(section, name))
+    for name in sorted(sections):  # a section before its units
+        replace_part(spec, name, source=sections[name])
     return spec
 
 

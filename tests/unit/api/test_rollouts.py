@@ -195,3 +195,24 @@ async def test_a_section_goes_over_the_nodes(bettercompute, connected_nodes, dat
     assert first.exit_code == 0, first.output
     shown = await bettercompute("rollouts", "show", first.stdout.strip())
     assert shown.stdout.startswith("spec daemon by a-operator, running")
+
+
+async def test_a_unit_of_the_host_leaves_the_others(bettercompute, clients, connected_nodes, leading):
+    node, pages = "n1", [{"size_bytes": "2097152", "count": "4"}]
+    telemetry = {"otlp_endpoint": "https://collector.test"}
+
+    async def host():
+        return (await clients["viewer"].get(f"/v1/nodes/{node}/spec")).json()["spec"]["host"]
+
+    done = await bettercompute("spec", "set", node, "--section", "host.huge_pages", json.dumps(pages))
+    assert done.exit_code == 0, done.output
+    unit = ("--section", "host.telemetry")
+    done = await bettercompute("rollouts", "spec", *unit, json.dumps(telemetry), "--node", node, "--detach")
+    assert done.exit_code == 0, done.output
+    await until(clients, done.stdout.strip(), lambda shown: shown["nodes"]["running"])
+    assert await host() == {"huge_pages": pages, "telemetry": telemetry}
+    await bettercompute("spec", "set", node, *unit, "null")
+    assert await host() == {"huge_pages": pages}
+    refused = await bettercompute("spec", "set", node, "--section", "host.telemetri", "{}")
+    assert refused.exit_code == 2
+    assert "one of host.k8s_join, host.telemetry" in refused.output
