@@ -54,7 +54,8 @@ def test_the_product_runs_on_python(which, tmp_path: Path) -> None:
         done = subprocess.run(
             [python, "-m", *command],
             cwd=ROOT,
-            env={**os.environ, "PYTHONDONTWRITEBYTECODE": ""},  # several processes compile the same
+            # Several processes compile the same. An inherited --basetemp would empty the outer run's folder.
+            env={**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTEST_ADDOPTS": ""},
             capture_output=True,
             text=True,
             timeout=BOUND_S,

@@ -108,10 +108,22 @@ async def context(database: Database, dsn: str, tmp_path: Path) -> AsyncIterator
     await feed.stop()
 
 
+ROUTERS = []
+
+
+def warm_app(context: ApiContext):
+    """Return an application with the routes of the first one. They have no state, and take long to prepare."""
+    app = create_app(context)
+    if not ROUTERS:
+        ROUTERS.append(app.router)
+    app.router = ROUTERS[0]
+    return app
+
+
 @pytest.fixture
 async def clients(context: ApiContext) -> AsyncIterator[Mapping[str, httpx.AsyncClient]]:
     opened = {}
-    transport = httpx.ASGITransport(app=create_app(context), raise_app_exceptions=False)
+    transport = httpx.ASGITransport(app=warm_app(context), raise_app_exceptions=False)
     for role in ("viewer", "operator", "admin", "nobody"):
         if role != "nobody":
             await api_tokens.create(
@@ -147,14 +159,14 @@ class Served:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._http = HttpServer(create_app(context), listener=listen("127.0.0.1", 0, purpose="api"))
+        self._http = HttpServer(warm_app(context), listener=listen("127.0.0.1", 0, purpose="api"))
         self.url = self._http.url
 
     async def restart(self) -> None:
         """End every connection, and begin again as another process would: without what it had seen."""
         await self._http.stop()
         port = int(self.url.rpartition(":")[2])
-        self._http = HttpServer(create_app(self._context), listener=listen("127.0.0.1", port, purpose="api"))
+        self._http = HttpServer(warm_app(self._context), listener=listen("127.0.0.1", port, purpose="api"))
 
     async def stop(self) -> None:
         await self._http.stop()

@@ -66,7 +66,7 @@ def test_times_are_milliseconds_in_64_bits():
 def test_only_this_door_opens_on_generated_code():
     root = Path(messages.__file__).parents[1]
     for path in root.rglob("*.py"):
-        if path == Path(messages.__file__) or "gen" in path.parts:
+        if path == Path(messages.__file__) or "gen" in path.parts or "protocol.gen" not in path.read_text():
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []

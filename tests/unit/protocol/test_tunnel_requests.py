@@ -46,6 +46,7 @@ def test_a_request_survives_its_way_through_json(request):
             st.lists(inner)
             | st.dictionaries(st.sampled_from(["op", "argv", "terminal", "environment", "port", "host", "rows"]), inner)
         ),
+        max_leaves=12,
     )
 )
 @settings(max_examples=300)

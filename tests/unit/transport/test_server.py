@@ -484,11 +484,11 @@ async def test_a_port_that_is_taken_is_an_os_error(start: Start):
 
 
 def test_the_collector_is_tuned_and_can_be_put_back():
-    before = gc.get_threshold()
+    before, frozen = gc.get_threshold(), gc.get_freeze_count()
+    young = [[] for _ in range(100_000)]
     try:
         tune_collector()
         assert gc.get_threshold() == (20_000, 50, 1_000)
-        assert gc.get_freeze_count() > 0
+        assert gc.get_freeze_count() > frozen + len(young) // 2
     finally:
-        gc.unfreeze()
         gc.set_threshold(*before)
