@@ -5,6 +5,7 @@ A new command gets a row in `command_list`.
 
 from __future__ import annotations
 
+import gc
 import sys
 from contextlib import suppress
 from importlib import import_module
@@ -19,6 +20,8 @@ def main() -> None:
             sys.stdout.write(help_text())
             sys.stdout.flush()
             return
+    # Imports make many objects and no garbage. At Python's threshold, looking for it takes a quarter of a start.
+    gc.set_threshold(20_000)
     late = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     if late is not None and late.light:
         module, _, name = late.where.partition(":")

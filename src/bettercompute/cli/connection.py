@@ -161,10 +161,12 @@ def _is_gateway(error: Exception, *, address: str) -> bool:
 
     url = urlsplit(address)
     try:
-        with (
-            socket.create_connection((url.hostname, url.port or 443), timeout=PROBE_S) as link,
-            probe_context().wrap_socket(link, server_hostname=url.hostname) as secure,
-        ):
+        with socket.create_connection((url.hostname, url.port or 443), timeout=PROBE_S) as link:
+            family, peer = link.family, link.getpeername()
+        # Wrapped before it connects: `wrap_socket` leaks a connection that the server has reset already.
+        with probe_context().wrap_socket(socket.socket(family), server_hostname=url.hostname) as secure:
+            secure.settimeout(PROBE_S)
+            secure.connect(peer)
             return SERVING_COMMON_NAME.encode() in (secure.getpeercert(binary_form=True) or b"")
     except (OSError, ValueError):
         return False
