@@ -10,11 +10,11 @@ export UV_SYSTEM_CERTS ?= 1
 # Many container images set it. Each process of the demo, the tests and the benches would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
-# Each prints one line a figure; together they take under 8 minutes on 2 quiet cores.
+# Each prints one line a figure; together they take about 10 minutes on 2 quiet cores.
 BENCHES := gateway_streams commands events journal bcd_idle tunnel rollouts console herd herd_sim
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
-# One test process more than cores: a fifth of their time tests wait for other processes. The long runs only compute.
-TEST_JOBS ?= $(shell expr $(JOBS) + 1)
+# Two test processes more than cores: tests often wait for other processes. The long runs only compute.
+TEST_JOBS ?= $(shell expr $(JOBS) + 2)
 
 # What `make sim` runs: one seed or a range (1..200), a scenario's name or file.
 SEED ?= 1

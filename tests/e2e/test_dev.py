@@ -13,6 +13,7 @@ import pytest
 from tests.e2e.conftest import BCD, READY_S, Stack, dev_stack, until
 
 
+@pytest.mark.long
 def test_a_folder_taken_up_again_has_its_ports_and_waits_for_its_own_nodes_only(tmp_path: Path) -> None:
     folder = tmp_path / "dev"
     config = tmp_path / "mine.toml"

@@ -133,6 +133,7 @@ def test_a_daemon_that_is_too_old_is_upgraded_and_then_runs_what_waited(fleet, t
         daemon.wait(READY_S)
 
 
+@pytest.mark.long
 async def test_a_node_behind_a_proxy_fetches_by_websocket(networks):
     network, release = await networks(), make_release("9.0.0", KEY, script=PADDING)
     public, ask = network.folder / "release.pub", network.site.ask

@@ -112,6 +112,7 @@ class GoodClient:
             connection.close()
 
 
+@pytest.mark.long
 async def test_floods_harm_nobody_else(tmp_path: Path, dsn: str) -> None:
     await flood_all(tmp_path, dsn, full=False, seconds=0.7)
 

@@ -22,6 +22,7 @@ SHARED = f"from bettercompute.cli import units; print(*(len(units.shared(name)) 
 
 
 @pytest.mark.timeout(BOUND_S)
+@pytest.mark.long
 def test_every_kind_of_installation_has_the_files_of_services(tmp_path: Path) -> None:
     python = make_environment(tmp_path / "an environment", python=sys.executable)
     built = tmp_path / "dist"
@@ -39,6 +40,7 @@ def test_every_kind_of_installation_has_the_files_of_services(tmp_path: Path) ->
 
 
 @pytest.mark.timeout(BOUND_S)
+@pytest.mark.long
 def test_the_pages_command_installs_a_newer_build_of_the_same_version(tmp_path: Path) -> None:
     """By the real pip, which leaves a wheel or a repository alone whose version is there already."""
     page = (ROOT / "docs/install.md").read_text("utf-8")

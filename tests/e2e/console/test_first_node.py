@@ -28,15 +28,14 @@ EMPTY = {
 }
 
 
-@pytest.mark.parametrize("with_axe", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_from_nothing_to_a_run_that_needs_approval(page, tmp_path, with_axe):
+@pytest.mark.long
+def test_from_nothing_to_a_run_that_needs_approval(page, tmp_path):
     with dev_stack() as stack:
         sign_in(page, stack)
         for view, says in EMPTY.items():
             show(page, view)
             expect(page.get_by_role("main")).to_contain_text(says)
-            if with_axe:
-                assert_accessible(page)
+            assert_accessible(page)
         add_node(page, tmp_path)
         refuse_run(page, stack, tmp_path)
         page.set_viewport_size({"width": 380, "height": 700})

@@ -108,6 +108,9 @@ def test_colours_size_and_end_of_a_shell(shell: Page) -> None:
     with shell.expect_event("dialog") as asked:
         shell.close(run_before_unload=True)
     assert asked.value.type == "beforeunload"
+    # Chromium may crash when a profile is closed under an open dialog.
+    with shell.expect_event("close"):
+        asked.value.accept()
 
 
 def test_without_timers_it_shows_life_and_ends_with_its_token(stack: Stack, node: str, page: Page) -> None:

@@ -74,6 +74,7 @@ def test_gateway_streams(running: BenchStack, printed: Printed) -> None:
     assert rows["gateway_streams"]["streams"] == gateway_streams.QUICK.streams
 
 
+@pytest.mark.long
 def test_commands(running: BenchStack, printed: Printed) -> None:
     uvloop.run(commands.measure(running, commands.QUICK))
     assert printed()["commands"]["streams_lost"] >= 0  # a full machine loses some: what counts is that it is told
