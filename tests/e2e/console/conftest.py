@@ -20,6 +20,14 @@ ARGUMENTS = (
     # No other name resolves, so Chromium cannot reach its maker's hosts.
     f"--host-resolver-rules=MAP {PLAIN_HOST} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )
+# A terminal asks for the login shell, which would run the profile of the person who runs the tests. Cut in the middle,
+# that leaves locks behind, such as pyenv's.
+PLAIN_SHELL = """{
+  const { send } = WebSocket.prototype;
+  WebSocket.prototype.send = function (message) {
+    send.call(this, typeof message === "string" ? message.replace('"argv":[]', '"argv":["sh"]') : message);
+  };
+}"""
 
 
 # Not for the session: Playwright keeps an event loop running in this thread, and asyncio tests need the thread.
@@ -43,6 +51,7 @@ def new_page(browser: Browser) -> Iterator[Callable[[], Page]]:
 
     def opened() -> Page:
         profile = browser.new_context(viewport={"width": 1440, "height": 900})
+        profile.add_init_script(PLAIN_SHELL)
         profile.set_default_timeout(WAIT_MS)
         profile.on("weberror", lambda failed: faults.append(f"{failed.error}\n{failed.error.stack}"))
         profile.on("console", lambda said: "Content Security" in said.text and faults.append(said.text))

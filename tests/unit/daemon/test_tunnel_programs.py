@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pwd
 from dataclasses import replace
 
 import pytest
@@ -136,7 +137,10 @@ async def test_ctrl_c_ends_a_loop(bench):
     assert (await tunnel.rest())[2].exit_code == 130
 
 
-async def test_without_a_program_it_is_a_login_shell(bench):
+async def test_without_a_program_it_is_a_login_shell(bench, monkeypatch):
+    # Without a home: the profile and the history of the person who runs the tests stay out of it.
+    user = pwd.getpwuid(os.geteuid())
+    monkeypatch.setattr(pwd, "getpwuid", lambda _: pwd.struct_passwd((*user[:5], "/nonexistent", "/bin/sh")))
     tunnel = await bench.open(ExecRequest(terminal=SIZE, environment={"TERM": "dumb"}))
     await tunnel.send(b'echo "[$0]"; exit 7\n')
     out, _, closed = await tunnel.rest()
