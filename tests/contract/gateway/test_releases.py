@@ -68,6 +68,8 @@ async def test_nodes_that_do_not_read_hold_one_place_each_and_lose_it(rig, monke
     stalled = await ask(rig, slow[0])
     await stalled.receive()
     assert await fetch(rig, last) == (Status.OK, FILE)
-    while await stalled.receive() is not None:
-        pass
-    assert stalled.status == Status.RESOURCE_EXHAUSTED
+    # Any of them may have been the first to wait under the short bound.
+    for call in (stalled, *calls):
+        while await call.receive() is not None:
+            pass
+    assert Status.RESOURCE_EXHAUSTED in [call.status for call in (stalled, *calls)]
