@@ -121,7 +121,7 @@ async def serve_async(
     }
     Path(socket).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     server = await serve_socket(by_path(handlers), Path(socket), world=system_world())
-    print(f"driver {name} offers {', '.join(methods) or 'no methods'} on {socket}", file=sys.stderr)  # noqa: T201
+    print(f"driver {name} offers {', '.join(methods) or 'no methods'} on {socket}", file=sys.stderr)  # noqa: T201 - for its author
     try:
         await asyncio.Event().wait()
     finally:
