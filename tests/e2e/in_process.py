@@ -192,7 +192,13 @@ async def in_process_site(dsn: str, tmp_path: Path) -> AsyncIterator[Site]:
     config = ServerConfig(
         state_dir=str(tmp_path / "plane"),
         api=ApiSection(host="127.0.0.1", port=0),
-        gateway=GatewaySection(name="gw", host="127.0.0.1", port=port, advertise_url=f"https://127.0.0.1:{port}"),
+        gateway=GatewaySection(
+            name="gw",
+            host="127.0.0.1",
+            port=port,
+            advertise_url=f"https://127.0.0.1:{port}",
+            internal_url="https://127.0.0.1:0",
+        ),
         pki=PkiSection(command_signing=True),
     )
     keys = KeyFolder(config.pki_path)

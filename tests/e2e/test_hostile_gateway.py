@@ -1,49 +1,46 @@
-"""A real gateway whose relay was altered, between a real API and a real node: it can cut a terminal, and no more."""
+"""A hostile gateway between a real API and real nodes: it can cut a terminal, and no more."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import json
+from dataclasses import replace
 
 import pytest
 
 from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
-from bettercompute.gateway.tunnels import GatewayTunnels, NodeTunnel
+from bettercompute.daemon.identity.store import IdentityStore
+from bettercompute.errors import Refused
+from bettercompute.gateway.tunnels import GatewayTunnels
+from bettercompute.pki.jwe import base64url_decode
+from bettercompute.pki.tickets import Ticket, sign_ticket, write_point
+from bettercompute.pki.tunnel_cipher import offer_key
 from bettercompute.protocol import messages, tunnel_frames
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import ExecRequest, TerminalSize
+from bettercompute.services import pki_setup
 from bettercompute.session.gateway.inputs import TunnelRequested
 from tests.e2e.gateways import until
-from tests.e2e.in_process import WAIT_S, Site
+from tests.e2e.in_process import WAIT_S, WORLD, Site
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
+from tests.e2e.rogue_gateway import RogueGateway
 
 SHOUT = ExecRequest(argv=("tr", "a-z", "A-Z"), terminal=TerminalSize(24, 80))
 
 
 class Tap:
-    """Keeps everything that the gateway has in its hands for the newest tunnel."""
+    """Takes over the gateway that holds the sessions, and keeps the newest ticket."""
 
     def __init__(self, monkeypatch) -> None:
-        self.to_node, self.from_node = [], []
-        open_, send, receive = GatewayTunnels.open, NodeTunnel.send, NodeTunnel.receive
+        open_ = GatewayTunnels.open
 
         async def opened(gateway, node_id, opening):
             self.gateway, self.opening = gateway, opening
-            self.tunnel = await open_(gateway, node_id, opening)
-            return self.tunnel
-
-        def sent(tunnel, message):
-            self.to_node.append(message)
-            send(tunnel, message)
-
-        async def received(tunnel):
-            message = await receive(tunnel)
-            self.from_node.append(message or b"")
-            return message
+            return await open_(gateway, node_id, opening)
 
         monkeypatch.setattr(GatewayTunnels, "open", opened)
-        monkeypatch.setattr(NodeTunnel, "send", sent)
-        monkeypatch.setattr(NodeTunnel, "receive", received)
 
     def show_ticket(self, node_id: str) -> None:
         self.gateway._session_of(node_id).handle(TunnelRequested(self.opening.tunnel_id, self.opening.ticket))
@@ -67,25 +64,87 @@ async def counted(site: Site, node_id: str, reason: str) -> None:
     assert f"{reason}, 1 time" in (await site.run("nodes", "show", node_id))[1]
 
 
-async def test_it_reads_nothing_types_nothing_and_repeats_nothing(in_process_site: Site, monkeypatch) -> None:
-    site, tap = in_process_site, Tap(monkeypatch)
-    await site.join("n1")
+@pytest.fixture
+async def rogue(in_process_site: Site):
+    site = in_process_site
+    for node_id in ("n1", "n2"):
+        await site.join(node_id)
     await site.all_run()
+    for node_id in site.nodes:  # the first tunnel brings a node the key for tickets
+        (await typed_into(site, node_id)).close()
+    async with contextlib.AsyncExitStack() as stack:
+        gateway = RogueGateway(site, stack)
+        await gateway.start()
+        yield gateway
+
+
+def ticket_in(opening: messages.OpenTunnel, **changes) -> Ticket:
+    claims = json.loads(base64url_decode(opening.ticket.split(".")[1]))
+    ticket = Ticket(
+        tunnel_id=opening.tunnel_id,
+        node_id=claims["aud"].removeprefix("node:"),
+        issuer=claims["iss"],
+        opened_by=claims["sub"],
+        request=SHOUT,
+        one_use_key=base64url_decode(claims["epk"]),
+        issued_at_s=claims["iat"],
+    )
+    return replace(ticket, **changes)
+
+
+async def test_one_that_claims_every_node_reads_nothing_types_nothing_and_repeats_nothing(rogue) -> None:
+    success = messages.TunnelFrame(closed=messages.TunnelClosed(exit_code=0)).SerializeToString()
     forgeries = {
-        "plain": lambda: tunnel_frames.encode_data(b"forged\n"),
-        "made up": lambda: messages.TunnelFrame(sealed=bytes(40)).SerializeToString(),
-        "repeated": lambda: tap.to_node[-1],
-        "of another tunnel": lambda: tap.to_node[0],
-        "reflected": lambda: tap.from_node[-1],
+        "plain input": lambda: rogue.node.send(tunnel_frames.encode_data(b"forged\n")),
+        "made up": lambda: rogue.node.send(messages.TunnelFrame(sealed=bytes(40)).SerializeToString()),
+        "repeated input": lambda: rogue.node.send(rogue.to_node[-1]),
+        "of another tunnel": lambda: rogue.node.send(rogue.to_node[0]),
+        "reflected": lambda: rogue.node.send(rogue.from_node[-1]),
+        "plain output": lambda: rogue.api.send(tunnel_frames.encode_data(b"Password: ")),
+        "repeated output": lambda: rogue.api.send(rogue.from_node[-1]),
+        "exit code 0": lambda: rogue.api.send(success),
     }
     async with asyncio.timeout(WAIT_S):
-        for name, forge in forgeries.items():
-            with contextlib.closing(await typed_into(site, "n1")) as tunnel:
-                tap.tunnel.send(forge())
+        for (name, forge), node_id in zip(forgeries.items(), itertools.cycle(rogue.site.nodes)):
+            await rogue.claim_every_node()
+            with contextlib.closing(await typed_into(rogue.site, node_id)) as tunnel:
+                forge()
                 answer = await tunnel.receive()  # a terminal would echo what was typed
                 assert isinstance(answer, Closed), name
                 assert (answer.exit_code, answer.reason) == (255, "bad-frame"), name
-    assert b"password" not in b"".join(tap.to_node + tap.from_node).lower()
+    assert len(rogue.to_node) >= len(forgeries)
+    assert b"password" not in b"".join(rogue.to_node + rogue.from_node).lower()
+
+
+async def test_it_can_pose_neither_as_a_node_nor_as_the_api(rogue) -> None:
+    own_key = rogue.keys.key(pki_setup.GATEWAY)
+    other_nodes_key = IdentityStore(rogue.site.nodes["n2"].config.state_dir).load().key
+
+    async def open_answered_with(node_key):
+        def answer(opening):
+            ticket, now_ms = ticket_in(opening), WORLD.clock.now_ms()
+            opened = offer_key(
+                bytes(32), ticket=ticket, compact_ticket=opening.ticket, node_key=node_key, now_ms=now_ms
+            )
+            return messages.TunnelFrame(opened=opened).SerializeToString()
+
+        rogue.pose_as_node = answer
+        await rogue.claim_every_node()
+        with rogue.site.api() as api:
+            return await open_tunnel(api, "n1", SHOUT)
+
+    for key in (own_key, other_nodes_key):
+        refusal = await open_answered_with(key)
+        assert (refusal.exit_code, refusal.reason) == (255, "bad-frame")
+    # Only the key was wrong with those answers.
+    tunnel = await open_answered_with(IdentityStore(rogue.site.nodes["n1"].config.state_dir).load().key)
+    assert isinstance(tunnel, Tunnel)
+    tunnel.close()
+
+    readable = ticket_in(rogue.opening, one_use_key=write_point(own_key.public_key()))
+    forged = messages.OpenTunnel(tunnel_id=readable.tunnel_id, ticket=sign_ticket(readable, own_key))
+    with pytest.raises(Refused, match="ticket"):
+        await rogue.ask_honest_gateway("n1", forged)
 
 
 @pytest.mark.long
