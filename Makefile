@@ -1,11 +1,11 @@
-# better-compute: `make help` lists what there is. Needs Python 3.11+, make and git; everything else comes from the hash locks.
+# better-compute: `make help` lists the targets. Needs Python 3.11+, make and git; everything else comes from the hash locks.
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-# Certificates of the system, so that an inspecting proxy's own authority is believed where the operator installed it.
+# Trust the system's certificates, which may include the CA of an inspecting proxy.
 export UV_SYSTEM_CERTS ?= 1
 # Many container images set it. Each process of the demo, the tests and the benches would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -76,13 +76,17 @@ format: $(VENV)/.dev  ## format the code
 	$(BIN)/ruff format --quiet
 	$(BIN)/deno fmt --quiet --config src/bettercompute/console/deno.json src/bettercompute/console/web/*.js
 
-golden: $(VENV)/.dev  ## tell the stories of tests/stories anew; read the difference before you commit it
+golden: $(VENV)/.dev  ## rewrite the expected output in tests/stories; read the diff before you commit it
 	$(BIN)/python -m tests.stories.rewrite
 
-proto: $(VENV)/.dev  ## generate the code of proto/ anew
+proto: $(VENV)/.dev  ## regenerate the code of proto/
 	$(BIN)/python -m proto.generate
 
-fuzz: $(VENV)/.dev  ## the decoders of foreign bytes under atheris; SECONDS=60 each, TARGET= one of them
+$(VENV)/.fuzz: $(VENV)/.dev requirements-fuzz.lock
+	$(UV) pip install --quiet --require-hashes -r requirements-fuzz.lock
+	@touch $@
+
+fuzz: $(VENV)/.fuzz  ## fuzz the parsers with atheris; SECONDS=60 each, TARGET= one of them
 	$(BIN)/python -m tests.fuzz.run $(if $(TARGET),$(TARGET) $(or $(SECONDS),60),)
 
 $(VENV)/mutation/.installed: $(VENV)/.dev requirements-mutation.lock
@@ -102,11 +106,12 @@ docs: $(VENV)/.dev  ## the generated pages of docs/
 pictures: $(VENV)/.dev  ## the picture of the web console in docs/; needs chromium, and the font Inter
 	$(BIN)/python -m docs.pictures
 
-lock:  ## compile the hash locks anew from the ranges in pyproject.toml
+lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	@compile="$(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url --no-header --python-version 3.11"; \
 	$$compile requirements-setup.in -o requirements-setup.lock; \
 	$$compile pyproject.toml --group build -o requirements.lock; \
 	$$compile pyproject.toml --group dev -o requirements-dev.lock; \
+	$$compile requirements-fuzz.in -o requirements-fuzz.lock; \
 	$$compile requirements-mutation.in --constraint requirements-dev.lock -o requirements-mutation.lock
 
 clean:  ## remove the environment and all caches
