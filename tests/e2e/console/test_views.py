@@ -238,7 +238,7 @@ def test_a_spec_is_not_saved_over_that_of_another_operator(stack, page):
     sign_in(page, stack, view="nodes/spare-13?tab=spec")
     mine = '{"daemon": {"log_level": "debug"}}'
     page.get_by_label("Spec as JSON").fill(mine)
-    stack.run("spec", "set", "spare-13", '{"daemon": {"log_level": "error"}}')
+    stack.run("spec", "set", "spare-13", '{"daemon": {"log_level": "error"}, "access": {"ops": ["exec"]}}')
     button(page, "Save…").click()
     button(page, "Save").click()
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("generation 1")
@@ -249,7 +249,9 @@ def test_a_spec_is_not_saved_over_that_of_another_operator(stack, page):
     expect(page.get_by_role("deletion")).to_have_text('- daemon.log_level = "error"')
     button(page, "Save…").click()
     submit(page, "Save")
-    assert stack.client.get("/v1/nodes/spare-13/spec")["spec"] == json.loads(mine)
+    saved = stack.client.get("/v1/nodes/spare-13/spec")["spec"]
+    assert saved.pop("access")["ops"] == ["exec"]
+    assert saved == json.loads(mine)
 
 
 @pytest.mark.parametrize(

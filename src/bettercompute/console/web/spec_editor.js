@@ -35,7 +35,7 @@ export function specEditor(id) {
   return [
     generation
       ? standing(current)
-      : quiet('Nothing is desired of this node yet. An example: {"daemon": {"log_level": "debug"}}'),
+      : quiet('This node has no spec yet. An example: {"daemon": {"log_level": "debug"}}'),
     draft.generation < generation &&
     h(
       "p",
@@ -79,7 +79,9 @@ function leaves(value, path = "") {
 /** @param {Draft} draft */
 function changes({ text, spec }) {
   try {
-    const before = new Set(leaves(spec)), after = new Set(leaves(parsed("This", text)));
+    // The API keeps `access` unless the new spec names it.
+    const kept = spec?.access ? { access: spec.access } : {};
+    const before = new Set(leaves(spec)), after = new Set(leaves({ ...kept, ...parsed("This", text) }));
     const removed = [...before].filter((line) => !after.has(line)),
       added = [...after].filter((line) => !before.has(line));
     return { lines: [...removed.map((line) => `- ${line}`), ...added.map((line) => `+ ${line}`)], problem: "" };
