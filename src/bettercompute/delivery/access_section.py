@@ -1,7 +1,7 @@
 """The parts of a spec's `access` section that the control plane writes: the ticket keys and the defaults.
 
 An operator says what is allowed (`ops`, `exec_environment`, `tunnels_max`) and never writes a key. A node without the
-section gets it when somebody opens the first tunnel to it. See docs/security.md, "Tunnels".
+section gets it when the first tunnel to it is opened. See docs/security.md, "Tunnels".
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bettercompute.pki.jwt import make_key_set
 from bettercompute.protocol import messages
 
 EXEC_ENVIRONMENT: Final = ("TERM", "LANG", "LC_ALL", "LC_CTYPE", "COLORTERM", "TZ")
-"""The variables that a program gets from the person who starts it, unless the section lists others."""
+"""The variables that a program inherits from the user who starts it, unless the section lists others."""
 
 
 def open_section() -> messages.AccessSection:

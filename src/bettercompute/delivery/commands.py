@@ -73,7 +73,7 @@ def moved(state: CommandState, move: Move) -> CommandState:
     try:
         return MOVES[state, move]
     except KeyError:
-        raise Bug(f"a command that is {state.name.lower()} cannot {move}; MOVES has no such line") from None
+        raise Bug(f"a command that is {state.name.lower()} cannot {move}; MOVES has no such entry") from None
 
 
 class Merge(StrEnum):

@@ -119,9 +119,9 @@ def judge(
     held: HeldSpec, *, node_id: str, trust_domain: str, generation: int, full: bool, patch_base_generation: int | None
 ) -> SpecVerdict:
     """Return what to do with a body whose signature is good. It has either `full` or a patch base."""
-    stranger = of_another(held.node_id, held.trust_domain, node_id=node_id, trust_domain=trust_domain)
-    if stranger is not None:
-        return stranger
+    mismatch = of_another(held.node_id, held.trust_domain, node_id=node_id, trust_domain=trust_domain)
+    if mismatch is not None:
+        return mismatch
     if not 0 < generation <= GENERATION_MAX:
         return SpecVerdict.BAD_GENERATION
     if generation < max(held.floor_generation, held.applied_generation):
@@ -132,7 +132,7 @@ def judge(
         return SpecVerdict.EMPTY
     if held.holds_spec and generation <= held.observed_generation:
         return SpecVerdict.HELD
-    # The daemon must also hold the base: a parked generation has been read, and is not the base of this patch.
+    # The daemon must also hold the base: if it has read a newer generation without applying it, the patch does not fit.
     if not held.holds_spec or {held.applied_generation, held.observed_generation} != {patch_base_generation}:
         return SpecVerdict.BASE_MISMATCH
     return SpecVerdict.TAKE
@@ -152,7 +152,7 @@ class NodeGenerations:
 
 
 def known_at_hello(*, generation: int, spec_sha256: bytes, observed_generation: int, held_sha256: bytes) -> int:
-    """Return the generation that a daemon has read, by its Hello and the database.
+    """Return the generation that a daemon has read, according to its Hello and the database.
 
     After a database restore, a daemon may hold a different spec under the node's current generation number. It would
     ignore the current spec as already read. So this number is used up, and the daemon counts as one ahead.
@@ -166,8 +166,8 @@ def overtaken_by(held: NodeGenerations) -> int | None:
 
     It happens after the database was restored from a backup. The daemon would refuse or ignore the next spec.
     """
-    told = max(held.observed_generation, held.applied_generation)
-    return told if held.generation < told <= held.generation + GENERATION_LEAP_MAX else None
+    reported = max(held.observed_generation, held.applied_generation)
+    return reported if held.generation < reported <= held.generation + GENERATION_LEAP_MAX else None
 
 
 def next_generation(held: NodeGenerations) -> int:

@@ -50,22 +50,22 @@ def _by(payload: Payload) -> str:
 
 
 def _joined(node: str, payload: Payload) -> str:
-    words = f"{node} joined" + (" again" if payload.get("rejoined") else "")
-    words += f" from {payload['source']}" if payload.get("source") else ""
-    return words + f", site {payload.get('site', '?')}, role {payload.get('role', '?')}"
+    sentence = f"{node} joined" + (" again" if payload.get("rejoined") else "")
+    sentence += f" from {payload['source']}" if payload.get("source") else ""
+    return sentence + f", site {payload.get('site', '?')}, role {payload.get('role', '?')}"
 
 
 def _connected(node: str, payload: Payload) -> str:
-    words = f"{node} connected to {payload.get('gatewayId', '?')}"
-    words += ", after a reboot" if payload.get("bootChanged") else ""
+    sentence = f"{node} connected to {payload.get('gatewayId', '?')}"
+    sentence += ", after a reboot" if payload.get("bootChanged") else ""
     if gap := payload.get("eventGap"):
-        words += f"; its own events {gap[0]} to {gap[-1]} are lost"
-    return words
+        sentence += f"; its own events {gap[0]} to {gap[-1]} are lost"
+    return sentence
 
 
 def _locked(node: str, payload: Payload) -> str:
-    lasts = f" for {format_age(payload['ttlMs'])}" if payload.get("ttlMs") else ""
-    return f"{node} was locked{_by(payload)}{lasts}{_because(payload)}"
+    duration = f" for {format_age(payload['ttlMs'])}" if payload.get("ttlMs") else ""
+    return f"{node} was locked{_by(payload)}{duration}{_because(payload)}"
 
 
 def _rollout(payload: Payload) -> str:
@@ -76,20 +76,20 @@ def _command_finished(node: str, payload: Payload) -> str:
     state = int(payload.get("state", 0))
     name = CommandState(state).name.lower() if state in set(CommandState) else f"ended in state {state}"
     why = "" if payload.get("reason") == name else _because(payload)
-    ending = f"{payload.get('kind') or 'a command'} {name} on {node}{why}"
-    return ending if state == FINISHED_WELL else f"{ending}: {payload.get('commandId', '?')}"
+    sentence = f"{payload.get('kind') or 'a command'} {name} on {node}{why}"
+    return sentence if state == FINISHED_WELL else f"{sentence}: {payload.get('commandId', '?')}"
 
 
 def _duplicate_session(node: str, payload: Payload) -> str:
     times, minutes = payload.get("alternations", "?"), int(payload.get("windowSeconds", 0)) // 60
-    words = f"two machines use the identity of {node}: they took turns {times} times within {minutes} min"
-    return words + ("; it is quarantined" if payload.get("quarantined") else "")
+    sentence = f"two machines use the identity of {node}: they took turns {times} times within {minutes} min"
+    return sentence + ("; it is quarantined" if payload.get("quarantined") else "")
 
 
 def _not_attested(node: str, payload: Payload) -> str:
-    what = f"the result of {payload['kind']}" if payload.get("kind") else "a report"
-    ending = f"{what} from {node} is {payload.get('attestation', 'not attested')}{_because(payload)}"
-    return f"{ending}: {payload['commandId']}" if payload.get("commandId") else ending
+    subject = f"the result of {payload['kind']}" if payload.get("kind") else "a report"
+    sentence = f"{subject} from {node} is {payload.get('attestation', 'not attested')}{_because(payload)}"
+    return f"{sentence}: {payload['commandId']}" if payload.get("commandId") else sentence
 
 
 _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
@@ -104,9 +104,9 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"{node} had a newer spec than the database, which published generation {payload.get('generation', '?')}: "
         "was the database restored?"
     ),
-    telemetry.EVENT_ROLLOUT_STARTED: lambda _, payload: f"{_rollout(payload)} goes on{_by(payload)}",
+    telemetry.EVENT_ROLLOUT_STARTED: lambda _, payload: f"{_rollout(payload)} is running{_by(payload)}",
     telemetry.EVENT_ROLLOUT_HALTED: lambda _, payload: f"{_rollout(payload)} has halted: {payload.get('message', '?')}",
-    telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} is over: {payload.get('state', '?')}",
+    telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} has ended: {payload.get('state', '?')}",
     telemetry.EVENT_COMMAND_FINISHED: _command_finished,
     telemetry.EVENT_DUPLICATE_SESSION: _duplicate_session,
     telemetry.EVENT_NODE_QUARANTINED: lambda node, payload: f"{node} was quarantined{_because(payload)}",

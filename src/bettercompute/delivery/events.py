@@ -1,6 +1,6 @@
 """Events travel in batches without gaps, with cumulative acks and a bounded window.
 
-The journal has an event before it is sent, and drops it after its ack. The sequence numbers of a journal have no gaps,
+An event is journaled before it is sent, and deleted after its ack. The sequence numbers of a journal have no gaps,
 so the gateway remembers only the next one. A gap inside a session is a fault of the daemon. A gap at Hello comes from a
 journal that had to drop events: it is stored and shown. See docs/delivery.md, "Events".
 
@@ -61,7 +61,8 @@ def checked_batch(fact: EventsFact, *, journal_id: str, next_seq: int) -> int:
     for event in fact.events:
         if event.seq != expected:
             raise refuse(
-                Reason.EVENT_GAP, f"an event batch goes on with seq {event.seq} where {expected} comes next: no gaps"
+                Reason.EVENT_GAP,
+                f"an event batch has seq {event.seq} where {expected} is expected: gaps are not allowed",
             )
         expected += 1
     return max(next_seq, expected)

@@ -1,8 +1,8 @@
 """Facts: reports of daemons, as values for the database.
 
 A fact is true whichever session carried it, so it has no epoch. The gateway writes facts of many nodes in one batch,
-and one daemon must not spoil it. So `protocol.validation` refuses values that the database cannot store before a frame
-becomes a fact: NUL in text, numbers past bigint, sizes past their bound. See docs/delivery.md, "Facts".
+and one daemon must not make it fail. So `protocol.validation` refuses values that the database cannot store before a
+frame becomes a fact: NUL in text, numbers past bigint, sizes past their bound. See docs/delivery.md, "Facts".
 """
 
 from __future__ import annotations
@@ -175,14 +175,14 @@ def events_fact(batch: messages.EventBatch) -> EventsFact:
 
 def status_fact(report: messages.StatusReport) -> StatusFact:
     """Return the fact of a validated status report. Its approver set counts only together with a trust version."""
-    held = report.trust_version > 0 and bool(report.approver_set_sha256)
+    has_approver_set = report.trust_version > 0 and bool(report.approver_set_sha256)
     return StatusFact(
         observed_generation=report.observed_generation,
         applied_generation=report.applied_generation,
         report=report.SerializeToString(),
         trust_version=report.trust_version,
-        approver_set_epoch=report.approver_set_epoch if held else None,
-        approver_set_sha256=report.approver_set_sha256 if held else None,
+        approver_set_epoch=report.approver_set_epoch if has_approver_set else None,
+        approver_set_sha256=report.approver_set_sha256 if has_approver_set else None,
     )
 
 
@@ -194,7 +194,8 @@ def inventory_fact(section: messages.InventorySection) -> InventoryFact:
     if actual != section.sha256:
         raise refuse(
             Reason.INVALID_FRAME,
-            f"inventory section {section.name!r} hashes to {actual.hex()}, but says {section.sha256.hex()}",
+            f"inventory section {section.name!r} hashes to {actual.hex()}, but its declared hash is "
+            f"{section.sha256.hex()}",
         )
     return InventoryFact(
         section=section.name, sha256=actual, body=section.body, collected_at_ms=section.collected_at_ms

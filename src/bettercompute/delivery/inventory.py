@@ -2,8 +2,7 @@
 
 Hello and some heartbeats carry one hash per section. The gateway requests sections that it does not have with this
 hash. The inventory is current once every stored section has the reported hash. See docs/delivery.md, "Inventory and
-desired
-state".
+desired state".
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ _NOT_IN_A_VALUE = re.compile(r"[^a-z0-9._]+", re.ASCII)
 
 
 def labels_of(section: str, body: bytes) -> Labels:
-    """Return all labels that a section decides, with their keys. Empty: the node has no such label."""
+    """Return the labels derived from a section. An empty value means that the node has no such label."""
     keys, read = _SECTIONS[section]
     try:
         values = read(body)

@@ -1,8 +1,8 @@
 """How long a daemon's journal keeps commands, and when it is full.
 
 An id that is deleted too early would let a command run twice. So the journal keeps an id until its result is acked, a
-day has passed, and no delivery of it can still be valid. The stored time mark decides, which no single gateway can move
-far ahead. A full journal answers BUSY and deletes nothing. See docs/delivery.md, "On the node".
+day has passed, and no delivery of it can still be valid. Age is measured by the stored time mark, which no single
+gateway can move far ahead. A full journal answers BUSY and deletes nothing. See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ def entry_may_go(entry: JournalEntry, *, mark_ms: int) -> bool:
 
 
 def cancelled_may_go(cancelled_mark_ms: int, *, mark_ms: int) -> bool:
-    """Say whether an id that was cancelled before its delivery may be deleted: after the longest possible deadline."""
+    """Return whether an id cancelled before its delivery may be deleted: after the longest possible deadline."""
     return mark_ms >= cancelled_mark_ms + MAX_NOT_AFTER_MS + DELIVERY_GRACE_MS
 
 
 def left_may_go(entry: JournalEntry, *, process_id: str, mark_ms: int) -> bool:
-    """Say whether a command that an earlier process left unfinished may be deleted: it cannot be delivered any more."""
+    """Return whether an earlier process's unfinished command may be deleted: it can no longer be delivered."""
     return (
         not entry.done
         and entry.process_id != process_id

@@ -1,8 +1,8 @@
 """Lanes limit how many commands a node runs at once: each command holds a credit of its lane.
 
-A command holds its credit from its sending until the daemon *sends* the terminal update. Both ends count on their own.
-A heartbeat carries the free credits of each lane and the number of commands received on this stream. Frames are
-ordered, so the gateway knows exactly how many commands are still on their way, and corrects its count. See
+A command holds its credit from the moment it is sent until the daemon *sends* the terminal update. Both ends count on
+their own. A heartbeat carries the free credits of each lane and the number of commands received on this stream. Frames
+are ordered, so the gateway knows exactly how many commands are still on their way, and corrects its count. See
 docs/delivery.md, "Commands".
 
 free = min(credits, free as reported) - (sent on this stream - received as reported)
@@ -58,7 +58,7 @@ class GatewayLane:
 
 
 def open_gateway_lane(*, granted: int, running: Iterable[str]) -> GatewayLane:
-    """Return the count at Welcome: each running command holds a credit, also when there are fewer credits."""
+    """Return the count at Welcome: each running command holds a credit, even if that exceeds the grant."""
     holders = frozenset(running)
     return GatewayLane(credits=granted, free=granted - len(holders), holders=holders)
 
@@ -76,14 +76,14 @@ def sent(lane: GatewayLane, *command_ids: str) -> GatewayLane:
 
 def freed(lane: GatewayLane, *command_ids: str) -> GatewayLane:
     """Return the count after a terminal update, or BUSY, for these commands. One without a credit changes nothing."""
-    gone = lane.holders.intersection(command_ids)
-    if not gone:
+    released = lane.holders.intersection(command_ids)
+    if not released:
         return lane
     return GatewayLane(
         credits=lane.credits,
-        free=min(lane.credits, lane.free + len(gone)),
+        free=min(lane.credits, lane.free + len(released)),
         sent=lane.sent,
-        holders=lane.holders - gone,
+        holders=lane.holders - released,
     )
 
 
@@ -93,8 +93,8 @@ def resynchronized(lane: GatewayLane, *, free: int, received: int) -> GatewayLan
     A daemon with 0 free credits may run more commands than it has credits. Then the number of known holders decides. A
     `received` above the number of sent commands is wrong and adds nothing.
     """
-    on_the_way = max(0, lane.sent - received)
-    exact = min(lane.credits, free) - on_the_way
+    in_transit = max(0, lane.sent - received)
+    exact = min(lane.credits, free) - in_transit
     if free == 0:
         exact = min(exact, lane.credits - len(lane.holders))
     return lane if exact == lane.free else replace(lane, free=exact)
@@ -106,7 +106,7 @@ class DaemonLane:
 
     credits: int
     received: int = 0
-    """Commands of this lane received on this stream, also refused ones."""
+    """Commands of this lane received on this stream, including refused ones."""
     holders: frozenset[str] = frozenset()
     """Commands of this process without a terminal update."""
 

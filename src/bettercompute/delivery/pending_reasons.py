@@ -1,4 +1,4 @@
-"""Why a command waits: each condition of dispatch that does not hold, with its name and its cure.
+"""Explain why a command is waiting: list each unmet dispatch condition and how to resolve it.
 
 The facts are a snapshot, and the command may have moved on when a user reads the answer. See
 docs/commands.md, "Follow, cancel, ask why".
@@ -122,27 +122,29 @@ def decide(facts: WaitingFacts) -> tuple[PendingReason, ...]:
     if facts.state in TERMINAL:
         return (PendingReason(WaitingFor.NOTHING, f"it has {facts.state.name.lower()}"),)
     rules = _IN_FLIGHT if facts.state in IN_FLIGHT else _PENDING
-    found = [PendingReason(wait, sentence) for wait, rule in rules if (sentence := rule(facts)) is not None]
-    if found:
-        return tuple(found)
-    return (PendingReason(*_last(facts)),)
+    reasons = [PendingReason(wait, sentence) for wait, rule in rules if (sentence := rule(facts)) is not None]
+    if reasons:
+        return tuple(reasons)
+    return (PendingReason(*_default_reason(facts)),)
 
 
-def _last(facts: WaitingFacts) -> tuple[WaitingFor, str]:
+def _default_reason(facts: WaitingFacts) -> tuple[WaitingFor, str]:
     if facts.state is CommandState.PENDING:
         if facts.ahead:
-            return WaitingFor.TURN, f"{facts.ahead} commands of the lane come before it; dispatch is at work on them"
-        return WaitingFor.DISPATCH, "nothing stands in its way: dispatch takes it within its polling interval, 5 s"
-    said = {
+            return WaitingFor.TURN, f"{facts.ahead} commands are ahead of it in its lane and are being dispatched"
+        return WaitingFor.DISPATCH, "nothing blocks it: it will be dispatched by the next poll, within 5 s"
+    sentence = {
         CommandState.DISPATCHED: "it was sent, and the node has not confirmed it yet",
-        CommandState.ACKED: "the node has it, and has not begun it yet",
-        CommandState.RUNNING: "it runs on the node",
+        CommandState.ACKED: "the node has accepted it but has not started it yet",
+        CommandState.RUNNING: "it is running on the node",
     }[facts.state]
-    return WaitingFor.NODE, said
+    return WaitingFor.NODE, sentence
 
 
 def _expired(facts: WaitingFacts) -> str | None:
-    return "its deadline has passed: it ends expired within 10 s" if facts.not_after_ms <= facts.now_ms else None
+    return (
+        "its deadline has passed: it will be marked expired within 10 s" if facts.not_after_ms <= facts.now_ms else None
+    )
 
 
 def _not_before(facts: WaitingFacts) -> str | None:
@@ -150,11 +152,11 @@ def _not_before(facts: WaitingFacts) -> str | None:
     # the requested `not_before` counts here.
     held = facts.approval is not None or facts.led_by is not None or facts.busy_count
     left_ms = ((facts.asked_not_before_ms if held else facts.not_before_ms) or 0) - facts.now_ms
-    asked = f"it is not sent for another {describe_time_left(left_ms)}" if left_ms > 0 else None
+    delay = f"it will not be sent for another {describe_time_left(left_ms)}" if left_ms > 0 else None
     if facts.led_by is None or facts.approval is not None:
-        return asked
-    step = f"it waits for its step of the rolling run that {facts.led_by} leads"
-    return f"{step}; and {asked}" if asked else step
+        return delay
+    step = f"it is waiting for its step in a rolling run driven by {facts.led_by}"
+    return f"{step}; and {delay}" if delay else step
 
 
 def _approvals(facts: WaitingFacts) -> str | None:
@@ -162,8 +164,8 @@ def _approvals(facts: WaitingFacts) -> str | None:
     if held is None:
         return None
     by = f", by {', '.join(held.approved_by)}" if held.approved_by else ""
-    given = f"{len(held.approved_by)} of {held.required}{by}"
-    return f"waiting for approvals ({given}): better-compute approve {held.batch_id}"
+    progress = f"{len(held.approved_by)} of {held.required}{by}"
+    return f"waiting for approvals ({progress}): better-compute approve {held.batch_id}"
 
 
 def _busy(facts: WaitingFacts) -> str | None:
@@ -171,8 +173,8 @@ def _busy(facts: WaitingFacts) -> str | None:
     if left_ms <= 0 or not facts.busy_count:
         return None
     return (
-        f"{facts.node_id} refused it BUSY {facts.busy_count} times; it is tried again in {left_ms} ms. "
-        f"`better-compute nodes show {facts.node_id}` says whether its disk is full"
+        f"{facts.node_id} refused it BUSY {facts.busy_count} times; it will be retried in {left_ms} ms. "
+        f"`better-compute nodes show {facts.node_id}` shows whether its disk is full"
     )
 
 
@@ -206,7 +208,7 @@ def _no_session(facts: WaitingFacts) -> str | None:
 def _draining(facts: WaitingFacts) -> str | None:
     if not facts.gateway_draining:
         return None
-    return f"gateway {facts.gateway_id} is draining and begins nothing new: the node's next session gets it"
+    return f"gateway {facts.gateway_id} is draining: the command will be sent after the node reconnects"
 
 
 def _upgrade_only(facts: WaitingFacts) -> str | None:
@@ -232,7 +234,7 @@ def _capability_missing(facts: WaitingFacts) -> str | None:
 def _unsigned(facts: WaitingFacts) -> str | None:
     if not facts.signed_only or facts.signed:
         return None
-    return f"the session of {facts.node_id} takes signed commands only, and this one is not signed"
+    return f"the session of {facts.node_id} accepts only signed commands, and this one is not signed"
 
 
 def _no_credit(facts: WaitingFacts) -> str | None:
@@ -241,7 +243,7 @@ def _no_credit(facts: WaitingFacts) -> str | None:
         return None
     held = ", ".join(
         [f"{item.command_id} ({item.kind}, {item.state.name.lower()})" for item in facts.holders]
-        + [f"{item.command_id} ({item.kind}, abandoned, and may run there still)" for item in facts.abandoned]
+        + [f"{item.command_id} ({item.kind}, abandoned but possibly still running)" for item in facts.abandoned]
     )
     return f"all {granted} credits of the lane are taken: {held or 'the node grants none'}"
 
@@ -254,7 +256,7 @@ def _held_back(facts: WaitingFacts) -> str | None:
             f"it is in flight, and {facts.node_id} has refused it BUSY {facts.busy_count} times when it was sent "
             "again: it is held back until its back-off is over, then sent before anything that is pending"
         )
-    return "it is in flight since an earlier session and held back: it is sent again before anything that is pending"
+    return "it was sent in an earlier session and is held back: it will be resent before any pending command"
 
 
 def _cancel(facts: WaitingFacts) -> str | None:
@@ -271,7 +273,7 @@ def _while_held(rule: Rule) -> Rule:
     return _with_session(lambda facts: rule(facts) if facts.held_back else None)
 
 
-_OF_SESSION: tuple[tuple[WaitingFor, Rule], ...] = (
+_SESSION_RULES: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.DRAINING, _draining),
     (WaitingFor.UPGRADE_ONLY, _upgrade_only),
     (WaitingFor.KIND_NOT_ALLOWED, _kind_not_allowed),
@@ -287,7 +289,7 @@ _PENDING: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.NOT_BEFORE, _not_before),
     (WaitingFor.BUSY, _busy),
-    *((wait, _with_session(rule)) for wait, rule in _OF_SESSION),
+    *((wait, _with_session(rule)) for wait, rule in _SESSION_RULES),
 )
 _IN_FLIGHT: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.NODE_REVOKED, _node_revoked),
@@ -295,5 +297,5 @@ _IN_FLIGHT: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.CANCEL, _cancel),
     (WaitingFor.HELD_BACK, _with_session(_held_back)),
-    *((wait, _while_held(rule)) for wait, rule in _OF_SESSION),
+    *((wait, _while_held(rule)) for wait, rule in _SESSION_RULES),
 )

@@ -1,9 +1,9 @@
 """Selectors choose nodes by their labels: `gpu=h100,site!=x`.
 
 A selector is a list of requirements that must all hold: `key=value` (also `==`), `key!=value`, `key in (a,b)`,
-`key notin (a,b)`, `key` (the node has the label) and `!key` (it has not). `!=` and `notin` also hold for a node without
-the label. The keys of `NODE_FIELDS` are the node's own values. The control plane sets the labels that begin with
-`bc.dev/`, and operators cannot.
+`key notin (a,b)`, `key` (the node has the label) and `!key` (it does not). `!=` and `notin` also hold for a node
+without the label. The keys of `NODE_FIELDS` are the node's own values. The control plane sets the labels that begin
+with `bc.dev/`, and operators cannot.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bettercompute.pki.identity import check_role, check_site
 from bettercompute.protocol.statuses import Reason, refuse
 
 SYSTEM_PREFIX: Final = "bc.dev/"
-# A request's query has 8 KiB in all.
+# A request's whole query string is limited to 8 KiB.
 SELECTOR_CHARACTERS_MAX: Final = 4_096
 REQUIREMENTS_MAX: Final = 32
 # A DNS name, a slash and a name: the width of the column.
@@ -67,7 +67,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Requirement:
-    """One term: the node has `key` with one of `values` (None: any), or, `negated`, it has not."""
+    """One term: the node has `key` with one of `values` (None: any value). `negated` inverts it."""
 
     key: str
     values: tuple[str, ...] | None
@@ -85,7 +85,8 @@ def parse(text: str) -> tuple[Requirement, ...]:
     """Return the requirements of a selector. Raises `Refused` with the position of the error."""
     if len(text) > SELECTOR_CHARACTERS_MAX:
         raise refuse(
-            Reason.BAD_REQUEST, f"a selector of {len(text)} characters: at most {SELECTOR_CHARACTERS_MAX} are read"
+            Reason.BAD_REQUEST,
+            f"the selector has {len(text)} characters: at most {SELECTOR_CHARACTERS_MAX} are allowed",
         )
     return _Parser(text).selector()
 
@@ -96,8 +97,8 @@ def check_label(key: str, value: str) -> None:
     if len(value) > VALUE_CHARACTERS_MAX or _VALUE.fullmatch(value) is None:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"label {key}: {value[:60]!a} is no value: at most {VALUE_CHARACTERS_MAX} letters, digits and any of "
-            ". _ : / @ + ~ -",
+            f"label {key}: {value[:60]!a} is not a valid value: use at most {VALUE_CHARACTERS_MAX} letters, digits "
+            "and any of . _ : / @ + ~ -",
         )
 
 
@@ -106,15 +107,15 @@ def check_label_key(key: str) -> None:
     if len(key) > KEY_CHARACTERS_MAX or _KEY.fullmatch(key) is None:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"{key[:60]!a} is no label key: at most {KEY_CHARACTERS_MAX} letters, digits and any of . _ / - that "
-            "begin and end with a letter or digit",
+            f"{key[:60]!a} is not a valid label key: use at most {KEY_CHARACTERS_MAX} letters, digits and any of . _ "
+            "/ -, beginning and ending with a letter or digit",
         )
     if key.startswith(SYSTEM_PREFIX):
         raise refuse(
-            Reason.BAD_REQUEST, f"label {key}: {SYSTEM_PREFIX} is the control plane's own: choose another prefix"
+            Reason.BAD_REQUEST, f"label {key}: {SYSTEM_PREFIX} is reserved for the control plane: choose another prefix"
         )
     if key in NODE_FIELDS:
-        raise refuse(Reason.BAD_REQUEST, f"label {key}: that is the node's own {key}, which selectors know already")
+        raise refuse(Reason.BAD_REQUEST, f"label {key}: {key} is a built-in field of every node: choose another key")
 
 
 class _Parser:
@@ -125,15 +126,15 @@ class _Parser:
         self._at = 0
 
     def selector(self) -> tuple[Requirement, ...]:
-        found = [self._requirement()]
+        requirements = [self._requirement()]
         while self._take(","):
-            if len(found) == REQUIREMENTS_MAX:
+            if len(requirements) == REQUIREMENTS_MAX:
                 raise self._refuse(f"more than {REQUIREMENTS_MAX} requirements")
-            found.append(self._requirement())
+            requirements.append(self._requirement())
         if self._at < len(self._text):
-            between = self._text[self._at] == ":"
-            raise self._refuse("= is expected, as in gpu=h100" if between else "a comma or the end is expected")
-        return tuple(found)
+            is_colon = self._text[self._at] == ":"
+            raise self._refuse("= is expected, as in gpu=h100" if is_colon else "a comma or the end is expected")
+        return tuple(requirements)
 
     def _requirement(self) -> Requirement:
         if self._take("!"):
@@ -143,49 +144,49 @@ class _Parser:
             return Requirement(key=key, values=(self._value(key),), negated=True)
         if self._take("==") or self._take("="):
             return Requirement(key=key, values=(self._value(key),))
-        listed = _LIST.match(self._text, self._at)
-        if listed is None:
+        list_match = _LIST.match(self._text, self._at)
+        if list_match is None:
             return Requirement(key=key, values=None)
-        self._at = listed.end()
+        self._at = list_match.end()
         values = {self._value(key)}
         while self._take(","):
             values.add(self._value(key))
         if not self._take(")"):
             raise self._refuse("a comma or ) is expected")
-        return Requirement(key=key, values=tuple(sorted(values)), negated=listed[1] == "notin")
+        return Requirement(key=key, values=tuple(sorted(values)), negated=list_match[1] == "notin")
 
     def _key(self) -> str:
-        self._skip()
+        self._skip_spaces()
         found = _KEY.match(self._text, self._at)
         if found is None or len(found[0]) > KEY_CHARACTERS_MAX:
-            raise self._refuse("a label's key is expected, as in gpu=h100 or site!=x")
+            raise self._refuse("a label key is expected, as in gpu=h100 or site!=x")
         self._at = found.end()
-        self._skip()
+        self._skip_spaces()
         return found[0]
 
     def _value(self, key: str) -> str:
-        self._skip()
+        self._skip_spaces()
         found = _VALUE.match(self._text, self._at)
-        assert found is not None, "it matches nothing, too"
+        assert found is not None, "the pattern also matches an empty string"
         if len(found[0]) > VALUE_CHARACTERS_MAX:
             raise self._refuse(f"a value has at most {VALUE_CHARACTERS_MAX} characters")
         self._at = found.end()
-        self._skip()
+        self._skip_spaces()
         return found[0].lower() if key in NODE_FIELDS and NODE_FIELDS[key].is_lower_case else found[0]
 
     def _take(self, token: str) -> bool:
         if not self._text.startswith(token, self._at):
             return False
         self._at += len(token)
-        self._skip()
+        self._skip_spaces()
         return True
 
-    def _skip(self) -> None:
+    def _skip_spaces(self) -> None:
         found = _SPACE.match(self._text, self._at)
-        assert found is not None, "it matches nothing, too"
+        assert found is not None, "the pattern also matches an empty string"
         self._at = found.end()
 
     def _refuse(self, expected: str) -> Refused:
         rest = self._text[self._at : self._at + 20]
-        found = f"{rest!a} stands" if rest else "it ends"
-        return refuse(Reason.BAD_REQUEST, f"selector, character {self._at + 1}: {expected}, and {found} there")
+        found = ascii(rest) if rest else "the end of the selector"
+        return refuse(Reason.BAD_REQUEST, f"selector, character {self._at + 1}: {expected}; found {found}")

@@ -26,7 +26,7 @@ class NewGeneration:
     """A serialized `DesiredStateBody` with `full`."""
     spec_sha256: bytes
     changed: tuple[str, ...]
-    """The sections that differ from the generation before, by name; a section that is unknown here by its number."""
+    """The sections that differ from the generation before, by name; unknown sections by field number."""
     signature: bytes = b""
     patch_base_generation: int | None = None
     patch_body: bytes = b""
@@ -52,7 +52,7 @@ def spec_sha256(spec: messages.NodeSpec) -> bytes:
 
 def changed_sections(before: messages.NodeSpec, after: messages.NodeSpec) -> tuple[str, ...]:
     """Return the names of the sections that differ."""
-    named = [
+    names = [
         field.name
         for field in messages.NodeSpec.DESCRIPTOR.fields
         if before.HasField(field.name) != after.HasField(field.name)  # type: ignore[arg-type]  # one of its own
@@ -60,8 +60,8 @@ def changed_sections(before: messages.NodeSpec, after: messages.NodeSpec) -> tup
     ]
     numbers = {*unknown_field_numbers(before), *unknown_field_numbers(after)}
     if numbers and canonical_bytes(_only_unknown(before)) != canonical_bytes(_only_unknown(after)):
-        named += [str(number) for number in sorted(numbers)]
-    return tuple(named)
+        names += [str(number) for number in sorted(numbers)]
+    return tuple(names)
 
 
 def _only_unknown(spec: messages.NodeSpec) -> messages.NodeSpec:
@@ -84,15 +84,15 @@ def compose(
     Raises `ProtocolError` FRAME_TOO_LARGE for a spec over its bound.
     """
     changed = changed_sections(messages.NodeSpec() if before is None else before.full, spec)
-    whole = _body(spec, of)
-    whole.full.CopyFrom(spec)
-    body = encode_message(whole, limit=MAX_SPEC_BODY_BYTES)
+    full_body = _body(spec, of)
+    full_body.full.CopyFrom(spec)
+    body = encode_message(full_body, limit=MAX_SPEC_BODY_BYTES)
     if before is None or len(changed) != 1 or changed[0] not in SECTIONS:
         return NewGeneration(
             generation=of.generation,
             body=body,
             signature=_signature(body, signer),
-            spec_sha256=whole.spec_sha256,
+            spec_sha256=full_body.spec_sha256,
             changed=changed,
             signed_under=None if signer is None else signer.root_sha256,
         )
@@ -101,7 +101,7 @@ def compose(
         generation=of.generation,
         body=body,
         signature=_signature(body, signer),
-        spec_sha256=whole.spec_sha256,
+        spec_sha256=full_body.spec_sha256,
         changed=changed,
         patch_base_generation=before.generation,
         patch_body=patch,

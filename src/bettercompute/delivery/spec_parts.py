@@ -1,6 +1,6 @@
 """The parts of a spec that can be set alone: a section, or one unit of `host`, such as `host.telemetry`.
 
-The units have nothing to do with each other, and differ from node to node. A rollout of one must leave the others.
+The units are independent and differ from node to node, so a rollout of one must leave the others unchanged.
 """
 
 from __future__ import annotations

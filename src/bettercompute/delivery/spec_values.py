@@ -103,9 +103,9 @@ def _daemon(section: messages.DaemonSection) -> Iterator[Fault]:
 
 def _access(section: messages.AccessSection) -> Iterator[Fault]:
     if section.ticket_jwks:
-        wrong = _jwks_fault(section.ticket_jwks)
-        if wrong:
-            yield Fault("access.ticket_jwks", f"{len(section.ticket_jwks)} characters", wrong)
+        problem = _jwks_fault(section.ticket_jwks)
+        if problem:
+            yield Fault("access.ticket_jwks", f"{len(section.ticket_jwks)} characters", problem)
     if len(section.ticket_issuer) > MAX_NAME_CHARS:
         yield Fault("access.ticket_issuer", section.ticket_issuer, f"must have at most {MAX_NAME_CHARS} characters")
     for index, op in enumerate(section.ops):
@@ -126,7 +126,7 @@ def _access(section: messages.AccessSection) -> Iterator[Fault]:
             )
     if section.tunnels_max > TUNNELS_MAX:
         yield Fault(
-            "access.tunnels_max", section.tunnels_max, f"must be at most {TUNNELS_MAX}; 0: the daemon's own bound"
+            "access.tunnels_max", section.tunnels_max, f"must be at most {TUNNELS_MAX}; 0 means the daemon's own limit"
         )
 
 
@@ -142,14 +142,15 @@ def _jwks_fault(text: str) -> str:
     if not isinstance(keys, list) or not keys or not all(isinstance(key, dict) for key in keys):
         return 'must be a JSON Web Key Set with at least one key: {"keys": [{...}]}'
     if any(_PRIVATE_PARTS & set(key) for key in keys):
-        return "must hold public keys only: take the private parts out"
+        return "must hold public keys only: remove the private key fields"
     return ""
 
 
 def unit_faults(host: messages.HostSection, unit: str) -> list[Fault]:
     """Return the faults of `k8s_join` or `telemetry`.
 
-    They are no faults of the section: the first release stored any value here, and still reserved the huge pages.
+    They do not invalidate the whole section: the first release stored any value here, and still reserved the huge
+    pages.
     """
     return list(_k8s_join(host.k8s_join) if unit == "k8s_join" else _telemetry(host.telemetry))
 
@@ -199,8 +200,8 @@ def _host(section: messages.HostSection) -> Iterator[Fault]:
             f"{len(section.huge_pages)} entries",
             f"must have at most {HUGE_PAGE_ENTRIES_MAX} entries",
         )
-    spread: set[int] = set()
-    on_nodes: set[tuple[int, int]] = set()
+    host_wide_sizes: set[int] = set()
+    numa_sizes: set[tuple[int, int]] = set()
     for index, entry in enumerate(section.huge_pages):
         path, size = f"host.huge_pages[{index}]", entry.size_bytes
         if not HUGE_PAGE_BYTES_MIN <= size <= HUGE_PAGE_BYTES_MAX or size & (size - 1):
@@ -212,16 +213,16 @@ def _host(section: messages.HostSection) -> Iterator[Fault]:
         if entry.count > HUGE_PAGES_MAX:
             yield Fault(f"{path}.count", entry.count, f"must be at most {HUGE_PAGES_MAX}")
         if not entry.HasField("numa_node"):
-            twice = size in spread
-            spread.add(size)
+            duplicate = size in host_wide_sizes
+            host_wide_sizes.add(size)
         else:
             if entry.numa_node > NUMA_NODE_MAX:
                 yield Fault(f"{path}.numa_node", entry.numa_node, f"must be at most {NUMA_NODE_MAX}")
-            twice = (size, entry.numa_node) in on_nodes
-            on_nodes.add((size, entry.numa_node))
-        if twice:
+            duplicate = (size, entry.numa_node) in numa_sizes
+            numa_sizes.add((size, entry.numa_node))
+        if duplicate:
             yield Fault(f"{path}.size_bytes", size, "must be given once for each NUMA node: add the counts up")
-    for size in sorted(spread & {size for size, _ in on_nodes}):
+    for size in sorted(host_wide_sizes & {size for size, _ in numa_sizes}):
         yield Fault("host.huge_pages", f"{size} bytes", "must be given either for each NUMA node or for the whole host")
 
 

@@ -1,4 +1,4 @@
-"""Decide which calls enter: sessions, joins and renewals share one handshake bucket.
+"""Admit or refuse calls: sessions, joins and renewals share one handshake bucket.
 
 The rules are in `session.gateway.admission`. The bucket belongs to the process: it outlives a lease. See
 docs/sessions.md, "Admission".

@@ -24,7 +24,7 @@ ROLE_NUMBERS = {
 def read_certificate(chain: tuple[bytes, ...], trust_domain: str) -> CertificateFacts:
     """Parse the leaf of a chain. Raises `Refused` unless it is a node certificate of this trust domain."""
     if not chain:
-        raise refuse(Reason.NO_CERTIFICATE, "no client certificate was shown: join the machine first (`bcd join`)")
+        raise refuse(Reason.NO_CERTIFICATE, "no client certificate was presented: join the machine first (`bcd join`)")
     try:
         leaf = x509.load_der_x509_certificate(chain[0])
     except identity.UNREADABLE as error:
@@ -33,7 +33,7 @@ def read_certificate(chain: tuple[bytes, ...], trust_domain: str) -> Certificate
     if node.trust_domain != trust_domain:
         raise refuse(
             Reason.BAD_CERTIFICATE,
-            f"the certificate is of trust domain {node.trust_domain}, this gateway serves {trust_domain}",
+            f"the certificate is for trust domain {node.trust_domain}, this gateway serves {trust_domain}",
         )
     return CertificateFacts(
         serial=certificates.serial_text(leaf),

@@ -40,7 +40,7 @@ class DisconnectWriter:
         self._facts = facts
         self._world = world
         self._ready: list[tuple[int, Disconnect]] = []
-        """With the lease term in which each session lived."""
+        """Disconnects to write, each with the lease term of its session."""
         self._waiting: set[asyncio.Task[None]] = set()
         self._woken = asyncio.Event()
         self._progress = asyncio.Event()
@@ -100,7 +100,7 @@ class DisconnectWriter:
     async def _write(self) -> None:
         batch, self._ready = self._ready[:BATCH_MAX], self._ready[BATCH_MAX:]
         # A node may disconnect twice in one batch. Only its newest epoch can match, and a statement updates a row once.
-        newest = {end.key.node_id: (term, end) for term, end in sorted(batch, key=lambda one: one[1].key.epoch)}
+        newest = {end.key.node_id: (term, end) for term, end in sorted(batch, key=lambda entry: entry[1].key.epoch)}
         while ends := [end for term, end in newest.values() if self._fence.holds(term)]:
             try:
                 await sessions.disconnect(

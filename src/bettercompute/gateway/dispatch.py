@@ -80,7 +80,7 @@ class Dispatcher:
         self._registry = registry
         self._world = world
         self._metrics = metrics
-        self._named: dict[str, None] = {}
+        self._to_dispatch: dict[str, None] = {}
         self._to_check: dict[str, None] = {}
         self._requested_specs: dict[str, LiveSession] = {}
         self._busy: list[tuple[LiveSession, BusyCommand]] = []
@@ -93,7 +93,7 @@ class Dispatcher:
     def poke(self, node_id: str) -> None:
         """Include the node's session in the next dispatch transaction."""
         if self._registry.get(node_id) is not None:
-            self._named[node_id] = None
+            self._to_dispatch[node_id] = None
             self._woken.set()
 
     def credits_freed(self, session: LiveSession) -> None:
@@ -116,7 +116,7 @@ class Dispatcher:
             return
         for node_id in node_ids:
             if self._registry.get(node_id) is not None:
-                self._named[node_id] = None
+                self._to_dispatch[node_id] = None
                 self._woken.set()
                 self._to_check[node_id] = None
                 self._check_woken.set()
@@ -150,19 +150,19 @@ class Dispatcher:
         while True:
             await self._woken.wait()
             self._woken.clear()
-            while self._busy or self._named:
+            while self._busy or self._to_dispatch:
                 if not self._fence.admitting():
                     # The watch task drops these sessions, so their pending work can go too.
                     self._busy.clear()
-                    self._named.clear()
+                    self._to_dispatch.clear()
                     break
-                if not await self._run_guarded(self._turn()):
+                if not await self._run_guarded(self._dispatch_once()):
                     await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
 
-    async def _turn(self) -> None:
+    async def _dispatch_once(self) -> None:
         if self._busy:
             await self._put_back_all()
-        if self._named:
+        if self._to_dispatch:
             await self._dispatch()
 
     async def _put_back_all(self) -> None:
@@ -185,7 +185,7 @@ class Dispatcher:
                 raise
 
     async def _put_back(self, busy: Sequence[tuple[LiveSession, BusyCommand]]) -> None:
-        rows_back = await delivery.put_back(
+        requeued = await delivery.put_back(
             self._database,
             [command for _, command in busy],
             lease=self._lease,
@@ -196,15 +196,15 @@ class Dispatcher:
         for session, command in busy:
             session.handle(PutBackCommitted(command.command_id))
             loop.call_later(command.back_off_ms / 1000, self.poke, session.node_id)
-            back = rows_back.get(command.command_id)
-            if back is not None and back.state in IN_FLIGHT:
-                loop.call_later(command.back_off_ms / 1000, session.handle, BackOffOver(back.command))
+            row = requeued.get(command.command_id)
+            if row is not None and row.state in IN_FLIGHT:
+                loop.call_later(command.back_off_ms / 1000, session.handle, BackOffOver(row.command))
 
     async def _dispatch(self) -> None:
         """Dispatch to the sessions of the named nodes. A row that cannot be marked affects only its own node."""
-        names = list(self._named)[:NODES_MAX]
+        names = list(self._to_dispatch)[:NODES_MAX]
         for name in names:
-            del self._named[name]
+            del self._to_dispatch[name]
         parts = [names]
         while parts:
             part = parts.pop()
@@ -218,7 +218,7 @@ class Dispatcher:
                 # The next poll retries the node. The row may have been repaired or ended by then.
                 log.exception("commands of a node cannot be marked", node_id=part[0])
             except BaseException:
-                self._named = {**dict.fromkeys(chain.from_iterable(reversed(parts))), **self._named}
+                self._to_dispatch = {**dict.fromkeys(chain.from_iterable(reversed(parts))), **self._to_dispatch}
                 raise
 
     async def _dispatch_to(self, names: Sequence[str]) -> None:
@@ -228,7 +228,7 @@ class Dispatcher:
             demand = state_machine.wants(session.state)
             if demand is not None:
                 demands.append(demand)
-            else:  # nothing was asked, so nothing is known
+            else:  # not queried, so commands may be pending
                 session.nothing_pending = False
         if not demands:
             return
@@ -237,7 +237,7 @@ class Dispatcher:
         except StatementFailed:
             raise
         except BaseException as error:
-            self._named = {**dict.fromkeys(names), **self._named}
+            self._to_dispatch = {**dict.fromkeys(names), **self._to_dispatch}
             if isinstance(error, Unavailable) and not isinstance(error, Conflict):
                 self._note_unknown_outcome([live[demand.node_id] for demand in demands])
             raise
@@ -248,10 +248,10 @@ class Dispatcher:
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:
         """Hand a session its marked commands. If it has ended, the node's next Hello replays them."""
         answer = state_machine.answered(demand, marked)
-        taken = Counter(map(attrgetter("lane"), marked))
+        count_by_lane = Counter(map(attrgetter("lane"), marked))
         # More may be pending in a lane that used all its credits, or that had none and was not queried.
         session.nothing_pending = len(demand.lanes) == len(session.state.lanes) and all(
-            taken[lane.lane] < lane.pending for lane in demand.lanes
+            count_by_lane[lane.lane] < lane.pending for lane in demand.lanes
         )
         if answer.commands or answer.settled:
             session.handle(answer)
@@ -326,14 +326,14 @@ class Dispatcher:
         """Dispatch to the node when its next command falls due, and check for the one after it."""
         loop = asyncio.get_running_loop()
         due_at_s = loop.time() + due_in_ms / 1000
-        waiting = self._due.get(node_id)
-        if waiting is not None:
-            if waiting.when() <= due_at_s:
+        timer = self._due.get(node_id)
+        if timer is not None:
+            if timer.when() <= due_at_s:
                 return
-            waiting.cancel()
-        self._due[node_id] = loop.call_at(due_at_s, self._fell_due, node_id)
+            timer.cancel()
+        self._due[node_id] = loop.call_at(due_at_s, self._on_due, node_id)
 
-    def _fell_due(self, node_id: str) -> None:
+    def _on_due(self, node_id: str) -> None:
         del self._due[node_id]
         self.notified([node_id])
 

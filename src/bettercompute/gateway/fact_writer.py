@@ -91,7 +91,7 @@ class FactWriter:
         # end and the daemons send everything again.
         self._failed: set[LiveSession] = set()
         self._woken = asyncio.Event()
-        self._crowded = asyncio.Event()
+        self._batch_full = asyncio.Event()
         self._progress = asyncio.Event()
 
     def add(self, session: LiveSession, facts: Sequence[Fact]) -> None:
@@ -112,9 +112,9 @@ class FactWriter:
         else:
             self._woken.clear()
         if self._queued_rows >= BATCH_ROWS_MAX:
-            self._crowded.set()
+            self._batch_full.set()
         else:
-            self._crowded.clear()
+            self._batch_full.clear()
 
     def pending(self, node_id: str) -> bool:
         """Return whether a node has facts that are queued or being written."""
@@ -138,7 +138,7 @@ class FactWriter:
         """Write batches until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._write_batches(), name="facts")
-            group.create_task(self._write_full_batches(), name="facts beside")
+            group.create_task(self._write_full_batches(), name="facts-parallel")
 
     async def _write_batches(self) -> None:
         under_load = False
@@ -153,7 +153,7 @@ class FactWriter:
     async def _write_full_batches(self) -> None:
         """Write in parallel with the other loop, because merging and acking take as long as the write itself."""
         while True:
-            await self._crowded.wait()
+            await self._batch_full.wait()
             await self._settle(self._next_batch())
 
     def _next_batch(self) -> list[Offering]:
@@ -161,16 +161,16 @@ class FactWriter:
         batch: list[Offering] = []
         rows = size = 0
         while self._queue and rows < BATCH_ROWS_MAX and size < BATCH_BYTES_MAX:
-            offering = self._queue.popleft()
-            self._queued_rows -= offering.rows
-            node_id = offering.session.node_id
+            entry = self._queue.popleft()
+            self._queued_rows -= entry.rows
+            node_id = entry.session.node_id
             if node_id in self._writing:
-                self._held.setdefault(node_id, []).append(offering)
+                self._held.setdefault(node_id, []).append(entry)
                 continue
-            batch.append(offering)
-            rows += offering.rows
-            size += offering.bytes
-        self._writing.update([offering.session.node_id for offering in batch])
+            batch.append(entry)
+            rows += entry.rows
+            size += entry.bytes
+        self._writing.update([entry.session.node_id for entry in batch])
         self._wake_writers()
         return batch
 
@@ -183,7 +183,7 @@ class FactWriter:
         except Exception as error:
             # A bug. The sessions end, and the daemons send everything again; the writer goes on.
             log.exception("facts lost to a bug", facts=len(batch))
-            self._fail(batch, f"the gateway could not write this: {type(error).__name__}")
+            self._fail(batch, f"the gateway could not store the frame: {type(error).__name__}")
         finally:
             self._release(batch)
             self._wake_writers()
@@ -191,10 +191,10 @@ class FactWriter:
 
     def _release(self, batch: Sequence[Offering]) -> None:
         """Forget a settled batch. Facts that had to wait for it return to the front of the queue."""
-        for offering in batch:
-            session, node_id = offering.session, offering.session.node_id
-            self._total_bytes -= offering.bytes
-            self._bytes[session] -= offering.bytes
+        for entry in batch:
+            session, node_id = entry.session, entry.session.node_id
+            self._total_bytes -= entry.bytes
+            self._bytes[session] -= entry.bytes
             if self._bytes[session] <= 0:
                 del self._bytes[session]
                 self._failed.discard(session)
@@ -208,13 +208,13 @@ class FactWriter:
 
     def _fail(self, batch: Sequence[Offering], message: str) -> None:
         self._metrics.facts_failed.inc(len(batch))
-        for offering in batch:
-            self._failed.add(offering.session)
-            offering.session.handle(FactsFailed(message))
+        for entry in batch:
+            self._failed.add(entry.session)
+            entry.session.handle(FactsFailed(message))
 
     async def _commit_or_bisect(self, batch: list[Offering]) -> None:
         if self._failed:
-            batch = [offering for offering in batch if offering.session not in self._failed]
+            batch = [entry for entry in batch if entry.session not in self._failed]
         if not batch:
             return
         try:
@@ -232,24 +232,24 @@ class FactWriter:
             await self._commit_or_bisect(batch[middle:])
             return
         ended: list[str] = []
-        for offering in batch:
-            committed = _committed(offering, acks)
+        for entry in batch:
+            committed = _committed(entry, acks)
             ended += committed.command_ids
-            offering.session.handle(committed)
-            if acks and _has_event_gap(offering, acks):
+            entry.session.handle(committed)
+            if acks and _has_event_gap(entry, acks):
                 # The database has lost writes since this session began: the next Hello shows what is missing.
-                self._failed.add(offering.session)
-                offering.session.handle(FactsFailed("the events before these are missing in the database"))
+                self._failed.add(entry.session)
+                entry.session.handle(FactsFailed("earlier events are missing from the database"))
         if ended:
             self._notifier.commands_ended(ended)
 
     async def _commit(self, batch: Sequence[Offering]) -> dict[tuple[str, str], int]:
         """Write a batch. Retry for a bounded time after a conflict or during a database outage."""
         merged = fact_batch.merge(
-            [(offering.session.node_id, fact) for offering in batch for fact in offering.facts],
+            [(entry.session.node_id, fact) for entry in batch for fact in entry.facts],
             draw_id=self._world.ids.uuid7,
         )
-        lease_terms = {offering.session.lease_term for offering in batch}
+        lease_terms = {entry.session.lease_term for entry in batch}
         give_up_at_ms = self._world.clock.monotonic_ms() + KEEP_MS
         conflicts = 0
         retry_s = FIRST_RETRY_S
@@ -294,24 +294,24 @@ class FactWriter:
         return acks
 
 
-def _has_event_gap(offering: Offering, acks: dict[tuple[str, str], int]) -> bool:
-    """Return whether events of an offering were left out because of a gap before them."""
+def _has_event_gap(entry: Offering, acks: dict[tuple[str, str], int]) -> bool:
+    """Return whether events of a frame were left out because of a gap before them."""
     return any(
-        fact.last_seq > acks.get((offering.session.node_id, fact.journal_id), fact.last_seq)
-        for fact in offering.facts
+        fact.last_seq > acks.get((entry.session.node_id, fact.journal_id), fact.last_seq)
+        for fact in entry.facts
         if isinstance(fact, EventsFact)
     )
 
 
-def _committed(offering: Offering, acks: dict[tuple[str, str], int]) -> FactsCommitted:
+def _committed(entry: Offering, acks: dict[tuple[str, str], int]) -> FactsCommitted:
     """Return the committed facts of one frame, which the daemon may now forget."""
     command_ids: dict[str, None] = {}
     journal_id = ""
     acked_event_seq = 0
-    for fact in offering.facts:
+    for fact in entry.facts:
         if isinstance(fact, CommandFact) and fact.state in TERMINAL:
             command_ids[fact.command_id] = None
         elif isinstance(fact, EventsFact):
             journal_id = fact.journal_id
-            acked_event_seq = max(acked_event_seq, acks.get((offering.session.node_id, journal_id), 0))
+            acked_event_seq = max(acked_event_seq, acks.get((entry.session.node_id, journal_id), 0))
     return FactsCommitted(command_ids=tuple(command_ids), journal_id=journal_id, acked_event_seq=acked_event_seq)

@@ -61,7 +61,7 @@ class LeaseFence:
         return lease_term == self.lease_term and lease_term != 0 and self.trusted()
 
     def admit(self, lease_term: int) -> None:
-        """Let this term admit sessions: everything of earlier ones has been dropped."""
+        """Let this term admit sessions: the sessions and writes of earlier terms have been dropped."""
         self._admitting_term = max(self._admitting_term, lease_term)
 
     def admitting(self) -> bool:

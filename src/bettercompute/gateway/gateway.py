@@ -239,7 +239,7 @@ class Gateway:
     async def until_ready(self) -> None:
         """Wait until the lease is held: sessions are admitted, unless it drains. The caller bounds the wait."""
         await self.revocations.first_read.wait()
-        while self.incarnation is None or not self.incarnation.fence.admitting():  # noqa: ASYNC110 - it closes by the clock
+        while self.incarnation is None or not self.incarnation.fence.admitting():  # noqa: ASYNC110 - no event to await
             await asyncio.sleep(READY_POLL_S)
 
     async def stop(self) -> None:
@@ -317,8 +317,8 @@ class Gateway:
             self.incarnation.dispatcher.notified(channels.names(payload))
 
     def _on_gateways(self, payload: str) -> None:
-        named = channels.names(payload)
-        if self.incarnation is not None and (named is None or self.gateway_id in named):
+        gateway_ids = channels.names(payload)
+        if self.incarnation is not None and (gateway_ids is None or self.gateway_id in gateway_ids):
             self.incarnation.renew_now()
 
     def _on_connected(self) -> None:

@@ -1,4 +1,4 @@
-"""Hand sessions over by Drain frames: all while the gateway drains, some while it holds more than its share.
+"""Move sessions to other gateways with Drain frames: all of them for a drain, some of them for a rebalance.
 
 `session.gateway.handover` decides how many, and how fast. Here they are chosen at random and asked one after another. A
 daemon that is asked closes its stream gracefully within seconds, and its disconnect is written: the next gateway sees
@@ -55,7 +55,7 @@ class Handover:
         """Every session is to be handed over, and no new one taken."""
         self._changed = asyncio.Event()
         self._rebalance = Rebalance()
-        self._asked: dict[str, str] = {}
+        self._drained_session_ids: dict[str, str] = {}
 
     @property
     def giving(self) -> bool:
@@ -79,12 +79,12 @@ class Handover:
 
     async def _drain_turn(self) -> None:
         """Send Drain to every session that has not had one. A Hello that began before the drain may still add one."""
-        going = self._pick_sessions(len(self._registry))
+        sessions = self._pick_sessions(len(self._registry))
         rate_per_s = handover.drain_per_s(self._config.handshakes_per_s)
-        at_once = max(1, int(rate_per_s * TURN_S))
-        for first in range(0, len(going), at_once):
-            self._send_drains(going[first : first + at_once], reason=DRAINING)
-            if not await self._pause(at_once / rate_per_s):
+        batch_size = max(1, int(rate_per_s * TURN_S))
+        for first in range(0, len(sessions), batch_size):
+            self._send_drains(sessions[first : first + batch_size], reason=DRAINING)
+            if not await self._pause(batch_size / rate_per_s):
                 return
         await self._pause(IDLE_S)
 
@@ -92,7 +92,7 @@ class Handover:
         """Decide how many sessions leave before the next check, and ask them, evenly spread."""
         period_s = self._config.rebalance_every_ms / 1000
         chosen = self._pick_sessions(self._decide()) if self._admitting() else []
-        self._asked = {session.node_id: session.state.session_id for session in chosen}
+        self._drained_session_ids = {session.node_id: session.state.session_id for session in chosen}
         if chosen:
             log.info("handing sessions over", sessions=len(chosen), of=len(self._registry), seconds=period_s)
         for session in chosen:
@@ -110,7 +110,7 @@ class Handover:
         return count
 
     def _returned(self) -> Iterable[str]:
-        for node_id, session_id in self._asked.items():
+        for node_id, session_id in self._drained_session_ids.items():
             session = self._registry.get(node_id)
             if session is not None and session.state.session_id != session_id:
                 yield node_id
@@ -119,9 +119,9 @@ class Handover:
         """Return up to `count` sessions that were not asked yet, at random."""
         if not count:
             return []
-        may_go = [session for session in self._registry if session.state.drain_at_ms is None]
-        may_go.sort(key=lambda _: self._world.dice.uniform(0, 1))
-        return may_go[:count]
+        candidates = [session for session in self._registry if session.state.drain_at_ms is None]
+        candidates.sort(key=lambda _: self._world.dice.uniform(0, 1))
+        return candidates[:count]
 
     def _send_drains(self, sessions: Iterable[LiveSession], *, reason: str) -> None:
         for session in sessions:

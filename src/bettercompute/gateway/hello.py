@@ -2,8 +2,8 @@
 
 One statement locks the node's session row and a later one reads everything else, so that the read sees every commit
 made during the wait for the lock. `session.gateway.hello.decide` makes the plan, and at most two more statements write
-it. Each statement checks the lease. Facts of the node that wait in this gateway's queue are committed first. After any
-failure the stream is closed: there is no stream without a row. See docs/sessions.md, "Hello".
+it. Each statement checks the lease. Facts of the node that wait in this gateway's queue are committed first. Any
+failure closes the stream, so that every open session has a row. See docs/sessions.md, "Hello".
 
 If the outcome of the commit is unknown, the gateway writes a disconnect for exactly that session.
 """
@@ -147,7 +147,7 @@ class HelloTransactions:
             async with asyncio.timeout(FACTS_WAIT_S):
                 await self._facts.settled(node_id)
         except TimeoutError:
-            raise Unavailable(f"facts of node {node_id} wait for the database since {FACTS_WAIT_S} s") from None
+            raise Unavailable(f"facts of node {node_id} were not written within {FACTS_WAIT_S} s") from None
 
     async def _transact(
         self,

@@ -37,7 +37,7 @@ PROOF_PURPOSE: Final = "websocket"
 """The purpose of the proofs' ids in the replay cache."""
 RENEWALS_PER_HOUR_MAX: Final = 6
 HOUR_MS: Final = 3_600_000
-_WHAT_THIS_IS: Final = (
+_HELP_TEXT: Final = (
     b"This is a gateway of better-compute. Nodes connect to it by WebSocket at /v1/session: write its address without "
     b"a path under [websocket] in bcd's configuration.\n"
 )
@@ -73,17 +73,20 @@ class HttpEntrance:
         if scope["type"] == "websocket":
             lost = scope["state"][CONNECTION_LOST]
             call = WebSocketCall(scope, receive, send, lost=lost, clock=self._clock)
-            await call.serve(functools.partial(self._router.handle, admit=lambda _: self._prove(call, path)))
+            await call.serve(functools.partial(self._router.handle, admit=lambda _: self._authenticate(call, path)))
         elif path in websocket.POST_PATHS and scope["method"] == "POST":
             await self._post(PostCall(scope, receive, send, path=websocket.POST_PATHS[path], clock=self._clock))
         else:
-            found = path in websocket.STREAM_PATHS
-            status = HTTPStatus.UPGRADE_REQUIRED if found else HTTPStatus.NOT_FOUND
-            headers = {"content-type": "text/plain; charset=utf-8", **({"upgrade": "websocket"} if found else {})}
+            is_stream_path = path in websocket.STREAM_PATHS
+            status = HTTPStatus.UPGRADE_REQUIRED if is_stream_path else HTTPStatus.NOT_FOUND
+            headers = {
+                "content-type": "text/plain; charset=utf-8",
+                **({"upgrade": "websocket"} if is_stream_path else {}),
+            }
             await send({"type": "http.response.start", "status": status.value, "headers": encoded(headers)})
-            await send({"type": "http.response.body", "body": _WHAT_THIS_IS})
+            await send({"type": "http.response.body", "body": _HELP_TEXT})
 
-    async def _prove(self, call: WebSocketCall, path: str) -> None:
+    async def _authenticate(self, call: WebSocketCall, path: str) -> None:
         """Verify the node's proof, and let the call answer with the gateway's own."""
         if path not in websocket.STREAM_PATHS:
             raise refuse(Reason.NOT_FOUND, f"no WebSocket at {path[:100]!a}: connect to {websocket.SESSION_PATH}")
@@ -102,13 +105,13 @@ class HttpEntrance:
             now_ms=self._server_time.now_ms(),
         )
         claims = proven.claims
-        used_once = await replay.consume(
+        first_use = await replay.consume(
             self._database,
             purpose=PROOF_PURPOSE,
             jti=f"{claims.node_id}/{claims.proof_id}",
             expires_at_ms=proven.expires_at_ms,
         )
-        if not used_once:
+        if not first_use:
             raise refuse(Reason.BAD_PROOF, "the proof was used before: make one for each connection")
         call.first_message_sha256 = claims.first_message_sha256
         call.peer = replace(
@@ -136,16 +139,16 @@ class HttpEntrance:
         async def admit(_: ServerCall) -> None:
             """Take the node's current certificate from the request. The join service verifies the proof beside it."""
             nonlocal node_id
-            asked = decode_message(messages.RenewRequest, await call.body(), limit=MAX_JOIN_BYTES)
+            request = decode_message(messages.RenewRequest, await call.body(), limit=MAX_JOIN_BYTES)
             leaf = certificates.verify_chain(
-                list(asked.certificate_chain),
+                list(request.certificate_chain),
                 roots=_authorities(self._secrets().client_ca_pem),
                 use=Use.CLIENT,
                 now_ms=self._server_time.now_ms(),
             )
             node_id = identity_of(leaf).node_id
             self._renewals.check(node_id)
-            call.peer = replace(call.peer, certificate_chain=(asked.certificate_chain[0],), through_opened_tls=True)
+            call.peer = replace(call.peer, certificate_chain=(request.certificate_chain[0],), through_opened_tls=True)
 
         await call.serve(functools.partial(self._router.handle, admit=admit))
         if call.succeeded:
@@ -160,7 +163,7 @@ class RenewalLimit:
         self._renewed: deque[tuple[int, str]] = deque()
 
     def check(self, node_id: str) -> None:
-        """Refuse the node its next certificate until the oldest one of six is an hour old."""
+        """Refuse a renewal if the node has reached its hourly limit."""
         now_ms = self._clock.monotonic_ms()
         while self._renewed and self._renewed[0][0] <= now_ms - HOUR_MS:
             self._renewed.popleft()
@@ -169,7 +172,7 @@ class RenewalLimit:
             wait_ms = times[0] + HOUR_MS - now_ms
             raise refuse(
                 Reason.RATE_LIMITED,
-                f"node {node_id} got {len(times)} certificates within an hour, which is the most; the next one in "
+                f"node {node_id} got {len(times)} certificates within an hour, which is the limit; retry in "
                 f"{wait_ms} ms",
                 pushback_ms=wait_ms,
             )

@@ -146,15 +146,15 @@ class GatewayIncarnation:
             world=world,
             row=self.lease_row,
             streams=lambda: self.streams,
-            changed=self._fence_moved,
+            changed=self._on_fence_change,
         )
-        self._holder = LeaseThread(keeper) if config.lease_in_thread else LeaseTask(keeper)
+        self._lease_runner = LeaseThread(keeper) if config.lease_in_thread else LeaseTask(keeper)
 
     def renew_now(self) -> None:
         """Read the lease row without waiting for the next renewal."""
-        self._holder.poke()
+        self._lease_runner.poke()
 
-    def _fence_moved(self) -> None:
+    def _on_fence_change(self) -> None:
         """Wake the watch task, from any thread: the lease was renewed or lost."""
         with contextlib.suppress(RuntimeError):  # the main loop may be closed already
             self._loop.call_soon_threadsafe(self._changed.set)
@@ -163,7 +163,7 @@ class GatewayIncarnation:
 
     def start(self) -> None:
         """Acquire the lease and start the loops."""
-        self._holder.start()
+        self._lease_runner.start()
         for name, work in (
             ("watch", self._watch()),
             ("facts", self.facts.run()),
@@ -219,11 +219,11 @@ class GatewayIncarnation:
             self.fence.admit(self.fence.lease_term)
 
     def _follow_drain(self) -> None:
-        wanted = self.lease_row.drain_requested_by is not None
-        if wanted != self.handover.draining:
-            self.handover.drain(wanted)
+        should_drain = self.lease_row.drain_requested_by is not None
+        if should_drain != self.handover.draining:
+            self.handover.drain(should_drain)
             # Publish the drain at once, so that other gateways send no session here.
-            self._holder.poke()
+            self._lease_runner.poke()
 
     async def stop(self) -> None:
         """Close every session gracefully, write their facts and disconnects, release the lease."""
@@ -236,7 +236,7 @@ class GatewayIncarnation:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._holder.stop()
+        await self._lease_runner.stop()
         self.ended.set()
 
     async def _flush_writes(self) -> None:

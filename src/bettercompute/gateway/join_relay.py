@@ -56,7 +56,7 @@ async def _request(call: ServerCall) -> bytes:
             another = None if request is None else await call.receive()
     except TimeoutError:
         raise refuse(
-            Reason.BAD_REQUEST, f"no whole request within {REQUEST_S:g} s: send one message and half-close"
+            Reason.BAD_REQUEST, f"no complete request within {REQUEST_S:g} s: send one message and half-close"
         ) from None
     if request is None:
         raise refuse(Reason.BAD_REQUEST, "the call was half-closed without a request")

@@ -1,8 +1,8 @@
 """Close silent and expired sessions, and flush last-seen times as ages.
 
-A heartbeat writes nothing. Every 15 s last-seen times are flushed, 500 nodes per transaction. A node that is missing
-from a chunk that committed has said Hello to another gateway: its stream here ends ABORTED. See
-docs/sessions.md, "Liveness"; docs/gateway.md, "Batches".
+A heartbeat writes nothing. Every 15 s last-seen times are flushed, 500 nodes per transaction. If the flush matches no
+row for a session, its node has connected to another gateway: its stream here ends ABORTED. See docs/sessions.md,
+"Liveness"; docs/gateway.md, "Batches".
 """
 
 from __future__ import annotations

@@ -27,14 +27,14 @@ class GatewayMetrics:
             registry=registry,
         )
         self.hellos_pending = Gauge(
-            telemetry.METRIC_GATEWAY_HELLOS_PENDING, "Hello transactions that run or wait", registry=registry
+            telemetry.METRIC_GATEWAY_HELLOS_PENDING, "Running or queued Hello transactions", registry=registry
         )
         self.refusals = Counter(
             telemetry.METRIC_GATEWAY_REFUSALS, "Refused calls", ["method", "reason"], registry=registry
         )
         self.closes = Counter(telemetry.METRIC_GATEWAY_CLOSES, "Ended sessions", ["reason"], registry=registry)
         self.handed_over = Counter(
-            telemetry.METRIC_GATEWAY_HANDED_OVER, "Sessions asked to go elsewhere", ["reason"], registry=registry
+            telemetry.METRIC_GATEWAY_HANDED_OVER, "Sessions asked to reconnect", ["reason"], registry=registry
         )
         self.hello_seconds = Histogram(
             telemetry.METRIC_GATEWAY_HELLO_SECONDS, "Hello transactions", buckets=SECONDS_BUCKETS, registry=registry
@@ -48,7 +48,7 @@ class GatewayMetrics:
             telemetry.METRIC_GATEWAY_FACTS_POISONED, "Frames that cannot be stored; see the log", registry=registry
         )
         self.facts_late = Counter(
-            telemetry.METRIC_GATEWAY_FACTS_LATE, "Ends of commands that had ended, or are unknown", registry=registry
+            telemetry.METRIC_GATEWAY_FACTS_LATE, "Results for finished or unknown commands", registry=registry
         )
         self.facts_backwards = Counter(
             telemetry.METRIC_GATEWAY_FACTS_BACKWARDS,
@@ -56,7 +56,7 @@ class GatewayMetrics:
             registry=registry,
         )
         self.dispatched = Counter(telemetry.METRIC_GATEWAY_COMMANDS_DISPATCHED, "Commands sent", registry=registry)
-        self.busy = Counter(telemetry.METRIC_GATEWAY_COMMANDS_BUSY, "Commands put back", registry=registry)
+        self.busy = Counter(telemetry.METRIC_GATEWAY_COMMANDS_BUSY, "Commands requeued", registry=registry)
         self.zombies = Counter(
             telemetry.METRIC_GATEWAY_ZOMBIES,
             "Sessions whose node reconnected before the old stream noticed",

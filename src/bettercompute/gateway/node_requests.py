@@ -59,15 +59,15 @@ class _Requests:
 
     per_minute_max: int
     open: set[asyncio.Task[None]] = field(default_factory=set)
-    asked_at_ms: deque[int] = field(default_factory=deque)
+    request_times_ms: deque[int] = field(default_factory=deque)
 
     def admit(self, now_ms: int) -> bool:
         """Return whether there is room for one more, and count it."""
-        while self.asked_at_ms and self.asked_at_ms[0] <= now_ms - 60_000:
-            self.asked_at_ms.popleft()
-        if len(self.open) >= AT_ONCE_MAX or len(self.asked_at_ms) >= self.per_minute_max:
+        while self.request_times_ms and self.request_times_ms[0] <= now_ms - 60_000:
+            self.request_times_ms.popleft()
+        if len(self.open) >= AT_ONCE_MAX or len(self.request_times_ms) >= self.per_minute_max:
             return False
-        self.asked_at_ms.append(now_ms)
+        self.request_times_ms.append(now_ms)
         return True
 
 
@@ -86,8 +86,8 @@ class NodeRequestRelay:
         async def ask() -> GatewayInput:
             return SecretAnswered(await self._requests.secret(request, session.node_id))
 
-        none = SecretAnswered(messages.SecretResponse(request_id=request.request_id, error=UNAVAILABLE))
-        self._relay(session, self._secrets.setdefault(session, _Requests(PER_MINUTE_MAX)), ask, none)
+        fallback = SecretAnswered(messages.SecretResponse(request_id=request.request_id, error=UNAVAILABLE))
+        self._relay(session, self._secrets.setdefault(session, _Requests(PER_MINUTE_MAX)), ask, fallback)
 
     def workload_token(self, session: LiveSession, request: messages.WorkloadTokenRequest) -> None:
         """Relay a request for an instance's token. The session gets the answer as an input."""
@@ -95,26 +95,32 @@ class NodeRequestRelay:
         async def ask() -> GatewayInput:
             return WorkloadTokenAnswered(await self._requests.workload_token(request, session.node_id))
 
-        none = WorkloadTokenAnswered(messages.WorkloadTokenResponse(request_id=request.request_id, error=UNAVAILABLE))
-        self._relay(session, self._tokens.setdefault(session, _Requests(TOKENS_PER_MINUTE_MAX)), ask, none)
+        fallback = WorkloadTokenAnswered(
+            messages.WorkloadTokenResponse(request_id=request.request_id, error=UNAVAILABLE)
+        )
+        self._relay(session, self._tokens.setdefault(session, _Requests(TOKENS_PER_MINUTE_MAX)), ask, fallback)
 
     def _relay(
-        self, session: LiveSession, requests: _Requests, ask: Callable[[], Awaitable[GatewayInput]], none: GatewayInput
+        self,
+        session: LiveSession,
+        requests: _Requests,
+        ask: Callable[[], Awaitable[GatewayInput]],
+        fallback: GatewayInput,
     ) -> None:
         if not requests.admit(self._clock.monotonic_ms()):
             log.warning("too many requests of a node", node_id=session.node_id)
-            session.handle(none)
+            session.handle(fallback)
             return
-        task = asyncio.create_task(_answer(session, ask, none), name=f"request-{session.node_id}")
+        task = asyncio.create_task(_answer(session, ask, fallback), name=f"request-{session.node_id}")
         requests.open.add(task)
         task.add_done_callback(requests.open.discard)
 
 
-async def _answer(session: LiveSession, ask: Callable[[], Awaitable[GatewayInput]], none: GatewayInput) -> None:
+async def _answer(session: LiveSession, ask: Callable[[], Awaitable[GatewayInput]], fallback: GatewayInput) -> None:
     try:
         async with asyncio.timeout(ANSWER_S):
             answer = await ask()
     except (BetterComputeError, TimeoutError) as error:
-        log.warning("a node's request was not answered", node_id=session.node_id, why=str(error) or "too late")
-        answer = none
+        log.warning("a node's request was not answered", node_id=session.node_id, why=str(error) or "timed out")
+        answer = fallback
     session.handle(answer)

@@ -1,4 +1,4 @@
-"""The streams of each node that have no session yet: how many there may be, and in which order they say Hello.
+"""Limit the streams that each node may have without a session, and serialize their Hellos.
 
 Without a bound a single certificate could hold every stream of a gateway, and every slot in the admission queue, while
 its Hellos are served at one a second. See docs/sessions.md, "Admission".
@@ -64,7 +64,7 @@ class PendingStreams:
             if delay_ms and not call.ended:
                 await asyncio.sleep(delay_ms / 1000)
             if call.ended:
-                raise CallEnded(EndKind.CANCELLED, "the daemon left before its Hello was taken")
+                raise CallEnded(EndKind.CANCELLED, "the daemon disconnected before its Hello was processed")
             # Move the node to the end: a dict keeps insertion order.
             self._last_hello_ms.pop(node_id, None)
             self._last_hello_ms[node_id] = self._world.clock.monotonic_ms()

@@ -34,7 +34,7 @@ class GatewayReleases:
         self._database = database
         self._revocations = revocations
         self._trust_domain = trust_domain
-        self._places = asyncio.Semaphore(AT_ONCE_MAX)
+        self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         self._reading = asyncio.Lock()
         """All calls together use one connection of the pool that the sessions need."""
         self._fetching: set[str] = set()
@@ -44,29 +44,31 @@ class GatewayReleases:
         """Serve a node's call to its end."""
         certificate = read_certificate(call.peer.certificate_chain, self._trust_domain)
         node_id = certificate.node_id
-        self._check_standing(certificate)
+        self._check_access(certificate)
         if node_id in self._fetching:
             raise refuse(Reason.RATE_LIMITED, f"{node_id} is fetching a release already: try again after that")
         self._fetching.add(node_id)
         try:
             async with self._reading:
                 if not await releases.is_upgrading(self._database, node_id=node_id):
-                    raise refuse(Reason.ACCESS_DENIED, f"{node_id} has no upgrade in flight, and so gets no release")
+                    raise refuse(
+                        Reason.ACCESS_DENIED, f"{node_id} may not fetch a release: it has no upgrade in flight"
+                    )
             request = await _request(call)
-            async with self._places:
+            async with self._slots:
                 await self._send(call, certificate, sha256=request.sha256)
         finally:
             self._fetching.discard(node_id)
 
-    def _check_standing(self, certificate: CertificateFacts) -> None:
+    def _check_access(self, certificate: CertificateFacts) -> None:
         if not self._revocations.first_read.is_set():
             raise refuse(Reason.STARTING, "the gateway is starting: try again")
-        if (barred := self._revocations.barred(certificate.node_id, serial=certificate.serial)) is not None:
-            raise refuse(Reason.ACCESS_DENIED, barred.message)
+        if (refusal := self._revocations.barred(certificate.node_id, serial=certificate.serial)) is not None:
+            raise refuse(Reason.ACCESS_DENIED, refusal.message)
 
     async def _send(self, call: ServerCall, certificate: CertificateFacts, *, sha256: bytes) -> None:
         for number in itertools.count():
-            self._check_standing(certificate)
+            self._check_access(certificate)
             async with self._reading:
                 piece = await releases.piece(self._database, sha256=sha256, number=number)
             if piece is None:

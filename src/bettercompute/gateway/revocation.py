@@ -1,6 +1,6 @@
 """The revocation feed: the certificates and nodes that this gateway must not serve.
 
-It holds the revoked serials, and the nodes that an operator has locked or revoked. Every gateway knows a change within
+It holds the revoked serials, and the nodes that an operator has locked or revoked. Every gateway sees a change within
 5 s. A change is stamped with the start time of its transaction, so the feed reads the last 60 s again each time, and
 everything once a minute: a row that committed late is missed for a minute at most. See docs/gateway.md, "Batches".
 """
@@ -65,19 +65,19 @@ class RevocationFeed:
 
     def locked(self, node_id: str) -> Refused | None:
         """Return the refusal of a locked node; None when it is not known to be locked."""
-        found = self._nodes.get(node_id)
+        node = self._nodes.get(node_id)
         now_ms = self._server_time.now_ms()
-        lock = None if found is None else lock_rules.in_force(found.lock, now_ms=now_ms)
+        lock = None if node is None else lock_rules.in_force(node.lock, now_ms=now_ms)
         if lock is None:
             return None
         return lock_rules.refuse_locked(node_id, lock, now_ms=now_ms, drawn=self._world.dice.uniform(0, 1))
 
     def barred(self, node_id: str, *, serial: str) -> Refused | None:
         """Return why the tunnels of a node must end; None: they may stay open."""
-        found = self._nodes.get(node_id)
-        if serial in self._serials or (found is not None and found.revocation is not None):
+        node = self._nodes.get(node_id)
+        if serial in self._serials or (node is not None and node.revocation is not None):
             return refuse_tunnel(TunnelReason.REVOKED, f"{node_id} was revoked")
-        if found is not None and lock_rules.in_force(found.lock, now_ms=self._server_time.now_ms()) is not None:
+        if node is not None and lock_rules.in_force(node.lock, now_ms=self._server_time.now_ms()) is not None:
             return refuse_tunnel(TunnelReason.NODE_LOCKED, f"{node_id} was locked")
         return None
 
@@ -116,12 +116,12 @@ class RevocationFeed:
     async def read(self) -> None:
         """Read recent changes, or everything once a minute, and end the affected sessions."""
         now_ms = self._world.clock.monotonic_ms()
-        whole = self._reloaded_at_ms is None or now_ms - self._reloaded_at_ms >= RELOAD_MS
+        full_reload = self._reloaded_at_ms is None or now_ms - self._reloaded_at_ms >= RELOAD_MS
         # A change may be dated in the future, if the database's clock was ahead. Later ones must not wait for it.
         newest_ms = min(self._newest_ms, self._server_time.now_ms())
-        since_ms = 0 if whole else max(0, newest_ms - OVERLAP_MS)
+        since_ms = 0 if full_reload else max(0, newest_ms - OVERLAP_MS)
         rows = await certificates.revoked_since(self._database, since_ms=since_ms)
-        if whole:
+        if full_reload:
             nodes = await node_locks.barred(self._database)
             self._serials, self._nodes = {}, {}
             self._reloaded_at_ms = now_ms

@@ -62,7 +62,7 @@ class CallRouter:
             return
         except Bug:
             log.exception("call failed", path=call.path)
-            self._refuse(call, refuse(Reason.BUG, "internal error; the gateway's log says more"))
+            self._refuse(call, refuse(Reason.BUG, "internal error; see the gateway's log"))
         except BetterComputeError as error:
             self._refuse(call, error)
 

@@ -68,7 +68,7 @@ class SessionHost:
     ask_secret: Callable[[LiveSession, messages.SecretRequest], None]
     ask_workload_token: Callable[[LiveSession, messages.WorkloadTokenRequest], None]
     closed: Callable[[LiveSession, Close], None]
-    """Forgets the session, and writes its end when the effect says so."""
+    """Removes the session, and records the disconnect if `Close.disconnect_write` is set."""
 
 
 class LiveSession:
@@ -81,7 +81,7 @@ class LiveSession:
         self.lease_term = lease_term
         self.ending: Close | None = None
         self.nothing_pending = False
-        """The last dispatch found fewer commands than there were credits: a notification must come first."""
+        """The last dispatch found fewer commands than there were credits: no need to query before a notification."""
         self._call = call
         self._host = host
         self._inputs: deque[GatewayInput] = deque()
@@ -95,7 +95,7 @@ class LiveSession:
             return
         self._inputs.append(event)
         if self._busy:
-            assert len(self._inputs) < INPUTS_WAITING_MAX, "effects feed themselves"
+            assert len(self._inputs) < INPUTS_WAITING_MAX, "effects and inputs form a feedback loop"
         else:
             self.carry_out(())
 
@@ -113,7 +113,7 @@ class LiveSession:
         except Exception:
             log.exception("session broken", node_id=self.node_id, session_id=self.state.session_id)
             if self.ending is None:
-                self._close(closing.close_refused(Bug("internal error; the gateway's log says more")))
+                self._close(closing.close_refused(Bug("internal error; see the gateway's log")))
         finally:
             self._busy = False
 

@@ -48,32 +48,32 @@ class TrustRefresh:
         self._metrics = metrics
 
     async def run(self) -> None:
-        """Ask until cancelled."""
+        """Watch for newer bundles until cancelled."""
         while True:
             self._trust.renewed.clear()
-            await self._ask_all()
+            await self._reconnect_outdated()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_AGAIN_S):
                     await self._trust.renewed.wait()
 
-    async def _ask_all(self) -> None:
-        behind = self._behind()
-        if not behind:
+    async def _reconnect_outdated(self) -> None:
+        outdated = self._outdated_sessions()
+        if not outdated:
             return
         log.info(
-            "asking sessions to reconnect for a newer trust bundle", sessions=len(behind), version=self._trust.version
+            "asking sessions to reconnect for a newer trust bundle", sessions=len(outdated), version=self._trust.version
         )
-        at_once = max(1, int(handover.drain_per_s(self._config.handshakes_per_s) * TURN_S))
-        for first in range(0, len(behind), at_once):
-            for session in behind[first : first + at_once]:
-                self._ask(session)
+        batch_size = max(1, int(handover.drain_per_s(self._config.handshakes_per_s) * TURN_S))
+        for first in range(0, len(outdated), batch_size):
+            for session in outdated[first : first + batch_size]:
+                self._request_reconnect(session)
             await asyncio.sleep(TURN_S)
 
-    def _behind(self) -> list[LiveSession]:
+    def _outdated_sessions(self) -> list[LiveSession]:
         version = self._trust.version
         return [session for session in self._sessions() if _version_of(session) < version]
 
-    def _ask(self, session: LiveSession) -> None:
+    def _request_reconnect(self, session: LiveSession) -> None:
         if session.ending is None and session.state.drain_at_ms is None and _version_of(session) < self._trust.version:
             delay_ms = round(self._world.dice.uniform(0, handover.RECONNECT_AFTER_MS))
             session.handle(DrainRequested(reconnect_after_ms=delay_ms, reason=REASON))

@@ -1,11 +1,11 @@
 """Relay tunnels between the API and the nodes of this gateway, without reading their content.
 
-The API asks for a tunnel. The gateway checks the ticket, asks the node on its session, and joins the call that the node
-then opens with the API's. An open tunnel belongs to the node's connection, not to its session: a drain, a renewed
-certificate and a new trust bundle leave it open. See docs/tunnels.md, "How a tunnel runs".
+The API asks for a tunnel. The gateway checks the ticket and forwards the request over the node's session. The node then
+opens a call, which the gateway connects to the API's call. An open tunnel belongs to the node's connection, not to its
+session: a drain, a renewed certificate and a new trust bundle leave it open. See docs/tunnels.md, "How a tunnel runs".
 
-The end of the session ends only the wait for the node's call. Messages are relayed one at a time, so that a slow reader
-slows the writer.
+If the session ends, only tunnels that the node has not opened yet fail. Messages are relayed one at a time, so that a
+slow reader slows the writer.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class GatewayTunnels:
         self._server_time = server_time
         self._metrics = metrics
         self._ended = ended
-        self._asked: dict[tuple[str, str], asyncio.Future[NodeTunnel]] = {}
+        self._pending: dict[tuple[str, str], asyncio.Future[NodeTunnel]] = {}
         """The tunnels that the API is waiting for, by node id and tunnel id."""
         self._open: set[NodeTunnel] = set()
 
@@ -142,14 +142,14 @@ class GatewayTunnels:
             raise refuse_tunnel(TunnelReason.NOT_CONNECTED, f"{node_id} is not connected to this gateway: try again")
         if not session.state.opens_tunnels:
             raise refuse_tunnel(TunnelReason.NO_TUNNELS, f"the daemon of {node_id} cannot open tunnels: upgrade it")
-        return await self._ask(session, opening)
+        return await self._request_tunnel(session, opening)
 
     async def _check_ticket(self, node_id: str, opening: messages.OpenTunnel) -> None:
         """Refuse a ticket that the node would refuse, by the keys in the node's own spec."""
-        found = (await sessions.newer_specs(self._database, generations={node_id: 0})).get(node_id)
+        spec = (await sessions.newer_specs(self._database, generations={node_id: 0})).get(node_id)
         access = messages.AccessSection()
-        if found is not None:
-            access = decode_message(messages.DesiredStateBody, found.body).full.access
+        if spec is not None:
+            access = decode_message(messages.DesiredStateBody, spec.body).full.access
         if not access.ticket_jwks:
             raise refuse_tunnel(
                 TunnelReason.ACCESS_PENDING, f"the spec of {node_id} has no key for tickets yet: try again"
@@ -164,25 +164,25 @@ class GatewayTunnels:
         if ticket.tunnel_id != opening.tunnel_id:
             raise refuse(Reason.BAD_PROOF, "the ticket is for another tunnel")
 
-    async def _ask(self, session: LiveSession, opening: messages.OpenTunnel) -> NodeTunnel:
+    async def _request_tunnel(self, session: LiveSession, opening: messages.OpenTunnel) -> NodeTunnel:
         """Ask the node, and wait for its call for as long as the session lives, at most `OPEN_S`."""
         node_id = session.node_id
         key = (node_id, opening.tunnel_id)
-        if key in self._asked:
+        if key in self._pending:
             raise refuse(Reason.CONFLICT, f"{node_id} has been asked for this tunnel already")
         answer: asyncio.Future[NodeTunnel] = asyncio.get_running_loop().create_future()
-        self._asked[key] = answer
+        self._pending[key] = answer
         session.handle(TunnelRequested(opening.tunnel_id, opening.ticket))
         session_end = asyncio.create_task(session.wait_ended())
-        either: set[asyncio.Future[Any]] = {answer, session_end}
+        waits: set[asyncio.Future[Any]] = {answer, session_end}
         try:
-            await asyncio.wait(either, timeout=OPEN_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waits, timeout=OPEN_S, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             if answer.done():
                 answer.result().cancel()
             raise
         finally:
-            del self._asked[key]
+            del self._pending[key]
             session_end.cancel()
         if answer.done():
             return answer.result()
@@ -199,9 +199,9 @@ class GatewayTunnels:
         certificate = read_certificate(call.peer.certificate_chain, self._trust_domain)
         opened = await _first_message(call, what="`opened`")
         tunnel_id = decode_message(messages.TunnelFrame, opened).opened.tunnel_id
-        answer = self._asked.get((certificate.node_id, tunnel_id))
+        answer = self._pending.get((certificate.node_id, tunnel_id))
         if answer is None or answer.done():
-            raise refuse(Reason.NOT_FOUND, f"the API does not wait for a tunnel {tunnel_id[:100]!a} of this node")
+            raise refuse(Reason.NOT_FOUND, f"no tunnel {tunnel_id[:100]!a} is pending for this node")
         tunnel = NodeTunnel(call, opened=opened, node_id=certificate.node_id, serial=certificate.serial)
         self._open.add(tunnel)
         self._metrics.tunnels.inc()
@@ -209,7 +209,7 @@ class GatewayTunnels:
         try:
             await call.wait_closed()
         except asyncio.CancelledError:
-            tunnel.end(refuse_tunnel(TunnelReason.STOPPING, "the gateway stops: open the tunnel again"))
+            tunnel.end(refuse_tunnel(TunnelReason.STOPPING, "the gateway is stopping: open the tunnel again"))
             raise
         finally:
             self._open.discard(tunnel)
@@ -219,9 +219,9 @@ class GatewayTunnels:
     def end_barred(self) -> None:
         """End the tunnels of nodes that are revoked or locked."""
         for tunnel in list(self._open):
-            barred = self._revocations.barred(tunnel.node_id, serial=tunnel.serial)
-            if barred is not None:
-                tunnel.end(barred)
+            refusal = self._revocations.barred(tunnel.node_id, serial=tunnel.serial)
+            if refusal is not None:
+                tunnel.end(refusal)
 
     async def relay(self, call: ServerCall) -> None:
         """Serve a call of an API process on the internal listener: open a tunnel, and relay until either side ends.
@@ -229,7 +229,7 @@ class GatewayTunnels:
         Any process with a certificate of the serving CA may ask: the ticket is the permission.
         """
         if not call.peer.certificate_chain:
-            raise refuse(Reason.NO_CERTIFICATE, "show a certificate of the serving CA, as the api role does")
+            raise refuse(Reason.NO_CERTIFICATE, "present a certificate from the serving CA, as the api role does")
         if call.path != RELAY:
             refuse_unknown_method(call)
             return
@@ -238,7 +238,7 @@ class GatewayTunnels:
         tunnel = await self.open(call.metadata.get(NODE_METADATA, ""), opening)
         try:
             call.send(ACCEPTED)
-            await _join(call, tunnel)
+            await _relay_both_ways(call, tunnel)
         finally:
             tunnel.cancel()
         call.finish(tunnel.status or Status.OK, tunnel.status_message, tunnel.trailers)
@@ -255,7 +255,7 @@ async def _first_message(call: ServerCall, *, what: str) -> bytes:
     return first
 
 
-async def _join(call: ServerCall, tunnel: NodeTunnel) -> None:
+async def _relay_both_ways(call: ServerCall, tunnel: NodeTunnel) -> None:
     """Relay both ways until the node ends the tunnel. Raises `CallEnded` if either side is aborted."""
 
     async def to_node() -> None:
@@ -263,15 +263,15 @@ async def _join(call: ServerCall, tunnel: NodeTunnel) -> None:
         await call.wait_closed()  # the API sends nothing more, and may still read
 
     # While a silent program leaves its input unread, both copies wait for the node, and neither sees the API leave.
-    ways = {asyncio.create_task(way) for way in (to_node(), _copy(tunnel, call), call.wait_closed())}
+    tasks = {asyncio.create_task(work) for work in (to_node(), _copy(tunnel, call), call.wait_closed())}
     try:
-        ended, _ = await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-        for way in ended:
-            way.result()
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in ended:
+            task.result()
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.gather(*ways, return_exceptions=True)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _copy(source: ServerCall | ClientCall, sink: ServerCall | ClientCall) -> None:

@@ -1,4 +1,4 @@
-"""Why a gateway ends a session: `gateway.closing` has the row of each cause."""
+"""Why a gateway ends a session: `gateway.closing` maps each cause to a status and a reason."""
 
 from __future__ import annotations
 

@@ -37,8 +37,8 @@ class EpochFence:
 
 def next_epoch(*, row_epoch: int, last_epoch: int) -> NextEpoch:
     """Return greatest(row, last_epoch) + 1: epochs rise after a restore too. An implausible `last_epoch` is ignored."""
-    believed = last_epoch if is_behind(row_epoch=row_epoch, last_epoch=last_epoch) else row_epoch
-    return NextEpoch(epoch=believed + 1, behind=last_epoch > row_epoch)
+    base_epoch = last_epoch if is_behind(row_epoch=row_epoch, last_epoch=last_epoch) else row_epoch
+    return NextEpoch(epoch=base_epoch + 1, behind=last_epoch > row_epoch)
 
 
 def is_possible(epoch: int) -> bool:
@@ -47,7 +47,7 @@ def is_possible(epoch: int) -> bool:
 
 
 def remembered(last_epoch: int, *, told: int) -> int:
-    """Return the epoch that a daemon keeps after a Welcome: the Welcome's, also if it is lower than the last one.
+    """Return the epoch that a daemon keeps after a Welcome: the Welcome's (`told`), even if it is lower.
 
     A control plane that accepts a Hello's `last_epoch` answers with a higher one. A lower answer shows that it was not
     credible, perhaps because a gateway had lied. An impossible epoch changes nothing.

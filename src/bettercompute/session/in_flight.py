@@ -1,4 +1,4 @@
-"""Commands in flight at a Hello, and the ends that resume rules give them."""
+"""Records of the commands that are in flight when a node reconnects, and of their outcomes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from bettercompute.delivery.commands import CommandState
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandInFlight:
-    """A row of the node that is dispatched, acked or running."""
+    """A command of the node that is dispatched, acked or running."""
 
     command_id: str
     kind: str

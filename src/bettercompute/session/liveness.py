@@ -96,7 +96,7 @@ def carries_hashes(*, heartbeats_sent: int, inventory_changed: bool) -> bool:
 
 
 def server_silent(*, last_heard_ms: int, now_ms: int) -> bool:
-    """Return whether a gateway is lost for the daemon: no frame and no answered PING for 60 s."""
+    """Return whether the daemon should consider its gateway lost: no frame and no answered PING for 60 s."""
     return now_ms - last_heard_ms >= SERVER_SILENCE_MS
 
 
@@ -170,11 +170,11 @@ def watched(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
     quiet_until_ms = watch.quiet_until_ms
     if watch.database_ms is not None:
         elapsed_ms = database_ms - watch.database_ms
-        away = elapsed_ms > OUTAGE_MS or elapsed_ms < -OUTAGE_MS
+        outage = elapsed_ms > OUTAGE_MS or elapsed_ms < -OUTAGE_MS
         if watch.monotonic_ms is not None:
             passed_ms = monotonic_ms - watch.monotonic_ms
-            away = passed_ms > OUTAGE_MS or abs(elapsed_ms - passed_ms) > OUTAGE_MS
-        if away:
+            outage = passed_ms > OUTAGE_MS or abs(elapsed_ms - passed_ms) > OUTAGE_MS
+        if outage:
             quiet_until_ms = monotonic_ms + GRACE_MS
     return replace(watch, database_ms=database_ms, monotonic_ms=monotonic_ms, quiet_until_ms=quiet_until_ms)
 

@@ -76,5 +76,5 @@ def revoked_notice(node_id: str, revocation: Revocation) -> messages.RevocationN
 def forgotten_notice(node_id: str, *, by: str) -> messages.RevocationNotice:
     """Return the notice for a certificate of a node that was forgotten."""
     return messages.RevocationNotice(
-        reason=FORGOTTEN, message=f"node {node_id} was forgotten by {by}: there is no such node any more", cure=CURE
+        reason=FORGOTTEN, message=f"node {node_id} was forgotten by {by}: the node no longer exists", cure=CURE
     )

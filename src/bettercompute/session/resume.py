@@ -96,7 +96,7 @@ def settle(command: CommandInFlight, reconnect: Reconnect, *, kinds: Mapping[str
     if command.cancel_requested:
         if not reconnect.journal_changed:
             return Settled(rule=Rule.CANCEL_REQUESTED, cancel_frame=True)
-        message = "a cancel was asked for, and the node came back with a new journal: nothing there knows the command"
+        message = "a cancel was requested, and the node reconnected with a new journal that lacks the command"
         return Settled(rule=Rule.CANCEL_REQUESTED, end=_end(command, Move.CANCEL, reason=CANCELLED, message=message))
     if reconnect.proven:
         by_evidence = _settle_by_evidence(command, kind, reconnect)
@@ -115,7 +115,7 @@ def _settle_by_evidence(command: CommandInFlight, kind: CommandKind | None, reco
         if not reconnect.doubtful and _proof_holds(command, kind, reconnect, boot_changed=boot_changed):
             return Settled(rule=Rule.SELF_TERMINATING, end=_end(command, Move.SUCCEED, reason="", message=""))
         if boot_changed:
-            message = f"the node was rebooted, but this does not prove {command.kind} ({_expected(kind)})"
+            message = f"the node was rebooted, but this does not prove {command.kind} ({_expected_proof(kind)})"
             return Settled(rule=Rule.SELF_TERMINATING, end=_end(command, Move.FAIL, reason=NOT_PROVEN, message=message))
         if reconnect.journal_changed:
             return Settled(rule=Rule.SELF_TERMINATING, end=_journal_lost(command))
@@ -132,12 +132,12 @@ def _proof_holds(command: CommandInFlight, kind: CommandKind, reconnect: Reconne
         case Proof.BOOT_ID_AND_ROLE:
             return boot_changed and reconnect.role != reconnect.previous_role
         case Proof.DAEMON_VERSION:
-            return _reached(kind, command.body, daemon_version=reconnect.daemon_version)
+            return _is_target_version(kind, command.body, daemon_version=reconnect.daemon_version)
         case None:
             return False
 
 
-def _reached(kind: CommandKind, body: bytes, *, daemon_version: str) -> bool:
+def _is_target_version(kind: CommandKind, body: bytes, *, daemon_version: str) -> bool:
     """Return whether a daemon's version is the target that the command's payload names."""
     try:
         payload = unpack_payload(kind, decode_message(messages.CommandBody, body))
@@ -147,7 +147,7 @@ def _reached(kind: CommandKind, body: bytes, *, daemon_version: str) -> bool:
     return bool(target) and target == daemon_version
 
 
-def _expected(kind: CommandKind) -> str:
+def _expected_proof(kind: CommandKind) -> str:
     return kind.proof.value if kind.proof is not None else "it has no proof"
 
 
@@ -208,7 +208,7 @@ def _proof_holds_here(entry: JournalEntry, kind: CommandKind, *, boot_id: str, r
                 body = decode_message(messages.Command, entry.command).body
             except Refused:
                 return False
-            return _reached(kind, body, daemon_version=daemon_version)
+            return _is_target_version(kind, body, daemon_version=daemon_version)
         case None:
             return False
 

@@ -1,4 +1,4 @@
-"""Notices of a revoked certificate: the gateway sends them, and both ends put them into one sentence.
+"""Notices of a revoked certificate: the gateway sends them, and both ends format them as one sentence.
 
 See docs/sessions.md, "Duplicate identities".
 """
@@ -11,7 +11,7 @@ from bettercompute.protocol import messages
 def revocation_notice(*, serial: str, node_id: str, reason: str, kept: bytes) -> messages.RevocationNotice:
     """Return the notice for the holder of a revoked serial.
 
-    `kept` is the notice that was stored with the revocation; empty: none was.
+    `kept` is the notice that was stored with the revocation; empty if there is none.
     """
     if kept:
         notice = messages.RevocationNotice.FromString(kept)
@@ -28,7 +28,7 @@ def revocation_notice(*, serial: str, node_id: str, reason: str, kept: bytes) ->
 def notice_text(notice: messages.RevocationNotice) -> str:
     """Return a notice as one sentence: the reason, the machines that claim the identity, and the cure."""
     claimants = " and ".join(
-        f"boot {one.boot_id} from {one.address or 'an unknown address'}" for one in notice.claimants
+        f"boot {claimant.boot_id} from {claimant.address or 'an unknown address'}" for claimant in notice.claimants
     )
     parts = (notice.message, claimants and f"claimed by {claimants}", notice.cure and f"cure: {notice.cure}")
     return "; ".join(part for part in parts if part)

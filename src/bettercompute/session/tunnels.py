@@ -166,8 +166,8 @@ def after_node(state: TunnelState, frame: messages.TunnelFrame) -> TunnelState:
 
 
 def _after(state: TunnelState, event: TunnelEvent | None, frame: messages.TunnelFrame) -> TunnelState:
-    following = None if event is None else LIFE.get((state, event))
-    if following is None:
+    next_state = None if event is None else LIFE.get((state, event))
+    if next_state is None:
         name = frame.WhichOneof("frame") or "an empty frame"
-        raise refuse(Reason.INVALID_FRAME, f"{name} may not come when {state.value}")
-    return following
+        raise refuse(Reason.INVALID_FRAME, f"{name} is not allowed when {state.value}")
+    return next_state

@@ -146,7 +146,7 @@ class ServerCall(Protocol):
         ...
 
     async def receive(self) -> bytes | None:
-        """Return the next message. None: the client has sent everything. Raises `CallEnded` if the call was cut."""
+        """Return the next message. None: the client has sent everything. Raises `CallEnded` if the call was aborted."""
         ...
 
     def send(self, message: bytes) -> None:
@@ -169,7 +169,7 @@ class ServerCall(Protocol):
         ...
 
     async def drained(self) -> None:
-        """Wait until all queued messages are sent. Raises `CallEnded` if the call is cut first."""
+        """Wait until all queued messages are sent. Raises `CallEnded` if the call is aborted first."""
         ...
 
     async def wait_closed(self) -> None:
@@ -190,7 +190,7 @@ class ClientCall(Protocol):
         ...
 
     async def receive(self) -> bytes | None:
-        """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was cut."""
+        """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was aborted."""
         ...
 
     def send(self, message: bytes) -> None:
@@ -206,11 +206,11 @@ class ClientCall(Protocol):
         ...
 
     async def drained(self) -> None:
-        """Wait until all queued messages are sent. Raises `CallEnded` if the call is cut first."""
+        """Wait until all queued messages are sent. Raises `CallEnded` if the call is aborted first."""
         ...
 
     async def wait_closed(self) -> None:
-        """Wait until the call has ended for any reason, also while its messages are not read."""
+        """Wait until the call has ended for any reason, even if it has unread messages."""
         ...
 
 

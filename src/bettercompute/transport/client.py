@@ -200,8 +200,8 @@ class _Dial:
                 # The CA may have a new certificate for the same key. Fetch it once.
                 if failure.kind is not DialKind.PIN_MISMATCH:
                     raise
-        found = await self._tls.find_pinned([self._target.serving_ca_spki_sha256], alpn=tls.ALPN)
-        return await self.connect(found, tls.dialer_context(serving_ca_pem=found, identity=self._target.identity))
+        ca_pem = await self._tls.find_pinned([self._target.serving_ca_spki_sha256], alpn=tls.ALPN)
+        return await self.connect(ca_pem, tls.dialer_context(serving_ca_pem=ca_pem, identity=self._target.identity))
 
     async def connect(self, serving_ca_pem: bytes | None, context: ssl.SSLContext) -> SocketConnection:
         link = ClientProtocol(
@@ -216,7 +216,7 @@ class _Dial:
         except CallEnded as end:
             raise self._refused(end) from end
         except BaseException:
-            link.lose(EndKind.CLOSED_HERE, "the dial was given up")
+            link.lose(EndKind.CLOSED_HERE, "the dial was abandoned")
             raise
         leaf = link.server_leaf
         return SocketConnection(

@@ -80,7 +80,7 @@ class ClientProtocol(H2Protocol):
             case ConnectionEnded(kind, text):
                 if not self.first_frame.done():
                     self.first_frame.set_exception(CallEnded(kind, text))
-                    self.first_frame.exception()  # marks it as retrieved, because maybe nothing awaits it
+                    self.first_frame.exception()  # marks it as retrieved, in case nothing awaits it
             case GoingAway():
                 self._close_when_unused()
             case _:
@@ -115,7 +115,7 @@ class SocketClientCall:
         return self._link.core.queued_bytes(self._stream_id)
 
     async def receive(self) -> bytes | None:
-        """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was cut."""
+        """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was aborted."""
         message = await self.inbox.get()
         if message is not None:
             self._link.core.consumed(self._stream_id, message)
@@ -157,7 +157,7 @@ class SocketClientCall:
         self._closed.set()
 
     def set_lost(self, end: CallEnded) -> None:
-        """Record that the call was cut."""
+        """Record that the call was aborted."""
         self._lost = end
         self.inbox.end(end)
         self._closed.set()

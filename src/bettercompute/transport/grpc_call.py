@@ -222,9 +222,9 @@ class CallInput(Enum):
     RESET = "reset"
 
 
-# A server always ends the whole call, because gRPC sends the status in the trailers. So there a reset follows WE_END. A
-# client that ends its half still waits for the answer. Late inputs leave the state unchanged, because frames may cross
-# on their way.
+# A server always ends the whole call, because gRPC sends the status in the trailers. So on a server a reset follows
+# WE_END. A client that ends its half still waits for the answer. Late inputs leave the state unchanged, because frames
+# may cross on their way.
 LIFECYCLE: Mapping[tuple[CallState, CallInput], CallState] = {
     (CallState.OPEN, CallInput.PEER_ENDS): CallState.PEER_DONE,
     (CallState.OPEN, CallInput.WE_END): CallState.WE_DONE,

@@ -59,7 +59,7 @@ KNOWN_SETTINGS = frozenset(SettingCodes)
 def silence_hot_paths() -> None:
     """Stop hyperframe from formatting each frame, and hpack from logging each header.
 
-    That saves a tenth per message.
+    That saves a tenth of the CPU time per message.
     """
 
     def say_nothing(*_arguments: object, **_options: object) -> None:
@@ -133,7 +133,7 @@ class BoundedFrameBuffer(FrameBuffer):
         if len(data) >= FRAME_HEADER_BYTES:
             length = data[0] << 16 | data[1] << 8 | data[2]
             if length > self.max_frame_size:
-                raise FrameTooLargeError(f"a frame of {length} bytes; this end takes {self.max_frame_size}")
+                raise FrameTooLargeError(f"a frame of {length} bytes; the limit is {self.max_frame_size}")
         return super().__next__()
 
     def _update_header_buffer(self, f: Frame | None) -> Frame | None:
@@ -303,9 +303,9 @@ class BoundedH2(H2Connection):
 
     @property
     def open_inbound_streams(self) -> int:
-        """Always return 0, after counting the excess.
+        """Always return 0, and charge the peer a token if it is over the stream limit.
 
-        Above the limit, h2 would end the connection; the caller refuses the call.
+        With the real count, h2 would close the whole connection. `H2Server` refuses only the extra call.
         """
         if max(self._open_streams(int(not self.config.client_side)), self.running) >= self.limits.streams_max:
             self.bill("streams over the limit")

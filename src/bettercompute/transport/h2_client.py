@@ -84,8 +84,8 @@ class H2Client(H2Core):
     def _on_peer_ends(self, call: CallRecord) -> None:
         status, message = grpc_call.response_status(http_status=call.http_status, fields=call.fields)
         if status == Status.OK and call.reader.pending_bytes:
-            came = f"{call.reader.pending_bytes} of {call.reader.needed_bytes} bytes came"
-            text = f"the answer ended inside a message: {came}"
+            progress = f"{call.reader.pending_bytes} of {call.reader.needed_bytes} bytes came"
+            text = f"the answer ended inside a message: {progress}"
             self._reset(call.stream_id, ErrorCodes.PROTOCOL_ERROR)
             self._drop(call, CallLost(call.stream_id, EndKind.PROTOCOL, text))
             return

@@ -91,7 +91,7 @@ class H2Core:
         self._held = 0
         # Shared with other connections. Counts only anonymous clients.
         self._allowance = allowance
-        self._is_stranger = False
+        self._is_anonymous = False
         self._h2.open()
 
     # Bytes
@@ -108,7 +108,7 @@ class H2Core:
                 kind = (
                     EndKind.ENHANCE_YOUR_CALM if error.error_code == ErrorCodes.ENHANCE_YOUR_CALM else EndKind.PROTOCOL
                 )
-                self._end(kind, f"the peer broke HTTP/2: {str(error) or error.__class__.__name__}")
+                self._end(kind, f"the peer violated HTTP/2: {str(error) or error.__class__.__name__}")
         return self.take_events()
 
     def take_events(self) -> list[Event]:
@@ -298,7 +298,7 @@ class H2Core:
                 refuse(
                     Reason.OVERLOADED,
                     f"the connection holds {self._held} bytes of messages unread or incomplete; the limit is "
-                    f"{self.limits.held_bytes_max}, or all strangers' together are too many: send less at once",
+                    f"{self.limits.held_bytes_max}, and anonymous clients also share a limit: send less at once",
                 ),
             )
             return
@@ -325,7 +325,7 @@ class H2Core:
     def _hold(self, call: CallRecord, size: int) -> bool:
         call.held += size
         self._held += size
-        if self._allowance is not None and self._is_stranger:
+        if self._allowance is not None and self._is_anonymous:
             self._allowance.used += size
             if self._allowance.used > self._allowance.bytes_max:
                 return False
@@ -334,7 +334,7 @@ class H2Core:
     def _release(self, call: CallRecord, size: int) -> None:
         call.held -= size
         self._held -= size
-        if self._allowance is not None and self._is_stranger:
+        if self._allowance is not None and self._is_anonymous:
             self._allowance.used -= size
 
     def _on_reset(self, call: CallRecord, event: h2.events.StreamReset) -> None:

@@ -37,7 +37,7 @@ class PeerEnded:
 
 @dataclass(frozen=True, slots=True)
 class CallLost:
-    """The call was cut by either end."""
+    """The call was aborted by either end."""
 
     stream_id: int
     kind: EndKind

@@ -31,10 +31,10 @@ class FastPathH2(BoundedH2):
 
     def receive_at(self, data: memoryview | bytes, *, now_ms: int) -> list[Event]:
         """Process received bytes. Raises h2's `ProtocolError` after queueing the GOAWAY."""
-        events, taken = self._take_plain(data)
-        if taken == len(data):
+        events, offset = self._take_plain(data)
+        if offset == len(data):
             return events
-        return events + super().receive_at(data[taken:], now_ms=now_ms)
+        return events + super().receive_at(data[offset:], now_ms=now_ms)
 
     def send_data(
         self, stream_id: int, data: bytes | memoryview, end_stream: bool = False, pad_length: int | None = None
@@ -65,8 +65,8 @@ class FastPathH2(BoundedH2):
         if (
             stream is None
             or stream.state_machine.state not in READABLE
-            or not _is_counted_only(self._inbound_flow_control_window_manager, acknowledged_size, share=2)
-            or not _is_counted_only(stream._inbound_window_manager, acknowledged_size, share=StreamWindow.SHARE)
+            or not _needs_no_update(self._inbound_flow_control_window_manager, acknowledged_size, share=2)
+            or not _needs_no_update(stream._inbound_window_manager, acknowledged_size, share=StreamWindow.SHARE)
         ):
             super().acknowledge_received_data(acknowledged_size, stream_id)
             return
@@ -76,30 +76,30 @@ class FastPathH2(BoundedH2):
     def _take_plain(self, data: memoryview | bytes) -> tuple[list[Event], int]:
         """Process the plain frames at the start of `data`. Return their events and their length."""
         events: list[Event] = []
-        taken = 0
+        offset = 0
         if not self.incoming_buffer.is_between_frames or self.state_machine.state not in CONNECTED:
-            return events, taken
+            return events, offset
         left = len(data)
         while left > FRAME_HEADER_BYTES:
-            high, low, kind, flags, stream_id = _HEADER.unpack_from(data, taken)
+            high, low, kind, flags, stream_id = _HEADER.unpack_from(data, offset)
             size = high << 16 | low
-            whole = FRAME_HEADER_BYTES + size
-            if kind != _DATA or flags or not size or whole > left or size > self.max_inbound_frame_size:
+            frame_bytes = FRAME_HEADER_BYTES + size
+            if kind != _DATA or flags or not size or frame_bytes > left or size > self.max_inbound_frame_size:
                 break
             # A stream id with the reserved bit set is not in the table.
             stream = self.streams.get(stream_id)
             if stream is None or not _takes_data(stream):
                 break
-            shared, own = self._inbound_flow_control_window_manager, stream._inbound_window_manager
-            if size > min(shared.current_window_size, own.current_window_size):
+            connection_window, stream_window = self._inbound_flow_control_window_manager, stream._inbound_window_manager
+            if size > min(connection_window.current_window_size, stream_window.current_window_size):
                 break
-            shared.current_window_size -= size
-            own.current_window_size -= size
-            content = bytes(data[taken + FRAME_HEADER_BYTES : taken + whole])
+            connection_window.current_window_size -= size
+            stream_window.current_window_size -= size
+            content = bytes(data[offset + FRAME_HEADER_BYTES : offset + frame_bytes])
             events.append(DataReceived(stream_id=stream_id, data=content, flow_controlled_length=size))
-            taken += whole
-            left -= whole
-        return events, taken
+            offset += frame_bytes
+            left -= frame_bytes
+        return events, offset
 
 
 def _takes_data(stream: H2Stream) -> bool:
@@ -108,6 +108,6 @@ def _takes_data(stream: H2Stream) -> bool:
     return state.state in READABLE and bool(state.headers_received) and stream._expected_content_length is None
 
 
-def _is_counted_only(window: WindowManager, size: int, *, share: int) -> bool:
+def _needs_no_update(window: WindowManager, size: int, *, share: int) -> bool:
     """Return whether these consumed bytes need no window update, because they are below this share of the window."""
     return window.current_window_size > 0 and window._bytes_processed + size < window.max_window_size // share

@@ -140,7 +140,7 @@ class H2Protocol(asyncio.BufferedProtocol):
         self._on_event = _ignore
         self.closed.set()
 
-    # Called by the product
+    # Called by the application
 
     @property
     def end(self) -> CallEnded | None:
@@ -188,7 +188,7 @@ class H2Protocol(asyncio.BufferedProtocol):
         self._finish_closing()
 
     def lose(self, kind: EndKind, text: str) -> None:
-        """Cut the connection at once."""
+        """Abort the connection at once."""
         self.core.lose(kind, text)
         self._dispatch(self.core.take_events())
         if self._transport is not None:

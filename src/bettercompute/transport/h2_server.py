@@ -36,7 +36,7 @@ class H2Server(H2Core):
 
     def count_strangers(self) -> None:
         """Treat the client as anonymous: share its memory limit with all such clients, and lower its abuse limit."""
-        self._is_stranger = True
+        self._is_anonymous = True
         self._h2.bucket.lower_burst(self.limits.anonymous_abuse_burst)
         self._h2.bill_calls = True
 

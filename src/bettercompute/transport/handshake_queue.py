@@ -25,7 +25,7 @@ class _Waiting:
     deadline: asyncio.TimerHandle
     needed_bytes: int = TLS_RECORD_HEADER_BYTES
     # The kernel was asked to report the socket only after `needed_bytes`.
-    mark_set: bool = False
+    low_water_mark_set: bool = False
 
 
 class HandshakeQueue:
@@ -94,21 +94,21 @@ class HandshakeQueue:
 
     def _on_readable(self, descriptor: int) -> None:
         entry = self._silent[descriptor]
-        woken_for = entry.needed_bytes
+        expected_bytes = entry.needed_bytes
         try:
-            seen = entry.sock.recv(TLS_RECORD_BYTES_MAX, socket.MSG_PEEK)
+            data = entry.sock.recv(TLS_RECORD_BYTES_MAX, socket.MSG_PEEK)
         except BlockingIOError:
             return
         except OSError:
             self._drop(entry)
             return
-        if not self._plausible(seen):
+        if not self._looks_like_tls(data):
             self._drop(entry)
             return
-        if len(seen) >= TLS_RECORD_HEADER_BYTES:
-            entry.needed_bytes = TLS_RECORD_HEADER_BYTES + int.from_bytes(seen[3:5], "big")
-        if len(seen) < entry.needed_bytes:
-            self._wait_for_more(entry, had=len(seen), woken_for=woken_for)
+        if len(data) >= TLS_RECORD_HEADER_BYTES:
+            entry.needed_bytes = TLS_RECORD_HEADER_BYTES + int.from_bytes(data[3:5], "big")
+        if len(data) < entry.needed_bytes:
+            self._wait_for_more(entry, received_bytes=len(data), expected_bytes=expected_bytes)
             return
         self._silent.pop(descriptor)
         self._loop.remove_reader(descriptor)
@@ -118,20 +118,21 @@ class HandshakeQueue:
             self._ready.append(entry)
 
     @staticmethod
-    def _plausible(seen: bytes) -> bool:
-        if not seen or seen[0] != TLS_HANDSHAKE_RECORD:
+    def _looks_like_tls(data: bytes) -> bool:
+        if not data or data[0] != TLS_HANDSHAKE_RECORD:
             return False  # the client left, or does not speak TLS
         return (
-            len(seen) < TLS_RECORD_HEADER_BYTES
-            or int.from_bytes(seen[3:5], "big") <= TLS_RECORD_BYTES_MAX - TLS_RECORD_HEADER_BYTES
+            len(data) < TLS_RECORD_HEADER_BYTES
+            or int.from_bytes(data[3:5], "big") <= TLS_RECORD_BYTES_MAX - TLS_RECORD_HEADER_BYTES
         )
 
-    def _wait_for_more(self, entry: _Waiting, *, had: int, woken_for: int) -> None:
-        if entry.mark_set and had < woken_for:
-            # The kernel waits for `woken_for` bytes, so a report with fewer means that the client has closed its side.
+    def _wait_for_more(self, entry: _Waiting, *, received_bytes: int, expected_bytes: int) -> None:
+        if entry.low_water_mark_set and received_bytes < expected_bytes:
+            # The kernel waits for `expected_bytes` bytes, so a report with fewer means that the client has closed its
+            # side.
             self._drop(entry)
             return
-        entry.mark_set = True
+        entry.low_water_mark_set = True
         entry.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, entry.needed_bytes)
 
     def _begin(self, entry: _Waiting) -> None:

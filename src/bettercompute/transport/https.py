@@ -35,16 +35,16 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
     OpenSSL itself reads SSL_CERT_FILE and SSL_CERT_DIR. Raises `Refused` for a file without a certificate.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    named = environment.get("SSL_CERT_FILE")
+    cert_file = environment.get("SSL_CERT_FILE")
     if ca_file is not None:
-        _trust_ca_file(context, ca_file, "the file of authorities")
-    elif named or environment.get("SSL_CERT_DIR") or _machine_has_authorities():
+        _trust_ca_file(context, ca_file, "the CA file")
+    elif cert_file or environment.get("SSL_CERT_DIR") or _machine_has_authorities():
         context.load_default_certs()
-        if named:
+        if cert_file:
             # OpenSSL ignores an unreadable file. Then every server's certificate would seem to be invalid.
-            _trust_ca_file(context, Path(named), "SSL_CERT_FILE")
+            _trust_ca_file(context, Path(cert_file), "SSL_CERT_FILE")
     elif bundle := next((path for path in _BUNDLES if path.is_file() and path.stat().st_size), None):
-        _trust_ca_file(context, bundle, "this machine's file of authorities")
+        _trust_ca_file(context, bundle, "this machine's CA bundle")
     else:
         # Some containers have no CAs, so use Mozilla's list.
         import certifi
@@ -79,7 +79,7 @@ def explain(error: BaseException, *, cure: str) -> str | None:
         return "its certificate has expired: renew it there, or set this machine's clock"
     if cause.verify_code == _NOT_YET_VALID:
         return "its certificate is not valid yet: set this machine's clock, or the one that issued it"
-    return f"its certificate is not believed: {cause.verify_message}"
+    return f"its certificate is not trusted: {cause.verify_message}"
 
 
 def _trust_ca_file(context: ssl.SSLContext, path: Path, what: str) -> None:

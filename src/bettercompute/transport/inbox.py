@@ -28,7 +28,8 @@ class Inbox:
     def end(self, end: CallEnded | None) -> None:
         """Record the end of the call.
 
-        `CallEnded`: it was cut. A cut replaces a normal end that has not been read yet.
+        `end` is None for a normal end, or the error that aborted the call. An error replaces a normal end that has not
+        been read yet.
         """
         if not self._ended or (self._end is None and end is not None):
             self._ended = True
@@ -36,7 +37,7 @@ class Inbox:
             self._wake()
 
     async def get(self) -> bytes | None:
-        """Return the next message, or None at the normal end. Raises `CallEnded` if the call was cut, at every call."""
+        """Return the next message, or None at the normal end. After an abort, it always raises `CallEnded`."""
         while not self._messages:
             if self._ended:
                 if self._end is not None:

@@ -2,7 +2,7 @@
 
 HTTPS_PROXY comes first, then ALL_PROXY, in lower or upper case. NO_PROXY has curl's and Go's meaning: `*`, a host with
 its subdomains, an address or a network, each with an optional port, separated by commas or blanks. Loopback addresses
-never use a proxy, because they would mean the proxy's own host. The proxy sees only the server's name and port, then
+never use a proxy, because the proxy would connect to itself. The proxy sees only the server's name and port, then
 TLS.
 """
 
@@ -22,7 +22,7 @@ from bettercompute.transport.calls import DialFailed, DialKind
 from bettercompute.transport.limits import PROXY_REPLY_BYTES_MAX
 
 HTTPS_PORT = 443
-_BETWEEN = re.compile(r"[,\s]+")
+_SEPARATORS = re.compile(r"[,\s]+")
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,15}")
 
 
@@ -43,8 +43,8 @@ def proxy_for(host: str, port: int, environment: Mapping[str, str], *, scheme: s
     if is_this_machine(host):
         return None
     # curl also ignores HTTP_PROXY in upper case, because CGI servers set it from a client's `Proxy:` header.
-    own = _variable(environment, "https_proxy") if scheme == "https" else environment.get("http_proxy")
-    url = (own or _variable(environment, "all_proxy")).strip()
+    scheme_proxy = _variable(environment, "https_proxy") if scheme == "https" else environment.get("http_proxy")
+    url = (scheme_proxy or _variable(environment, "all_proxy")).strip()
     if not url or _exempt(host, port, _variable(environment, "no_proxy")):
         return None
     return parse_proxy(url)
@@ -105,7 +105,7 @@ def _variable(environment: Mapping[str, str], name: str) -> str:
 
 def _exempt(host: str, port: int, no_proxy: str) -> bool:
     name = plain_host(host)
-    return any(_matches(entry.lower(), name, port) for entry in _BETWEEN.split(no_proxy))
+    return any(_matches(entry.lower(), name, port) for entry in _SEPARATORS.split(no_proxy))
 
 
 def _matches(entry: str, host: str, port: int) -> bool:
@@ -158,7 +158,7 @@ async def connect_through(sock: socket.socket, *, proxy: Proxy, host: str, port:
         piece = await loop.sock_recv(sock, PROXY_REPLY_BYTES_MAX + 1 - len(reply))
         reply += piece
         if not piece or len(reply) > PROXY_REPLY_BYTES_MAX:
-            raise DialFailed(DialKind.PROXY, f"the proxy {where} ended its answer to CONNECT {authority} halfway")
+            raise DialFailed(DialKind.PROXY, f"the proxy {where} sent an incomplete reply to CONNECT {authority}")
     status_line = reply.partition(b"\r\n")[0].decode("latin-1")
     version, _, status = status_line.partition(" ")
     if not version.startswith("HTTP/1.") or not status.startswith("2"):

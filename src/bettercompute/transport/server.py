@@ -345,8 +345,7 @@ async def serve(
 
 
 def tune_collector() -> None:
-    """Tune the garbage collector for thousands of connections. Call it once, after loading everything and before
-    serving.
+    """Tune the garbage collector for thousands of connections. Call it once, just before serving.
 
     With Python's defaults, collector pauses at 5,000 connections raise the p99 of a handshake from 34 ms to 211 ms.
     """

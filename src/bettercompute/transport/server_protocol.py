@@ -172,7 +172,7 @@ class SocketServerCall:
         return self._finishing or self._end is not None
 
     async def receive(self) -> bytes | None:
-        """Return the next message. None: the client has sent everything. Raises `CallEnded` if the call was cut."""
+        """Return the next message. None: the client has sent everything. Raises `CallEnded` if the call was aborted."""
         message = await self.inbox.get()
         if message is not None:
             self._link.core.consumed(self._stream_id, message)

@@ -24,7 +24,7 @@ AddressInfo = tuple[int, int, int, str, tuple[Any, ...]]
 
 
 class NoneAnswered(OSError):
-    """No address could be connected. The text has the reason for each."""
+    """Connecting failed for every address. The message gives the reason for each."""
 
 
 async def connect(host: str, port: int, *, proxy: Proxy | None) -> socket.socket:
@@ -64,7 +64,7 @@ async def connect_to(host: str, port: int, *, what: str = "") -> socket.socket:
 
 async def connect_first(addresses: Sequence[AddressInfo]) -> socket.socket:
     """Return a socket that is connected to the first address that answers. Raises `NoneAnswered`."""
-    untried = _families_in_turn(addresses)
+    untried = _interleave_families(addresses)
     running: set[asyncio.Task[socket.socket]] = set()
     failures: list[str] = []
     try:
@@ -108,7 +108,7 @@ async def _connect(info: AddressInfo) -> socket.socket:
     return sock
 
 
-def _families_in_turn(addresses: Sequence[AddressInfo]) -> list[AddressInfo]:
+def _interleave_families(addresses: Sequence[AddressInfo]) -> list[AddressInfo]:
     """Alternate between IPv6 and IPv4, because often a whole family does not work."""
     first = [info for info in addresses if info[0] == addresses[0][0]]
     other = [info for info in addresses if info[0] != addresses[0][0]]

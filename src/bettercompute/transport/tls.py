@@ -30,7 +30,7 @@ NO_CHECK_TIME = 0x200000
 # _ssl.ENCODING_DER, for Python before 3.13.
 _ENCODING_DER = 2
 PIN_BYTES = 32
-# The issuer's name comes from an unknown server and goes into a log.
+# The issuer's name comes from an untrusted server and is logged.
 ISSUER_CHARS_MAX = 200
 
 

@@ -27,7 +27,7 @@ ALERTS: Mapping[str, tuple[DialKind, str]] = {
 }
 PIN_MISMATCH = (
     "the gateway's certificate does not come from the pinned serving CA (pin mismatch): this is not our gateway, "
-    "its CA was replaced, or a proxy on the way opens TLS: have the gateway exempted, or connect by WebSocket (url "
+    "its CA was replaced, or a proxy intercepts TLS: have the gateway exempted, or connect by WebSocket (url "
     "under [websocket])"
 )
 _REFUSED_CERTIFICATE = frozenset(

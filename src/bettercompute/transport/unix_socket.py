@@ -33,14 +33,14 @@ async def dial_socket(
             await asyncio.get_running_loop().create_unix_connection(lambda: link, str(path))
             await link.first_frame
     except TimeoutError:
-        link.lose(EndKind.CLOSED_HERE, "the dial was given up")
+        link.lose(EndKind.CLOSED_HERE, "the dial was abandoned")
         raise DialFailed(DialKind.TIMEOUT, f"{path}: no HTTP/2 within {timeout_s} s") from None
     except OSError as error:
         raise DialFailed(DialKind.CONNECT, f"{path}: {error.strerror or error}") from None
     except CallEnded as end:
         raise DialFailed(DialKind.NOT_HTTP2, f"{path}: no HTTP/2: {end.message}") from None
     except BaseException:
-        link.lose(EndKind.CLOSED_HERE, "the dial was given up")
+        link.lose(EndKind.CLOSED_HERE, "the dial was abandoned")
         raise
     return SocketConnection(link, server_certificate=None, serving_ca_pem=None)
 
@@ -56,7 +56,7 @@ class SocketServer(Listener):
 
     async def start(self, path: Path) -> None:
         """Listen. A socket file that an earlier process has left is replaced. Raises OSError."""
-        self._server = await self._loop.create_unix_server(self._new_link, sock=_bound(path))
+        self._server = await self._loop.create_unix_server(self._new_link, sock=_bind(path))
 
     def _new_link(self) -> ServerProtocol:
         return ServerProtocol(
@@ -85,15 +85,15 @@ async def serve_socket(
     return server
 
 
-def _bound(path: Path) -> socket.socket:
-    """Return a socket that is bound to a new file, of mode 0600 before anybody can connect."""
-    bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+def _bind(path: Path) -> socket.socket:
+    """Return a socket that is bound to a new file. Its mode is set to 0600 before a client can connect."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
         if path.is_socket():
             path.unlink()
-        bound.bind(str(path))
+        sock.bind(str(path))
         path.chmod(0o600)
     except BaseException:
-        bound.close()
+        sock.close()
         raise
-    return bound
+    return sock

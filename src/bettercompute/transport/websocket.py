@@ -87,7 +87,7 @@ class PostCall(_HttpCall):
     def __init__(self, scope: Mapping[str, Any], receive: Receive, send: Send, *, path: str, clock: Clock) -> None:
         super().__init__(scope, receive, send, path=path, clock=clock)
         self._body: bytes | None = None
-        self._taken = False
+        self._body_read = False
         self._answer = b""
 
     @property
@@ -123,13 +123,13 @@ class PostCall(_HttpCall):
             content_type = self.metadata.get("content-type", "")
             if content_type.partition(";")[0].strip().lower() != websocket.MESSAGE_TYPE:
                 raise refuse(
-                    Reason.BAD_REQUEST, f"content-type {content_type[:100]!a}: send {websocket.MESSAGE_TYPE}, a message"
+                    Reason.BAD_REQUEST, f"content-type {content_type[:100]!a}: send {websocket.MESSAGE_TYPE} instead"
                 )
             body, more = bytearray(), True
             while more:
                 event = await self._next()
                 if event["type"] != "http.request":
-                    raise CallEnded(EndKind.CANCELLED, "the client left before its request was whole")
+                    raise CallEnded(EndKind.CANCELLED, "the client disconnected before its request was complete")
                 body += event.get("body", b"")
                 more = event.get("more_body", False)
                 refuse_oversize("the request", size_bytes=len(body), limit=MAX_JOIN_BYTES)
@@ -138,10 +138,10 @@ class PostCall(_HttpCall):
 
     async def receive(self) -> bytes | None:
         """Return the request, and then None."""
-        if self._taken:
+        if self._body_read:
             return None
         body = await self.body()
-        self._taken = True
+        self._body_read = True
         return body
 
     def send(self, message: bytes) -> None:
@@ -178,7 +178,7 @@ class WebSocketCall(_HttpCall):
         clock: Clock,
         limits: TransportLimits = DEFAULT_LIMITS,
     ) -> None:
-        """`lost` is set when the connection is lost, also while nothing is received."""
+        """`lost` is set when the connection is lost, even while nothing is received."""
         super().__init__(scope, receive, send, path=websocket.STREAM_PATHS.get(scope["path"], ""), clock=clock)
         self.subprotocols: list[str] = scope["subprotocols"]
         self.accept_headers: Callable[[], Mapping[str, str]] = dict
@@ -195,7 +195,7 @@ class WebSocketCall(_HttpCall):
         self._outbox: deque[bytes] = deque()
         self._queued_bytes = 0
         self._writer: asyncio.Task[None] | None = None
-        self._breach_code = 0
+        self._violation_code = 0
         self._closed = asyncio.Event()
 
     @property
@@ -223,7 +223,7 @@ class WebSocketCall(_HttpCall):
     async def receive(self) -> bytes | None:
         """Return the next message. None: the client has sent everything. The first call accepts the WebSocket.
 
-        Raises `CallEnded` if the call was cut, and `Refused` for a message that is not a frame.
+        Raises `CallEnded` if the call was aborted, and `Refused` for a message that is not a frame.
         """
         if not self._accepted:
             await self._accept()
@@ -232,7 +232,7 @@ class WebSocketCall(_HttpCall):
                 if self._input_end is not None:
                     raise CallEnded(self._input_end.kind, self._input_end.message)
                 return None
-            self._take(await self._next())
+            self._on_event(await self._next())
         message = self._inbox.popleft()
         if self.first_message_sha256:
             expected, self.first_message_sha256 = self.first_message_sha256, b""
@@ -252,7 +252,7 @@ class WebSocketCall(_HttpCall):
             raise CallEnded(EndKind.CONNECTION_LOST, "the client left before its WebSocket was accepted") from None
         self._accepted = True
 
-    def _take(self, event: Message) -> None:
+    def _on_event(self, event: Message) -> None:
         if event["type"] == "websocket.disconnect":
             code = event.get("code", 0)
             self._input_ended = True
@@ -262,12 +262,12 @@ class WebSocketCall(_HttpCall):
         elif event["type"] == "websocket.receive":
             data = event.get("bytes")
             if data is None:
-                self._breach_code = websocket.UNSUPPORTED_DATA
-                raise refuse(Reason.INVALID_FRAME, "a text message: send binary messages")
+                self._violation_code = websocket.UNSUPPORTED_DATA
+                raise refuse(Reason.INVALID_FRAME, "text messages are not supported: send binary messages")
             try:
                 self._inbox += self._reader.feed(data)
             except Refused as refusal:
-                self._breach_code = websocket.CLOSE_CODES.get(refusal.reason, websocket.PROTOCOL_ERROR)
+                self._violation_code = websocket.CLOSE_CODES.get(refusal.reason, websocket.PROTOCOL_ERROR)
                 raise
 
     # Sending
@@ -334,7 +334,7 @@ class WebSocketCall(_HttpCall):
     async def _send_end(self, status: int, message: str, trailers: Mapping[str, str]) -> None:
         if self._accepted:
             code, reason = websocket.encode_close(status, trailers)
-            await self._send({"type": "websocket.close", "code": self._breach_code or code, "reason": reason})
+            await self._send({"type": "websocket.close", "code": self._violation_code or code, "reason": reason})
             return
         answer, headers, body = http_answer(status, message, trailers)
         await self._send({"type": "websocket.http.response.start", "status": answer.value, "headers": encoded(headers)})

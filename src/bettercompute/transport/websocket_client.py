@@ -106,8 +106,8 @@ class WebSocketConnection:
     async def call(self, path: str, metadata: Mapping[str, str] = NO_METADATA) -> WebSocketClientCall:
         """Connect for the Session or a FetchRelease. Raises `DialFailed`, and `CallEnded` for any other call."""
         handshake, is_session = self._target.handshake, path == service.SESSION
-        taken = is_session and self._call is not None
-        if path not in _STREAM_PATHS or handshake is None or taken or self.closed.is_set():
+        session_open = is_session and self._call is not None
+        if path not in _STREAM_PATHS or handshake is None or session_open or self.closed.is_set():
             raise CallEnded(EndKind.CLOSED_HERE, f"a WebSocket carries one session and no {path.rpartition('/')[2]}")
         uri = WebSocketURI(True, plain_host(self._host), self._port, _STREAM_PATHS[path], "", None, None)
         call_type, closed = (WebSocketClientCall, self.closed) if is_session else (_Download, asyncio.Event())
@@ -166,7 +166,7 @@ class WebSocketConnection:
 
     async def _connect(self, protocol: asyncio.BaseProtocol) -> None:
         target = self._target
-        steps = TlsDial(
+        dialer = TlsDial(
             self._host,
             self._port,
             name=plain_host(self._host),
@@ -175,13 +175,13 @@ class WebSocketConnection:
         )
         async with dialing(self._authority, timeout_s=target.timeout_s):
             if target.proxy_ca_file is None:
-                found = await steps.find_pinned(target.serving_ca_pins, alpn=ALPN)
-                context = tls.dialer_context(serving_ca_pem=found, identity=None, alpn=ALPN)
-                await steps.start(protocol, context)
+                ca_pem = await dialer.find_pinned(target.serving_ca_pins, alpn=ALPN)
+                context = tls.dialer_context(serving_ca_pem=ca_pem, identity=None, alpn=ALPN)
+                await dialer.start(protocol, context)
             else:
                 context = https.context_for(target.proxy_ca_file, target.environment)
                 context.set_alpn_protocols([ALPN])
-                await steps.start(protocol, context, explain=_explain)
+                await dialer.start(protocol, context, explain=_explain)
 
 
 def _explain(error: BaseException) -> tuple[DialKind, str]:
@@ -224,12 +224,12 @@ class WebSocketClientCall(asyncio.Protocol):
         self._reader = MessageReader(limit=limits.message_bytes_max)
         self._inbox = Inbox()
         self._held_bytes = 0
-        self._asked = False
+        self._upgrade_sent = False
         self._waiting: deque[bytes] = deque()
         """Messages held back until the gateway is authenticated."""
         self._writable = asyncio.Event()
         self._writable.set()
-        self._over = asyncio.Event()
+        self._ended = asyncio.Event()
         self._lost: CallEnded | None = None
         self._ping: asyncio.TimerHandle | None = None
 
@@ -241,7 +241,7 @@ class WebSocketClientCall(asyncio.Protocol):
         return self._transport.get_write_buffer_size() + sum(map(len, self._waiting))
 
     async def receive(self) -> bytes | None:
-        """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was cut."""
+        """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was aborted."""
         message = await self._inbox.get()
         if message is not None:
             self._held_bytes -= len(message)
@@ -251,11 +251,11 @@ class WebSocketClientCall(asyncio.Protocol):
 
     def send(self, message: bytes) -> None:
         """Queue a message. The first one triggers the upgrade request."""
-        if self._over.is_set():
+        if self._ended.is_set():
             raise CallEnded(EndKind.FINISHED if self._lost is None else self._lost.kind, "the call has ended")
         check_outbound(message, queued_bytes=self.queued_bytes, queued_messages=len(self._waiting), limits=self._limits)
-        if not self._asked:
-            self._ask(message)
+        if not self._upgrade_sent:
+            self._send_upgrade(message)
         if self.server_certificate is None:
             self._waiting.append(message)
         else:
@@ -270,7 +270,7 @@ class WebSocketClientCall(asyncio.Protocol):
             self._flush()
 
     def cancel(self) -> None:
-        """Cut the connection."""
+        """Abort the connection."""
         self._lose(EndKind.CANCELLED, "the call was cancelled here")
 
     async def drained(self) -> None:
@@ -281,7 +281,7 @@ class WebSocketClientCall(asyncio.Protocol):
 
     async def wait_closed(self) -> None:
         """Wait until the call has ended."""
-        await self._over.wait()
+        await self._ended.wait()
 
     # The connection's side, called by asyncio
 
@@ -295,12 +295,12 @@ class WebSocketClientCall(asyncio.Protocol):
         self.last_heard_ms = self._world.clock.monotonic_ms()
         self._protocol.receive_data(data)
         for event in self._protocol.events_received():
-            if not self._over.is_set():
-                self._take(event)
+            if not self._ended.is_set():
+                self._on_event(event)
         self._flush()
         failure = self._protocol.handshake_exc or self._protocol.parser_exc
         if failure is not None:
-            self._lose(EndKind.PROTOCOL, f"the WebSocket broke: {failure}")
+            self._lose(EndKind.PROTOCOL, f"the WebSocket failed: {failure}")
         elif self._held_bytes > STREAM_WINDOW_BYTES:
             self._transport.pause_reading()
 
@@ -320,26 +320,26 @@ class WebSocketClientCall(asyncio.Protocol):
 
     # The upgrade
 
-    def _ask(self, first_message: bytes) -> None:
+    def _send_upgrade(self, first_message: bytes) -> None:
         request = self._protocol.connect()
         for name, value in {**self._metadata, **self._handshake.request_headers(first_message)}.items():
             request.headers[name] = value
-        self._asked = True
+        self._upgrade_sent = True
         self._protocol.send_request(request)
         self._flush()
 
-    def _answered(self, answer: Response) -> None:
+    def _on_upgrade_response(self, answer: Response) -> None:
         headers, failure = _fields(answer), self._protocol.handshake_exc
         if answer.status_code != 101:
             status, message = response_status(http_status=str(answer.status_code), fields=headers)
             self._end(status, message, headers)
         elif failure is not None:
-            self._lose(EndKind.PROTOCOL, f"what answered opened no WebSocket: {failure}")
+            self._lose(EndKind.PROTOCOL, f"the server did not open a WebSocket: {failure}")
         else:
             try:
                 self.server_certificate = self._handshake.check(headers)
             except BetterComputeError as error:
-                self._lose(EndKind.UNPROVEN, f"the gateway did not prove itself: {error.message}")
+                self._lose(EndKind.UNPROVEN, f"the gateway did not prove its identity: {error.message}")
                 return
             while self._waiting:
                 self._write(self._waiting.popleft())
@@ -347,9 +347,9 @@ class WebSocketClientCall(asyncio.Protocol):
 
     # Messages
 
-    def _take(self, event: object) -> None:
+    def _on_event(self, event: object) -> None:
         if isinstance(event, Response):
-            self._answered(event)
+            self._on_upgrade_response(event)
         elif isinstance(event, Frame) and event.opcode is Opcode.CLOSE:
             self._closed_by_gateway()
         elif isinstance(event, Frame) and event.opcode in (Opcode.BINARY, Opcode.CONT):
@@ -393,7 +393,7 @@ class WebSocketClientCall(asyncio.Protocol):
     def _send_ping(self) -> None:
         silent_ms = self._world.clock.monotonic_ms() - self.last_heard_ms
         if silent_ms >= self._limits.ping_interval_ms * self._limits.pings_unanswered_max:
-            self._lose(EndKind.PING_TIMEOUT, f"nothing came for {silent_ms} ms, not even an answer to a PING")
+            self._lose(EndKind.PING_TIMEOUT, f"no data and no reply to a PING for {silent_ms} ms")
         elif self._protocol.state is OPEN:
             self._protocol.send_ping(b"")
             self._flush()
@@ -407,14 +407,14 @@ class WebSocketClientCall(asyncio.Protocol):
         self._transport.close()
 
     def _lose(self, kind: EndKind, text: str) -> None:
-        if not self._over.is_set():
+        if not self._ended.is_set():
             self._lost = CallEnded(kind, text)
             self._finish(self._lost)
             self._transport.abort()
 
     def _finish(self, end: CallEnded | None) -> None:
         self._inbox.end(end)
-        self._over.set()
+        self._ended.set()
         if self._ping is not None:
             self._ping.cancel()
 
@@ -469,9 +469,9 @@ class _Post(asyncio.Protocol):
             next(self._parser)
         except StopIteration as parsed:
             self.answer.set_result(parsed.value)
-        except Exception as error:  # noqa: BLE001 - the parser raises many kinds for what is not HTTP
+        except Exception as error:  # noqa: BLE001 - the parser raises many types of error for invalid HTTP
             self._fail(f"the answer is not HTTP: {error}")
 
     def _fail(self, text: str) -> None:
         self.answer.set_exception(CallEnded(EndKind.PROTOCOL, text))
-        self.answer.exception()  # marks it as retrieved, because maybe nothing awaits it
+        self.answer.exception()  # marks it as retrieved, in case nothing awaits it

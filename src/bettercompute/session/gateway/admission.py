@@ -142,12 +142,12 @@ def admit_session(
         return state, refuse(Reason.REVOKED, notice_text(revocation))
     if locked is not None:
         return state, locked
-    state = _refilled(state, now_ms=now_ms)
+    state = _refill(state, now_ms=now_ms)
     waited = _has_waited(attempt)
-    turn = waited or not (condition.held or (attempt == 0 and state.next_at_ms > now_ms))
-    if turn and _wait_ms(state, condition, waited=waited) == 0:
+    may_enter = waited or not (condition.held or (attempt == 0 and state.next_at_ms > now_ms))
+    if may_enter and _wait_ms(state, condition, waited=waited) == 0:
         return replace(state, tokens=state.tokens - 1), None
-    return _book(state, now_ms=now_ms, drawn=drawn)
+    return _refuse_with_appointment(state, now_ms=now_ms, drawn=drawn)
 
 
 def may_be_held(state: AdmissionState, condition: GatewayCondition, *, attempt: int | None) -> bool:
@@ -159,7 +159,7 @@ def hold_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) 
     """Return how long the first held stream waits before it asks again; 0: `admit_session` has an answer for it."""
     if _refused_by_condition(condition, drawn=0.0) is not None:
         return 0
-    return _wait_ms(_refilled(state, now_ms=now_ms), condition, waited=True)
+    return _wait_ms(_refill(state, now_ms=now_ms), condition, waited=True)
 
 
 def _has_waited(attempt: int | None) -> bool:
@@ -182,14 +182,14 @@ def admit_join(
     refused = _refused_by_condition(replace(condition, streams=0), drawn=drawn)
     if refused is not None:
         return state, refused
-    state = _refilled(state, now_ms=now_ms)
+    state = _refill(state, now_ms=now_ms)
     queue_ms = max(0.0, state.next_at_ms - now_ms)
     source_tokens = _source_tokens(state, source, now_ms=now_ms)
     if source_tokens < 1:
         wait_ms = int((1 - source_tokens) / JOINS_PER_SOURCE_PER_S * 1000 * (1 + drawn)) + 1
         return state, refuse(
             Reason.RATE_LIMITED,
-            f"more than {JOINS_PER_SOURCE_PER_S} Joins a second from {source}; come back in {wait_ms} ms",
+            f"more than {JOINS_PER_SOURCE_PER_S} Joins a second from {source}; retry in {wait_ms} ms",
             pushback_ms=wait_ms,
         )
     if state.tokens < 1 or (queue_ms > 0 and state.join_tokens < 1):
@@ -197,11 +197,11 @@ def admit_join(
         wait_ms = int(max(queue_ms, slot_ms) * (1 + drawn)) + 1
         return state, refuse(
             Reason.HANDSHAKES,
-            f"the gateway takes {state.rate_per_s:g} handshakes a second and {queue_ms:.0f} ms of sessions "
-            f"are queued; come back in {wait_ms} ms",
+            f"the gateway accepts {state.rate_per_s:g} handshakes a second and {queue_ms:.0f} ms of sessions "
+            f"are queued; retry in {wait_ms} ms",
             pushback_ms=min(wait_ms, limits.MAX_PUSHBACK_MS),
         )
-    sources = _spent_source(state, source, source_tokens - 1, now_ms=now_ms)
+    sources = _update_source(state, source, source_tokens - 1, now_ms=now_ms)
     join_tokens = max(0.0, state.join_tokens - 1)
     return replace(state, tokens=state.tokens - 1, join_tokens=join_tokens, sources=sources), None
 
@@ -216,7 +216,7 @@ def admit_hello(*, pending: int, recent_hello_ms: float, drawn: float, pending_m
     wait_ms = min(HORIZON_MS, max(HELLOS_PUSHBACK_MIN_MS, int(pending * recent_hello_ms * (1 + drawn))))
     raise refuse(
         Reason.HELLOS,
-        f"{pending} Hello transactions are pending, at most {pending_max} are allowed; come back in {wait_ms} ms",
+        f"{pending} Hello transactions are pending, at most {pending_max} are allowed; retry in {wait_ms} ms",
         pushback_ms=wait_ms,
     )
 
@@ -241,17 +241,17 @@ def admit_opening(*, node_id: str, opening: int, drawn: float) -> None:
     raise refuse(
         Reason.HELLOS,
         f"{opening} streams of node {node_id} are waiting for their session, at most {OPENING_PER_NODE_MAX} are "
-        f"allowed; end the others, or come back in {wait_ms} ms",
+        f"allowed; end the others, or retry in {wait_ms} ms",
         pushback_ms=wait_ms,
     )
 
 
 def refuse_database(*, drawn: float) -> Refused:
-    """Return the refusal of a Hello whose transaction failed. Its stream always ends: no stream without a row."""
+    """Return the refusal of a Hello whose transaction failed. A stream without a session row must end."""
     wait_ms = _between(DATABASE_MS, drawn)
     return refuse(
         Reason.DATABASE,
-        f"the database did not commit this Hello; nothing was changed; come back in {wait_ms} ms",
+        f"the database did not commit this Hello; nothing was changed; retry in {wait_ms} ms",
         pushback_ms=wait_ms,
     )
 
@@ -287,8 +287,8 @@ def check_hello(hello: messages.Hello, *, certificate_node_id: str, certificate_
     if hello.node_id != certificate_node_id:
         raise refuse(
             Reason.NODE_MISMATCH,
-            f"Hello.node_id is {hello.node_id!r}, the certificate is {certificate_node_id!r}'s: a node speaks for "
-            "itself only",
+            f"Hello.node_id is {hello.node_id!r}, the certificate is {certificate_node_id!r}'s: a node may only use "
+            "its own id",
         )
     if hello.role not in ROLES:
         raise refuse(Reason.BAD_HELLO, f"Hello.role is {int(hello.role)}: it must be node, site or ramdisk")
@@ -304,7 +304,7 @@ def check_hello(hello: messages.Hello, *, certificate_node_id: str, certificate_
     if hello.proto_min > hello.proto_max:
         raise refuse(
             Reason.BAD_HELLO,
-            f"Hello.proto_min is {hello.proto_min}, above proto_max {hello.proto_max}: the lowest version comes first",
+            f"Hello.proto_min is {hello.proto_min}, above proto_max {hello.proto_max}: it must not be greater",
         )
 
 
@@ -313,18 +313,18 @@ def _refused_by_condition(condition: GatewayCondition, *, drawn: float) -> Refus
         case GatewayState.STARTING:
             return refuse(Reason.STARTING, "the gateway is starting; try again")
         case GatewayState.NO_LEASE:
-            return refuse(Reason.NO_LEASE, "the gateway holds no lease; try again, or another gateway")
+            return refuse(Reason.NO_LEASE, "the gateway holds no lease; try again, or try another gateway")
         case GatewayState.FENCED:
             return refuse(Reason.FENCED, "the gateway lost its lease and is fenced; try another gateway")
         case GatewayState.DRAINING:
             wait_ms = _between(DRAINING_MS, drawn)
-            return refuse(Reason.DRAINING, f"the gateway drains; dial another one in {wait_ms} ms", pushback_ms=wait_ms)
+            return refuse(Reason.DRAINING, f"the gateway is draining; try another in {wait_ms} ms", pushback_ms=wait_ms)
         case GatewayState.SERVING:
             pass
     if condition.loop_lag_ms > LOOP_LAG_MAX_MS:
         return refuse(
             Reason.OVERLOADED,
-            f"the gateway is overloaded: its loop lags {condition.loop_lag_ms} ms, {LOOP_LAG_MAX_MS} ms are allowed; "
+            f"the gateway is overloaded: its loop lags {condition.loop_lag_ms} ms, the limit is {LOOP_LAG_MAX_MS} ms; "
             "try again",
         )
     if condition.streams >= condition.streams_max:
@@ -332,13 +332,13 @@ def _refused_by_condition(condition: GatewayCondition, *, drawn: float) -> Refus
         return refuse(
             Reason.STREAMS,
             f"the gateway holds {condition.streams} sessions, at most {condition.streams_max} are allowed; "
-            f"{'dial another gateway' if condition.room_elsewhere else 'come back'} in {wait_ms} ms",
+            f"{'dial another gateway' if condition.room_elsewhere else 'retry'} in {wait_ms} ms",
             pushback_ms=wait_ms,
         )
     return None
 
 
-def _book(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[AdmissionState, Refused]:
+def _refuse_with_appointment(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[AdmissionState, Refused]:
     """Refuse a stream with the next free appointment, or without one beyond the horizon."""
     next_at_ms = max(state.next_at_ms, now_ms) + 1000 / state.rate_per_s
     if next_at_ms - now_ms > HORIZON_MS:
@@ -348,19 +348,19 @@ def _book(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[Admissio
         state = replace(state, next_at_ms=next_at_ms)
     return state, refuse(
         Reason.HANDSHAKES,
-        f"the gateway takes {state.rate_per_s:g} handshakes a second and others are before you; come back in "
-        f"{wait_ms} ms",
+        f"the gateway accepts {state.rate_per_s:g} handshakes a second and other nodes are queued; retry in {wait_ms} "
+        "ms",
         pushback_ms=wait_ms,
     )
 
 
-def _refilled(state: AdmissionState, *, now_ms: int) -> AdmissionState:
+def _refill(state: AdmissionState, *, now_ms: int) -> AdmissionState:
     """Add tokens for the elapsed time, up to one second's worth, so that an idle hour allows no burst."""
-    earned = max(0, now_ms - state.at_ms) * state.rate_per_s / 1000
+    new_tokens = max(0, now_ms - state.at_ms) * state.rate_per_s / 1000
     return replace(
         state,
-        tokens=min(state.rate_per_s, state.tokens + earned),
-        join_tokens=min(state.rate_per_s / JOIN_SHARE, state.join_tokens + earned / JOIN_SHARE),
+        tokens=min(state.rate_per_s, state.tokens + new_tokens),
+        join_tokens=min(state.rate_per_s / JOIN_SHARE, state.join_tokens + new_tokens / JOIN_SHARE),
         at_ms=max(now_ms, state.at_ms),
     )
 
@@ -370,7 +370,9 @@ def _source_tokens(state: AdmissionState, source: str, *, now_ms: int) -> float:
     return min(float(JOINS_PER_SOURCE_PER_S), tokens + max(0, now_ms - at_ms) * JOINS_PER_SOURCE_PER_S / 1000)
 
 
-def _spent_source(state: AdmissionState, source: str, tokens: float, *, now_ms: int) -> Mapping[str, tuple[float, int]]:
+def _update_source(
+    state: AdmissionState, source: str, tokens: float, *, now_ms: int
+) -> Mapping[str, tuple[float, int]]:
     sources = {**state.sources, source: (tokens, now_ms)}
     if len(sources) > SOURCES_MAX:
         # A source is full again after a second of silence, so its entry can go. The bucket itself bounds a flood from

@@ -1,8 +1,9 @@
-"""What dispatch may mark for a session, and how marked commands go out.
+"""Decide how many commands a session can take, and send those that were dispatched to it.
 
-Dispatch marks first and sends after the commit. It asks each session what it can take: commands held back in this
-epoch first, then pending ones, both in seq order within a lane. Credits may shrink before the commit; a marked command
-above them is held back, never sent past a credit and never lost. See docs/delivery.md, "Commands".
+The dispatcher first marks commands as dispatched in the database, and sends them after the commit. It asks each session
+what it can take: commands held back in this epoch first, then pending ones, both in seq order within a lane. Credits
+may shrink before the commit; a marked command without a credit is then held back until one is free. See
+docs/delivery.md, "Commands".
 """
 
 from __future__ import annotations
@@ -68,9 +69,9 @@ def kinds_allowed(state: GatewaySession) -> frozenset[str] | None:
 
 def kinds_lacking(capabilities: Iterable[str]) -> frozenset[str]:
     """Return the kinds that need a capability which is not among these."""
-    held = frozenset(capabilities)
+    advertised = frozenset(capabilities)
     return frozenset(
-        kind.name for kind in KINDS.values() if kind.capability is not None and kind.capability not in held
+        kind.name for kind in KINDS.values() if kind.capability is not None and kind.capability not in advertised
     )
 
 
@@ -85,33 +86,33 @@ def answered(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) -> Comma
 
 
 def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], settled: Iterable[str] = ()) -> Outcome:
-    """Send marked commands in seq order as far as credits go, hold the others back, and forget settled ones.
+    """Send marked commands in seq order while credits last, hold the others back, and forget settled ones.
 
-    A command that is held back can have ended unnoticed: its mark was read before its end was committed, and arrived
-    after it. Without `settled` the session would ask for it for ever, and enough of them would block a lane.
+    A held command may have ended unnoticed, if the dispatcher read its row before the result was committed and handed
+    it over afterwards. Without `settled` the session would ask for it for ever, and enough of them would block a lane.
     """
     effects: list[GatewayEffect] = [PokeDispatch()] if settled else []
-    gone = set(settled)
+    handled_ids = set(settled)
     held: list[HeldCommand] = []
-    counted, sent = dict(state.lanes), dict(state.sent)
+    lane_states, sent = dict(state.lanes), dict(state.sent)
     for command in sorted(commands, key=attrgetter("seq")):
-        gone.add(command.command_id)
-        lane = counted.get(command.lane)
+        handled_ids.add(command.command_id)
+        lane = lane_states.get(command.lane)
         if lane is None or not lane.available:
             held.append(HeldCommand.of(command))
             continue
-        counted[command.lane] = lanes.sent(lane, command.command_id)
+        lane_states[command.lane] = lanes.sent(lane, command.command_id)
         sent[command.command_id] = command.lane
         effects.append(SendFrame(command_frame(command)))
-    held += [command for command in state.held if command.command_id not in gone]
+    held += [command for command in state.held if command.command_id not in handled_ids]
     held.sort(key=attrgetter("seq"))
-    return changed(state, lanes=counted, sent=sent, held=tuple(held)), tuple(effects)
+    return changed(state, lanes=lane_states, sent=sent, held=tuple(held)), tuple(effects)
 
 
 def marks_found(state: GatewaySession, commands: Iterable[HeldCommand]) -> Outcome:
     """Hold back commands that were marked for this session but never sent. They go out as their next attempt.
 
-    A command whose end waits for its commit was sent, although its row does not say so yet.
+    Commands with an uncommitted result are skipped: they were sent, although their rows do not show it yet.
     """
     known = {*state.sent, *state.ending, *(held.command_id for held in state.held)}
     missed = [command for command in commands if command.command_id not in known]

@@ -37,7 +37,7 @@ class HelloIdentity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Judgement:
-    """The machine of a Hello compared with the one in the row."""
+    """The result of comparing the machine that sent a Hello with the one in the node's session row."""
 
     forked: bool
     boot_changed: bool
@@ -62,7 +62,7 @@ def has_forked(row_nonce: bytes, claim: HelloIdentity) -> bool:
 
 
 def was_live(row: SessionRow, *, now_ms: int) -> bool:
-    """Say whether a gateway held the previous session until now, by its last-seen time and its heartbeat interval."""
+    """Return whether a gateway held the previous session until now, by its last-seen time and its heartbeat interval."""
     return (
         bool(row.gateway_id)
         and row.disconnected_at_ms is None
@@ -99,10 +99,10 @@ def judge(row: SessionRow, claim: HelloIdentity, gateway: GatewayFacts, *, now_m
 
 def _two_machines(row: SessionRow, claim: HelloIdentity, window_start_ms: int) -> bool:
     """Return whether the row proves two machines within the window: a boot id came back, or a Hello forked."""
-    recent = [seen for seen in row.recent_boots if seen.seen_at_ms >= window_start_ms]
-    if any(seen.forked for seen in recent):
+    recent = [boot for boot in row.recent_boots if boot.seen_at_ms >= window_start_ms]
+    if any(boot.forked for boot in recent):
         return True
-    boots = [seen.boot_id for seen in recent]
+    boots = [boot.boot_id for boot in recent]
     if claim.boot_id != row.boot_id:
         boots.append(claim.boot_id)
     return len(set(boots)) < len(boots)
@@ -114,7 +114,7 @@ def _with_boot(row: SessionRow, claim: HelloIdentity, *, forked: bool, now_ms: i
         return row.recent_boots
     if claim.boot_id == row.boot_id and row.recent_boots and row.recent_boots[-1].boot_id == claim.boot_id:
         # A fork with the same boot id marks that boot's own entry: the list holds changes of boot only.
-        noted = KnownBoot(boot_id=claim.boot_id, seen_at_ms=now_ms, forked=True)
-        return (*row.recent_boots[:-1], noted)
-    seen = KnownBoot(boot_id=claim.boot_id, seen_at_ms=now_ms, forked=forked)
-    return (*row.recent_boots, seen)[-BOOTS_KEPT:]
+        forked_boot = KnownBoot(boot_id=claim.boot_id, seen_at_ms=now_ms, forked=True)
+        return (*row.recent_boots[:-1], forked_boot)
+    boot = KnownBoot(boot_id=claim.boot_id, seen_at_ms=now_ms, forked=forked)
+    return (*row.recent_boots, boot)[-BOOTS_KEPT:]

@@ -33,7 +33,7 @@ class PokeDispatch:
 
 @dataclass(frozen=True, slots=True)
 class PutBack:
-    """A fenced write for a command that the node refused BUSY: pending again, after a back-off, without an epoch.
+    """Requeue a command that the node refused as BUSY: a fenced write makes it pending again after a back-off.
 
     It matches only a row in flight with this epoch, session and attempt. With a cancel requested the row becomes
     cancelled. A command that is acked or running keeps its state, and `BackOffOver` follows later. The answer is

@@ -1,7 +1,7 @@
-"""Frames of a live session at the gateway: they become facts, free credits and put commands back.
+"""Handle a daemon's frames at the gateway: record facts, free credits and requeue refused commands.
 
-A frame that breaks the protocol raises, and `state_machine` ends the session. What a daemon *reports* never raises.
-See docs/sessions.md.
+A frame that breaks the protocol raises, and `state_machine` ends the session. A valid frame never raises, whatever
+state it reports. See docs/sessions.md.
 """
 
 from __future__ import annotations
@@ -51,34 +51,34 @@ def frame_received(state: GatewaySession, frame: messages.AgentFrame) -> Outcome
         case "workload_token_request":
             return workload_token_request(state, frame.workload_token_request)
         case "hello":
-            raise refuse(Reason.SECOND_HELLO, "a second Hello on one session: open a new stream to say it again")
+            raise refuse(Reason.SECOND_HELLO, "a second Hello on one session: open a new stream for each Hello")
         case _:
             return state, ()
 
 
 def heartbeat(state: GatewaySession, beat: messages.Heartbeat) -> Outcome:
     """Resynchronize credits and keep the load for the next flush. Only a changed generation or hash is written."""
-    counted = dict(state.lanes)
+    lane_states = dict(state.lanes)
     for reported in beat.lanes:
-        lane = counted.get(reported.lane)
+        lane = lane_states.get(reported.lane)
         if lane is not None:
-            counted[reported.lane] = lanes.resynchronized(lane, free=reported.free, received=reported.received)
-    news: list[facts.Fact] = []
+            lane_states[reported.lane] = lanes.resynchronized(lane, free=reported.free, received=reported.received)
+    new_facts: list[facts.Fact] = []
     if beat.applied_generation != state.applied_generation:
-        news.append(facts.AppliedGenerationFact(beat.applied_generation))
+        new_facts.append(facts.AppliedGenerationFact(beat.applied_generation))
     if beat.inventory_hashes:
-        news.append(facts.InventoryHashesFact(dict(beat.inventory_hashes)))
-    gained = any(lane.available > state.lanes[key].available for key, lane in counted.items())
+        new_facts.append(facts.InventoryHashesFact(dict(beat.inventory_hashes)))
+    credits_gained = any(lane.available > state.lanes[key].available for key, lane in lane_states.items())
     state = changed(
         state,
-        lanes=counted,
+        lanes=lane_states,
         load=beat.load if beat.HasField("load") else state.load,
         applied_generation=beat.applied_generation,
     )
     effects: list[GatewayEffect] = []
-    if news:
-        effects.append(RecordFacts(tuple(news)))
-    if gained:
+    if new_facts:
+        effects.append(RecordFacts(tuple(new_facts)))
+    if credits_gained:
         effects.append(PokeDispatch())
     return state, tuple(effects)
 
@@ -86,33 +86,33 @@ def heartbeat(state: GatewaySession, beat: messages.Heartbeat) -> Outcome:
 def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -> Outcome:
     """Record updates as facts, free credits, and put back commands that were refused BUSY."""
     effects: list[GatewayEffect] = []
-    news: list[facts.Fact] = []
+    new_facts: list[facts.Fact] = []
     ended: list[str] = []
     freed = False
     for update in reported:
         if facts.is_busy(update):
-            state, ended = _ended(state, ended), []
-            state, put_back = _busy(state, update)
+            state, ended = _mark_ended(state, ended), []
+            state, put_back = _requeue_busy(state, update)
             effects += put_back
             continue
         fact = facts.command_fact(update, authenticated=not state.signed_only or update.HasField("signature"))
         if fact is None:
             continue
-        news.append(fact)
+        new_facts.append(fact)
         if fact.command_id in state.busy:
             state = changed(state, busy=busy.settled(state.busy, fact.command_id))
         if fact.state in TERMINAL:
             freed = freed or fact.command_id in state.sent
             ended.append(fact.command_id)
-    state = _ended(state, ended)
-    if news:
-        effects.insert(0, RecordFacts(tuple(news)))
+    state = _mark_ended(state, ended)
+    if new_facts:
+        effects.insert(0, RecordFacts(tuple(new_facts)))
     if freed:
         effects.append(PokeDispatch())
     return state, tuple(effects)
 
 
-def _ended(state: GatewaySession, command_ids: Collection[str]) -> GatewaySession:
+def _mark_ended(state: GatewaySession, command_ids: Collection[str]) -> GatewaySession:
     """Return the state after these commands were reported as ended; their ends are not committed yet."""
     if not command_ids:
         return state
@@ -123,8 +123,8 @@ def _ended(state: GatewaySession, command_ids: Collection[str]) -> GatewaySessio
     )
 
 
-def _busy(state: GatewaySession, update: messages.CommandUpdate) -> Outcome:
-    """Put a command back that this session sent; the store compares the attempt."""
+def _requeue_busy(state: GatewaySession, update: messages.CommandUpdate) -> Outcome:
+    """Requeue a command that this session sent; the store compares the attempt."""
     if update.command_id not in state.sent:
         return state, ()
     counts, back_off_ms = busy.refused(state.busy, update.command_id)
@@ -134,14 +134,14 @@ def _busy(state: GatewaySession, update: messages.CommandUpdate) -> Outcome:
 
 def without(state: GatewaySession, command_ids: Collection[str]) -> GatewaySession:
     """Return the state without these commands: their credits are free, and they are not held back any more."""
-    counted, sent, held = dict(state.lanes), dict(state.sent), state.held
+    lane_states, sent, held = dict(state.lanes), dict(state.sent), state.held
     for command_id in command_ids:
         key = sent.pop(command_id, None)
-        if key is not None and key in counted:
-            counted[key] = lanes.freed(counted[key], command_id)
+        if key is not None and key in lane_states:
+            lane_states[key] = lanes.freed(lane_states[key], command_id)
     if held:
         held = tuple(command for command in held if command.command_id not in command_ids)
-    return changed(state, lanes=counted, sent=sent, held=held)
+    return changed(state, lanes=lane_states, sent=sent, held=held)
 
 
 def event_batch(state: GatewaySession, batch: messages.EventBatch) -> Outcome:

@@ -1,7 +1,7 @@
 """Handover of sessions to other gateways: a drain sends all of them away, a rebalance some of them.
 
 Both send Drain frames, spread over time. Each gateway decides about its own rebalance once a minute, from the counts in
-the lease rows. Only a gateway above its share gives sessions away, and never more than the excess, so that two gateways
+the lease rows. Only a gateway above its share sheds sessions, and never more than the excess, so that two gateways
 cannot send sessions back and forth. A rebalance begins after two checks beyond the tolerance and ends well inside it.
 Sessions that come straight back belong to nodes that know no other gateway (by their `gateway_url`): then the rebalance
 pauses, longer each time. See docs/sessions.md, "The end"; docs/operations.md, "Restart gateways without losing
@@ -20,7 +20,7 @@ DRAIN_SHARE = 0.5
 The other gateways need the rest for nodes that connect for other reasons.
 """
 RECONNECT_AFTER_MS = 1_000
-"""The longest time in a Drain frame. It keeps the nodes of a rack from leaving at the same moment."""
+"""The longest delay in a Drain frame. It keeps the nodes of a rack from leaving at the same moment."""
 TOLERANCE = 1.2
 """A rebalance begins when this gateway is fuller than the emptiest one by this factor."""
 SETTLED = 1.1
@@ -58,12 +58,14 @@ class Rebalance:
     """What a gateway remembers from one check to the next."""
 
     looks_beyond: int = 0
+    """Consecutive checks that found this gateway above the tolerance."""
     giving: bool = False
+    """A rebalance is in progress."""
     asked: int = 0
     """Sessions sent away since the last decision about a pause."""
     returned: int = 0
     pause_looks: int = 0
-    """The length of the last pause; 0: sessions stay away, or none was sent yet."""
+    """The length of the last pause, in checks; 0: sessions stay away, or none was sent yet."""
     paused_left: int = 0
 
 
@@ -84,24 +86,24 @@ def look(state: Rebalance, *, own: GatewayLoad, others: Sequence[GatewayLoad], r
     excess = _excess(own, others)
     emptiest = min((other.fill for other in others), default=math.inf)
     if state.giving:
-        giving = excess >= 1 and own.fill > SETTLED * emptiest
-        looks_beyond = 0
+        shedding = excess >= 1 and own.fill > SETTLED * emptiest
+        imbalanced_checks = 0
     else:
-        beyond = excess >= EXCESS_MIN and own.fill > TOLERANCE * emptiest
-        looks_beyond = state.looks_beyond + 1 if beyond else 0
-        giving = looks_beyond >= LOOKS_BEFORE
-    count = _count(own, excess=excess) if giving else 0
-    return replace(state, giving=giving, looks_beyond=looks_beyond, asked=state.asked + count), count
+        imbalanced = excess >= EXCESS_MIN and own.fill > TOLERANCE * emptiest
+        imbalanced_checks = state.looks_beyond + 1 if imbalanced else 0
+        shedding = imbalanced_checks >= LOOKS_BEFORE
+    count = _sessions_to_shed(own, excess=excess) if shedding else 0
+    return replace(state, giving=shedding, looks_beyond=imbalanced_checks, asked=state.asked + count), count
 
 
 def _excess(own: GatewayLoad, others: Sequence[GatewayLoad]) -> float:
     """Return the number of sessions above this gateway's share, by the sizes of the gateways."""
-    everything = sum(other.sessions for other in others) + own.sessions
-    room = sum(other.sessions_max for other in others) + own.sessions_max
-    return own.sessions - everything * own.sessions_max / room
+    total_sessions = sum(other.sessions for other in others) + own.sessions
+    total_capacity = sum(other.sessions_max for other in others) + own.sessions_max
+    return own.sessions - total_sessions * own.sessions_max / total_capacity
 
 
-def _count(own: GatewayLoad, *, excess: float) -> int:
+def _sessions_to_shed(own: GatewayLoad, *, excess: float) -> int:
     """Return a bounded part of the excess: other gateways may rebalance too, and the counts are seconds old."""
     bounded = min(math.ceil(excess / 2), math.ceil(own.sessions * GIVEN_SHARE_MAX), GIVEN_MAX)
     return min(max(bounded, 1), math.floor(excess))
@@ -113,5 +115,5 @@ def _update_pause(state: Rebalance) -> Rebalance:
         return state
     if state.returned < RETURNED_SHARE * state.asked:
         return replace(state, asked=0, returned=0, pause_looks=0)
-    pause_looks = min(PAUSE_MAX_LOOKS, max(1, 2 * state.pause_looks))
-    return replace(state, asked=0, returned=0, pause_looks=pause_looks, paused_left=pause_looks)
+    pause_checks = min(PAUSE_MAX_LOOKS, max(1, 2 * state.pause_looks))
+    return replace(state, asked=0, returned=0, pause_looks=pause_checks, paused_left=pause_checks)

@@ -74,40 +74,41 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
 def _refused_certificate(facts: HelloFacts) -> HelloRefusal | None:
     """Return the refusal of a certificate that is revoked, superseded, of an older identity, or expired.
 
-    TLS judges expiry by its host's clock, and a session that was let in ends by the database's clock. So the database's
-    clock decides here too.
+    TLS checks expiry with the host's clock, but an open session expires by the database's clock. So the database's
+    clock is used here too.
     """
     certificate = facts.certificate
-    named = f"certificate {certificate.serial} of node {certificate.node_id}"
+    subject = f"certificate {certificate.serial} of node {certificate.node_id}"
     if certificate.recorded:
         if certificate.revocation_reason is not None:
             quarantined = certificate.revocation_reason == hello_events.QUARANTINE_REASON
             return HelloRefusal(
                 refuse(
                     Reason.QUARANTINED if quarantined else Reason.REVOKED,
-                    f"{named} is revoked ({certificate.revocation_reason}): re-join the machine with a new join token",
+                    f"{subject} is revoked ({certificate.revocation_reason}): re-join the machine with a new join "
+                    "token",
                 )
             )
         if certificate.generation < facts.node.identity_generation:
             return HelloRefusal(
                 refuse(
                     Reason.OLD_GENERATION,
-                    f"{named} is of identity generation {certificate.generation}, the node is at "
-                    f"{facts.node.identity_generation}: it has been re-joined since, this copy of the identity is void",
+                    f"{subject} belongs to identity generation {certificate.generation}, the node is at "
+                    f"{facts.node.identity_generation}: it has re-joined since, so this identity is no longer valid",
                 )
             )
         if certificate.superseded:
             return HelloRefusal(
                 refuse(
                     Reason.SUPERSEDED_CERTIFICATE,
-                    f"{named} is superseded: a newer one of the same identity has been used; a machine with the old "
+                    f"{subject} is superseded: a newer one of the same identity has been used; a machine with the old "
                     "one is a copy, or lost its renewal: re-join it",
                 ),
                 RefusalWrites(events=(hello_events.superseded_certificate(facts),)),
             )
     expired_ms = facts.now_ms - certificate.not_after_ms
     if expired_ms >= 0:
-        message = f"{named} expired {expired_ms} ms ago by the database's clock: renew it, or re-join the machine"
+        message = f"{subject} expired {expired_ms} ms ago by the database's clock: renew it, or re-join the machine"
         return HelloRefusal(refuse(Reason.CERTIFICATE_EXPIRED, message))
     return None
 
@@ -219,7 +220,7 @@ def _row_values(
     epoch: int,
     negotiated: Negotiated,
 ) -> RowValues:
-    holds_set = bool(hello.approver_set_sha256)
+    has_approver_set = bool(hello.approver_set_sha256)
     return RowValues(
         gateway_id=facts.gateway.gateway_id,
         session_id=facts.gateway.session_id,
@@ -234,8 +235,8 @@ def _row_values(
         trust_version=hello.trust_version,
         capabilities=capabilities.normalise(hello.capabilities),
         driver_methods=methods_by_driver(hello.drivers),
-        approver_set_epoch=hello.approver_set_epoch if holds_set else None,
-        approver_set_sha256=hello.approver_set_sha256 if holds_set else None,
+        approver_set_epoch=hello.approver_set_epoch if has_approver_set else None,
+        approver_set_sha256=hello.approver_set_sha256 if has_approver_set else None,
         acked_event_seq=journal.cursor.acked_seq,
         cert_serial=facts.certificate.serial,
         upgrade_only=negotiated.upgrade_required,

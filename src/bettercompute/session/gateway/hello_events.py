@@ -107,10 +107,12 @@ def conditions(facts: HelloFacts, judgement: duplicates.Judgement) -> tuple[Cond
     changes: list[ConditionChange] = []
     if judgement.duplicate:
         times = "once" if judgement.alternations == 1 else f"{judgement.alternations} times"
-        message = f"another machine or boot took the live session over, {times} within the window"
+        message = f"another machine or boot took over the live session, {times} within the window"
         changes.append(_duplicate_condition(message))
     if judgement.reboot_loop:
-        message = f"{judgement.alternations} boots took over a live session within the window, and none came back"
+        message = (
+            f"{judgement.alternations} boots took over a live session within the window, and no boot id was repeated"
+        )
         changes.append(ConditionChange(type=duplicates.REBOOT_LOOP, holds=True, reason="reboot-loop", message=message))
     if judgement.alternations == 0 and facts.node.conditions:
         owned = (duplicates.DUPLICATE_IDENTITY, duplicates.REBOOT_LOOP)
@@ -129,7 +131,7 @@ def quarantined(
     node_id = facts.certificate.node_id
     notice = messages.RevocationNotice(
         reason=QUARANTINE_REASON,
-        message=f"certificate quarantined: duplicate identity: two machines say they are {node_id}, "
+        message=f"certificate quarantined: duplicate identity: two machines claim to be {node_id}, "
         f"{judgement.alternations} alternations; all certificates of this identity are revoked",
         cure=duplicates.CURE,
         claimants=(

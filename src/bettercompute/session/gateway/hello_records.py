@@ -186,7 +186,7 @@ class HeldCommand:
 
     @staticmethod
     def of(command: OutgoingCommand | CommandInFlight) -> HeldCommand:
-        """Return a command as it is held back."""
+        """Return the record of a command to hold back."""
         return HeldCommand(
             command_id=command.command_id,
             kind=command.kind,
@@ -225,13 +225,13 @@ class MissingEvents:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replay:
-    """What becomes of the commands in flight; all of it in seq order."""
+    """The outcome for the commands in flight. Every field is in seq order."""
 
     ends: tuple[CommandEnd, ...]
     in_flight: tuple[str, ...]
     """Ids that move to the new epoch and session, sent or not."""
     resent: tuple[OutgoingCommand, ...]
-    """Their `attempt` is raised already."""
+    """Their `attempt` is already incremented."""
     held: tuple[HeldCommand, ...]
     running: Mapping[str, int]
     """Ids that keep their credit, with their lanes."""

@@ -31,7 +31,7 @@ class FrameRefused:
 
 @dataclass(frozen=True, slots=True)
 class SlowConsumer:
-    """The outbound queue passed its bound."""
+    """The outbound queue exceeded its limit."""
 
     queued_bytes: int
 
@@ -60,7 +60,7 @@ class CommandsMarked:
 
     commands: tuple[OutgoingCommand, ...]
     settled: tuple[str, ...] = ()
-    """Commands held back that were asked for and are not in flight any more."""
+    """Held commands that the session requested but that are no longer in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class FactsCommitted:
     """Facts of this session are durable: the daemon may forget them."""
 
     command_ids: tuple[str, ...] = ()
-    """Commands with a terminal fact in the batch, also those that were late, unknown or another node's."""
+    """Commands with a terminal fact in the batch, including late or unknown ones and those of other nodes."""
     journal_id: str = ""
     acked_event_seq: int = 0
     """The row's ack after the commit; 0: the batch held no events of this session."""

@@ -1,6 +1,6 @@
-"""The replay set of a Hello: commands in flight that end, that move to the new epoch, and that are sent again.
+"""Decide which in-flight commands end, move to the new epoch, or are sent again when a node reconnects.
 
-The resume rules decide about each command. Then the session's limits decide what is sent now, in seq order. A command
+The resume rules settle each command. Then the session's limits decide what is sent now, in seq order. A command
 above the credits, unsigned on a WebSocket session, or withheld from an upgrade-only session stays in flight: it is held
 back without a credit and goes before anything that is pending. See docs/sessions.md, "Resume rules".
 """

@@ -39,7 +39,7 @@ class GatewaySession:
     sent: Mapping[str, int]
     """The lane of each command that holds a credit: sent on this stream, or running when it began."""
     held: tuple[HeldCommand, ...]
-    """Commands in flight that this stream has not carried and that hold no credit; in seq order."""
+    """Commands in flight that were not sent on this stream and that hold no credit; in seq order."""
     next_event_seq: int
     observed_generation: int
     applied_generation: int
@@ -49,7 +49,7 @@ class GatewaySession:
     ending: frozenset[str] = frozenset()
     """Commands whose end was reported and is not committed: their rows still say that they are in flight."""
     cancels_told: frozenset[str] = frozenset()
-    """Commands whose cancel this stream has carried and that have not ended."""
+    """Unfinished commands for which a cancel frame was sent on this stream."""
     load: messages.NodeLoad | None = None
     """From the last heartbeat; the liveness flush writes it."""
     drain_at_ms: int | None = None

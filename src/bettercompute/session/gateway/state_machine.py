@@ -62,13 +62,13 @@ def open_session(
         offered_generation = spec.generation if spec is not None and offered is not None else 0
     frames = opening_frames(plan, offered=offered, trust=trust, server_time_ms=server_time_ms)
     sent = dict(plan.replay.running)
-    counted = {}
+    lane_states = {}
     for lane, granted in plan.lane_credits.items():
         running = [command_id for command_id, key in plan.replay.running.items() if key == lane]
-        counted[lane] = lanes.open_gateway_lane(granted=granted, running=running)
+        lane_states[lane] = lanes.open_gateway_lane(granted=granted, running=running)
     for command in plan.replay.resent:
         sent[command.command_id] = command.lane
-        counted[command.lane] = lanes.sent(counted[command.lane], command.command_id)
+        lane_states[command.lane] = lanes.sent(lane_states[command.lane], command.command_id)
     state = GatewaySession(
         node_id=plan.node_id,
         session_id=plan.row.session_id,
@@ -86,7 +86,7 @@ def open_session(
         tenant_controlled=plan.tenant_controlled,
         trust_version=plan.row.trust_version,
         last_heard_ms=now_ms,
-        lanes=counted,
+        lanes=lane_states,
         sent=sent,
         held=plan.replay.held,
         next_event_seq=plan.next_event_seq,
@@ -115,15 +115,15 @@ def step(state: GatewaySession, given: inputs.GatewayInput, now_ms: int) -> Outc
     return state, effects
 
 
-def _route(state: GatewaySession, given: inputs.GatewayInput, now_ms: int) -> Outcome:
-    match given:
+def _route(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Outcome:
+    match event:
         case inputs.FrameReceived(frame):
             validate_for_store(frame)
             return frame_received(changed(state, last_heard_ms=now_ms), frame)
         case inputs.CommandsMarked(commands, settled):
             return commands_marked(state, commands, settled)
         case inputs.FactsCommitted():
-            return _facts_committed(state, given)
+            return _on_facts_committed(state, event)
         case inputs.MarksFound(commands):
             return marks_found(state, commands)
         case inputs.PutBackCommitted():
@@ -131,9 +131,9 @@ def _route(state: GatewaySession, given: inputs.GatewayInput, now_ms: int) -> Ou
         case inputs.BackOffOver(command):
             return back_off_over(state, command)
         case inputs.CancelRequested(command_id, reason):
-            return _cancel_requested(state, command_id, reason)
+            return _on_cancel_requested(state, command_id, reason)
         case inputs.SpecPublished(spec, requested):
-            return _spec_published(state, spec, requested=requested)
+            return _on_spec_published(state, spec, requested=requested)
         case inputs.DrainRequested(reconnect_after_ms, reason):
             drain = messages.Drain(reconnect_after_ms=reconnect_after_ms, reason=reason)
             draining = changed(state, drain_at_ms=now_ms + reconnect_after_ms)
@@ -146,16 +146,16 @@ def _route(state: GatewaySession, given: inputs.GatewayInput, now_ms: int) -> Ou
         case inputs.WorkloadTokenAnswered(response):
             return state, (SendFrame(messages.ServerFrame(workload_token=response)),)
         case inputs.Tick():
-            return state, _ticked(state, now_ms=now_ms)
+            return state, _on_tick(state, now_ms=now_ms)
         case inputs.FrameRefused(message):
             raise refuse(Reason.INVALID_FRAME, message)
         case _:
-            return state, _ended(given)
+            return state, _closing_effects(event)
 
 
-def _ended(given: inputs.EndingInput) -> tuple[GatewayEffect, ...]:
+def _closing_effects(event: inputs.EndingInput) -> tuple[GatewayEffect, ...]:
     """Return the end of the session for each ending input."""
-    match given:
+    match event:
         case inputs.Superseded():
             return (closing.close(Cause.SUPERSEDED_HERE, "superseded by a newer session"),)
         case inputs.ZombieFound():
@@ -172,27 +172,27 @@ def _ended(given: inputs.EndingInput) -> tuple[GatewayEffect, ...]:
         case inputs.FactsPoisoned(message):
             return (closing.close(Cause.FACTS_POISONED, message),)
         case inputs.SlowConsumer(queued_bytes):
-            message = f"{queued_bytes} bytes wait to be read by this daemon; it reads too slowly"
+            message = f"{queued_bytes} bytes are queued for this daemon; it reads too slowly"
             return (closing.close(Cause.SLOW_CONSUMER, message),)
         case inputs.GatewayStopping():
-            return (closing.close(Cause.STOPPING, "the gateway stops; dial another one"),)
+            return (closing.close(Cause.STOPPING, "the gateway is stopping; dial another one"),)
         case inputs.StreamEndedByNode(message):
             return (closing.close(Cause.STREAM_ENDED, message or "the daemon ended the stream"),)
 
 
-def _facts_committed(state: GatewaySession, given: inputs.FactsCommitted) -> Outcome:
+def _on_facts_committed(state: GatewaySession, event: inputs.FactsCommitted) -> Outcome:
     """Acknowledge facts after their commit. After Welcome no other rule sends an Ack."""
-    if not given.command_ids and not given.acked_event_seq:
+    if not event.command_ids and not event.acked_event_seq:
         return state, ()
-    if given.command_ids:
-        state = changed(state, ending=state.ending.difference(given.command_ids))
+    if event.command_ids:
+        state = changed(state, ending=state.ending.difference(event.command_ids))
     ack = messages.Ack(
-        journal_id=given.journal_id, acked_event_seq=given.acked_event_seq, command_ids=given.command_ids
+        journal_id=event.journal_id, acked_event_seq=event.acked_event_seq, command_ids=event.command_ids
     )
     return state, (SendFrame(messages.ServerFrame(ack=ack)),)
 
 
-def _cancel_requested(state: GatewaySession, command_id: str, reason: str) -> Outcome:
+def _on_cancel_requested(state: GatewaySession, command_id: str, reason: str) -> Outcome:
     """Send one cancel frame for a command on this stream. The next session repeats it if the command has not ended.
 
     A command that is held back is not sent any more: the daemon answers that it does not know the id, which ends it.
@@ -201,13 +201,13 @@ def _cancel_requested(state: GatewaySession, command_id: str, reason: str) -> Ou
         state = without(state, (command_id,))
     if state.awaits_new_journal or command_id in state.cancels_told or command_id in state.ending:
         return state, ()
-    # The ends of some commands never come through this session, so the set is emptied at its bound. Then each cancel
-    # is sent once more, which harms nothing.
+    # Some commands end without a report on this session, so the set is cleared when it is full. Each cancel is then
+    # sent once more, which is harmless.
     sent = state.cancels_told if len(state.cancels_told) < CANCELS_TOLD_MAX else frozenset[str]()
     return changed(state, cancels_told=sent | {command_id}), (SendFrame(cancel_frame(command_id, reason=reason)),)
 
 
-def _spec_published(state: GatewaySession, spec: StoredSpec, *, requested: bool) -> Outcome:
+def _on_spec_published(state: GatewaySession, spec: StoredSpec, *, requested: bool) -> Outcome:
     if state.upgrade_only or state.awaits_new_journal:
         return state, ()
     offered = desired_state.offer(
@@ -225,7 +225,7 @@ def _spec_published(state: GatewaySession, spec: StoredSpec, *, requested: bool)
     )
 
 
-def _ticked(state: GatewaySession, *, now_ms: int) -> tuple[GatewayEffect, ...]:
+def _on_tick(state: GatewaySession, *, now_ms: int) -> tuple[GatewayEffect, ...]:
     cause = liveness.closing_cause(
         last_heard_ms=state.last_heard_ms,
         heartbeat_interval_ms=state.heartbeat_interval_ms,
@@ -236,7 +236,7 @@ def _ticked(state: GatewaySession, *, now_ms: int) -> tuple[GatewayEffect, ...]:
         return (closing.close(cause, f"certificate {state.certificate_serial} expired during the session; renew it"),)
     if cause is not None:
         silence_ms = now_ms - state.last_heard_ms
-        return (closing.close(cause, f"no frame for {silence_ms} ms, three intervals of the heartbeat"),)
+        return (closing.close(cause, f"no frame for {silence_ms} ms, three heartbeat intervals"),)
     if state.drain_at_ms is not None and now_ms >= state.drain_at_ms + DRAIN_GRACE_MS:
         return (closing.close(Cause.DRAINED, "asked to reconnect elsewhere; dial another gateway"),)
     return ()

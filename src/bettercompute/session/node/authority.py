@@ -1,8 +1,8 @@
 """The signature and the approvals that a daemon requires of a command.
 
 The gateway only relays commands. The trust bundle names the roots that may sign them and the people who must approve
-them. A command without them is rejected before the journal keeps it. See docs/security.md, "Signed commands and specs"
-and docs/approvals.md.
+them. A command without them is rejected before it is written to the journal. See docs/security.md, "Signed commands and
+specs" and docs/approvals.md.
 """
 
 from __future__ import annotations
@@ -41,20 +41,20 @@ class CommandAuthority:
 
 
 ANYBODY = CommandAuthority()
-"""The authority where nothing is signed and nobody approves: every gateway with a session may send commands."""
+"""No signature or approval is required: any gateway with a session may send commands."""
 
 
 def judge_signature(
     frame: messages.Command, body: messages.CommandBody, authority: CommandAuthority, *, server_time_ms: int
 ) -> CommandRefusal | None:
-    """Return the fault of a command's signature; None when it is good, or none is required."""
+    """Return the refusal of a command with a bad signature; None if it is valid or not required."""
     try:
         intent.check_command(frame, body, roots=authority.command_roots, now_ms=server_time_ms)
     except Refused as refused:
-        kind_alone = refused.reason == Reason.ACCESS_DENIED
+        kind_denied = refused.reason == Reason.ACCESS_DENIED
         reason = (
             messages.COMMAND_REJECT_REASON_KIND_NOT_ALLOWED
-            if kind_alone
+            if kind_denied
             else messages.COMMAND_REJECT_REASON_BAD_SIGNATURE
         )
         return CommandRefusal(reason, refused.message)

@@ -1,10 +1,10 @@
-"""The times that a daemon trusts.
+"""Track server time on the daemon, without trusting any single gateway.
 
 `server_time` in Welcome is not signed, so the daemon checks it. It keeps two times. *Session* time is that of the last
 Welcome. *Confirmed* time moves only at Join, by an operator's reset, or when the host's own clock agrees with the
 server within an hour. The *mark* is the stored lower bound of server time. It follows session time, at most an hour
-ahead of confirmed time; a Welcome further ahead counts for its session only. So a wrong time in the future locks out no
-gateway, and one in the past revives no expired command.
+ahead of confirmed time; a Welcome further ahead counts for its session only. So a false time in the future cannot lock
+out honest gateways, and one in the past cannot revive an expired command.
 
 Long gaps between two readings of the clock do not count as elapsed time. A jump of the clock would move the mark and
 lock out every honest gateway, and the host cannot tell a jump from a suspend. See docs/sessions.md, "Clocks".
@@ -72,14 +72,14 @@ def looked(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
     counted, a host without a clock battery reports `ClockUnconfirmed`. If too much were counted, it would refuse every
     honest gateway.
     """
-    unseen_ms = 0 if clock.looked_at_ms is None else now_ms - clock.looked_at_ms
-    if clock.looked_at_ms is not None and 0 <= unseen_ms < LOOK_EVERY_MS:
+    gap_ms = 0 if clock.looked_at_ms is None else now_ms - clock.looked_at_ms
+    if clock.looked_at_ms is not None and 0 <= gap_ms < LOOK_EVERY_MS:
         return clock, 0
     clock = replace(clock, looked_at_ms=now_ms)
-    if unseen_ms <= UNSEEN_MAX_MS:
+    if gap_ms <= UNSEEN_MAX_MS:
         return clock, 0
-    counted_at_ms = clock.confirmed_at_ms + unseen_ms
-    return replace(clock, confirmed_at_ms=counted_at_ms, session_ms=None, unconfirmed=False), unseen_ms
+    counted_at_ms = clock.confirmed_at_ms + gap_ms
+    return replace(clock, confirmed_at_ms=counted_at_ms, session_ms=None, unconfirmed=False), gap_ms
 
 
 def joined(clock: NodeClock, *, server_time_ms: int, now_ms: int) -> NodeClock:
@@ -101,7 +101,7 @@ def confirmed_time(clock: NodeClock, *, now_ms: int) -> int | None:
 
 
 def session_time(clock: NodeClock, *, now_ms: int) -> int:
-    """Return session time, which decides about every `not_after`; before the first Welcome the best known time."""
+    """Return session time, which deadlines are checked against. Before the first Welcome, it is an estimate."""
     if clock.session_ms is not None:
         return clock.session_ms + (now_ms - clock.session_at_ms)
     return max(clock.mark_ms, confirmed_time(clock, now_ms=now_ms) or 0)
@@ -120,21 +120,21 @@ def welcomed(
     if server_time_ms < clock.mark_ms - BACKWARDS_ALLOWED_MS:
         return TimeRefused(
             "server-time-backwards",
-            f"server time went backwards: {server_time_ms} ms is {clock.mark_ms - server_time_ms} ms before the mark "
-            f"kept here, and {BACKWARDS_ALLOWED_MS} ms are allowed; if the mark is wrong, run `bcd clock reset`",
+            f"server time went backwards: {server_time_ms} ms is {clock.mark_ms - server_time_ms} ms before the stored "
+            f"time mark (tolerance {BACKWARDS_ALLOWED_MS} ms); if the mark is wrong, run `bcd clock reset`",
         )
     if leaf_not_before_ms is not None and server_time_ms < leaf_not_before_ms - LEAF_SLACK_MS:
         return _outside_leaf(server_time_ms, f"begins at {leaf_not_before_ms} ms")
     if leaf_not_after_ms is not None and server_time_ms > leaf_not_after_ms + LEAF_SLACK_MS:
         return _outside_leaf(server_time_ms, f"ended at {leaf_not_after_ms} ms")
     clock = _confirmed_by_host(clock, server_time_ms, wall_ms=wall_ms, now_ms=now_ms)
-    known = confirmed_time(clock, now_ms=now_ms)
+    confirmed_ms = confirmed_time(clock, now_ms=now_ms)
     # Trusted session time never steps back while the process lives; unconfirmed time may.
-    running = 0 if clock.session_ms is None or clock.unconfirmed else session_time(clock, now_ms=now_ms)
-    session_ms = max(server_time_ms, clock.mark_ms, known or 0, running)
-    unconfirmed = known is None or server_time_ms > known + AHEAD_ALLOWED_MS
+    current_ms = 0 if clock.session_ms is None or clock.unconfirmed else session_time(clock, now_ms=now_ms)
+    session_ms = max(server_time_ms, clock.mark_ms, confirmed_ms or 0, current_ms)
+    unconfirmed = confirmed_ms is None or server_time_ms > confirmed_ms + AHEAD_ALLOWED_MS
     clock = replace(clock, session_ms=session_ms, session_at_ms=now_ms, unconfirmed=unconfirmed)
-    return _marked(clock, wall_ms=wall_ms, now_ms=now_ms)
+    return _advance_mark(clock, wall_ms=wall_ms, now_ms=now_ms)
 
 
 def ticked(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
@@ -144,9 +144,9 @@ def ticked(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
     if clock.unconfirmed:
         server_ms = session_time(clock, now_ms=now_ms)
         clock = _confirmed_by_host(clock, server_ms, wall_ms=wall_ms, now_ms=now_ms)
-        known = confirmed_time(clock, now_ms=now_ms)
-        clock = replace(clock, unconfirmed=known is None or server_ms > known + AHEAD_ALLOWED_MS)
-    return _marked(clock, wall_ms=wall_ms, now_ms=now_ms)
+        confirmed_ms = confirmed_time(clock, now_ms=now_ms)
+        clock = replace(clock, unconfirmed=confirmed_ms is None or server_ms > confirmed_ms + AHEAD_ALLOWED_MS)
+    return _advance_mark(clock, wall_ms=wall_ms, now_ms=now_ms)
 
 
 def store_due(clock: NodeClock, *, now_ms: int) -> bool:
@@ -155,7 +155,7 @@ def store_due(clock: NodeClock, *, now_ms: int) -> bool:
 
 
 def stored(clock: NodeClock, *, now_ms: int) -> NodeClock:
-    """Return the clock after its mark went to the journal."""
+    """Return the clock after its mark was written to the journal."""
     return replace(clock, stored_at_ms=now_ms)
 
 
@@ -184,7 +184,7 @@ def _outside_leaf(server_time_ms: int, bound: str) -> TimeRefused:
     return TimeRefused(
         "server-time-outside-certificate",
         f"server time {server_time_ms} ms is outside the validity of the gateway's own certificate, which {bound}; "
-        f"{LEAF_SLACK_MS} ms are allowed: the gateway's clock or its certificate is wrong",
+        f"the tolerance is {LEAF_SLACK_MS} ms: the gateway's clock or its certificate is wrong",
     )
 
 
@@ -192,20 +192,20 @@ def _confirmed_by_host(clock: NodeClock, server_time_ms: int, *, wall_ms: int, n
     """Confirm the server's time if the host's own clock agrees. Confirmed time never steps back."""
     if abs(wall_ms - server_time_ms) > AGREEMENT_MS:
         return clock
-    known = confirmed_time(clock, now_ms=now_ms)
-    if known is not None and known >= server_time_ms:
+    confirmed_ms = confirmed_time(clock, now_ms=now_ms)
+    if confirmed_ms is not None and confirmed_ms >= server_time_ms:
         return clock
     return replace(clock, confirmed_ms=server_time_ms, confirmed_at_ms=now_ms)
 
 
-def _marked(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
+def _advance_mark(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
     """Note whether the host's clock is far off, and raise the mark to session time, at most confirmed time + 1 h.
 
-    An unconfirmed session does not move the mark. A host's clock that is far off is a danger: a gateway with the same
-    wrong time would be confirmed by it.
+    An unconfirmed session does not move the mark. A wrong host clock is dangerous, because it would confirm a gateway
+    that reports the same wrong time.
     """
-    time_ms, known = session_time(clock, now_ms=now_ms), confirmed_time(clock, now_ms=now_ms)
+    time_ms, confirmed_ms = session_time(clock, now_ms=now_ms), confirmed_time(clock, now_ms=now_ms)
     mark_ms = clock.mark_ms
-    if known is not None and not clock.unconfirmed:
-        mark_ms = max(mark_ms, min(time_ms, known + AHEAD_ALLOWED_MS))
+    if confirmed_ms is not None and not clock.unconfirmed:
+        mark_ms = max(mark_ms, min(time_ms, confirmed_ms + AHEAD_ALLOWED_MS))
     return replace(clock, mark_ms=mark_ms, host_off=abs(wall_ms - time_ms) > AGREEMENT_MS)

@@ -1,6 +1,6 @@
 """Commands at a daemon: it checks a delivery, writes it to the journal, starts it, stops it and reports its end.
 
-The journal has a command before it starts, and a result before it is sent, so journal writes come first in each
+A command is journaled before it starts, and a result before it is sent, so journal writes come first in each
 function. Any delivery may be a repeated one (`resume.at_delivery`). Only BUSY leaves nothing in the journal. See
 docs/delivery.md, "On the node".
 """
@@ -65,7 +65,7 @@ def delivered(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> 
     try:
         body = decode_message(messages.CommandBody, frame.body, limit=MAX_COMMAND_BODY_BYTES)
     except Refused as error:
-        message = f"a command of the gateway does not decode and is ignored: {error.message}"
+        message = f"ignored a command from the gateway that cannot be decoded: {error.message}"
         return refusals.counted(state, Relayed.COMMAND, "unreadable"), (Warn("bad-command", message),)
     delivery = _Delivery(frame=frame, body=body, kind=KINDS.get(body.kind))
     if body.lane in state.lanes:
@@ -73,50 +73,50 @@ def delivered(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> 
     server_time_ms = clock.session_time(state.clock, now_ms=now_ms)
     refusal = authority.judge_signature(frame, body, state.authority, server_time_ms=server_time_ms)
     if refusal is not None:
-        return _rejected(state, delivery, refusal.reason, refusal.message, now_ms=now_ms)
+        return _reject(state, delivery, refusal.reason, refusal.message, now_ms=now_ms)
     command_id = delivery.command_id
     entry = state.entries.get(command_id) or state.settled.get(command_id)
-    met = resume.at_delivery(
+    verdict = resume.at_delivery(
         entry,
         cancelled=command_id in state.cancelled,
         seen=frame.seen,
         process_id=state.facts.process_id,
         kind=delivery.kind,
     )
-    if met in (AtDelivery.DONE, AtDelivery.RUNNING):
+    if verdict in (AtDelivery.DONE, AtDelivery.RUNNING):
         # An honest gateway repeats a command after a lost answer, too. Only a number that keeps rising shows a replay.
         state = refusals.counted(state, Relayed.COMMAND, "repeated")
-    if met is AtDelivery.DONE and entry is not None:
+    if verdict is AtDelivery.DONE and entry is not None:
         return state, updates.stored_result(state, entry)
-    if met is AtDelivery.RUNNING and entry is not None:
+    if verdict is AtDelivery.RUNNING and entry is not None:
         return state, updates.answer(
             state, updates.update_of(state, command_id, frame.attempt, entry.state, now_ms=now_ms)
         )
-    if met is AtDelivery.REFUSED_CANCELLED:
+    if verdict is AtDelivery.REFUSED_CANCELLED:
         return state, updates.answer(state, updates.cancelled_update(state, command_id, frame.attempt, now_ms=now_ms))
-    if entry is not None and not _is_same(entry, delivery):
-        message = f"this node holds another command under the id {command_id!r}: an id stands for one body"
-        return _rejected(state, delivery, messages.COMMAND_REJECT_REASON_INVALID, message, now_ms=now_ms)
-    unfit = _find_fault(state, delivery, now_ms=now_ms)
-    if unfit is not None:
+    if entry is not None and not _has_same_body(entry, delivery):
+        message = f"this node holds another command under the id {command_id!r}: ids must not be reused"
+        return _reject(state, delivery, messages.COMMAND_REJECT_REASON_INVALID, message, now_ms=now_ms)
+    fault = _find_fault(state, delivery, now_ms=now_ms)
+    if fault is not None:
         if entry is not None:
-            return _finish_leftover(state, entry, frame.attempt, unfit, now_ms=now_ms)
-        return _rejected(state, delivery, unfit.reason, unfit.message, now_ms=now_ms)
-    if met is AtDelivery.FORGOTTEN_FAILS:
-        return _lost(state, delivery, now_ms=now_ms)
+            return _finish_leftover(state, entry, frame.attempt, fault, now_ms=now_ms)
+        return _reject(state, delivery, fault.reason, fault.message, now_ms=now_ms)
+    if verdict is AtDelivery.FORGOTTEN_FAILS:
+        return _fail_lost_command(state, delivery, now_ms=now_ms)
     return _begin(state, delivery, entry, now_ms=now_ms)
 
 
-def _lost(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Outcome:
-    """End a command that this journal does not know although it ran before, and keep its end.
+def _fail_lost_command(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Outcome:
+    """Fail a command that ran before but is missing from this journal, and store the result.
 
-    A database that is restored forgets the command as well, and would deliver it as a new one.
+    The stored result matters if the database is restored too: it would then deliver the command as a new one.
     """
     body, attempt = delivery.body, delivery.frame.attempt
     update = updates.update_of(state, body.command_id, attempt, CommandState.FAILED, now_ms=now_ms)
     update.reason = resume.JOURNAL_LOST
-    update.message = "this journal does not know the command, which was seen running before; it is not run twice"
-    done_unacked, ids = _held_counts(state)
+    update.message = "the command ran before but is missing from the node's journal; it is not run twice"
+    done_unacked, ids = _journal_counts(state)
     if not journal_rules.has_room(done_unacked=done_unacked, ids=ids, journal_full=state.journal_full):
         return state, updates.answer(state, update)
     entry = JournalEntry(
@@ -128,17 +128,17 @@ def _lost(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Outcome:
         not_after_ms=body.not_after_ms,
         process_id=state.facts.process_id,
     )
-    state, effects = _finished(state, entry, update)
+    state, effects = _finish(state, entry, update)
     return state, (AcceptCommand(entry, delivery.frame.SerializeToString()), *effects)
 
 
-def _held_counts(state: DaemonSession) -> tuple[int, int]:
+def _journal_counts(state: DaemonSession) -> tuple[int, int]:
     """Return the number of results without an ack, and the number of ids in the journal."""
     done_unacked = sum(1 for entry in state.entries.values() if entry.done)
     return done_unacked, len(state.entries) + len(state.settled) + len(state.cancelled)
 
 
-def _is_same(entry: JournalEntry, delivery: _Delivery) -> bool:
+def _has_same_body(entry: JournalEntry, delivery: _Delivery) -> bool:
     """Return whether a delivery has the body of the command that an earlier process left under its id.
 
     The approval, the hourly count and the decision that it may run again belong to that body. A valid signature of
@@ -157,29 +157,29 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
     time_ms = clock.session_time(state.clock, now_ms=now_ms)
     if busy.too_early(not_before_ms=body.not_before_ms, time_ms=time_ms):
         state = refusals.counted(state, Relayed.COMMAND, busy.WhyBusy.NOT_BEFORE.value)
-        message = f"not_before is {body.not_before_ms} ms, it is {time_ms} ms by this session's time: try again later"
-        return _rejected(state, delivery, messages.COMMAND_REJECT_REASON_BUSY, message, now_ms=now_ms)
-    done_unacked, ids = _held_counts(state)
-    why = busy.why_busy(
+        message = f"not_before is {body.not_before_ms} ms, but the session time is {time_ms} ms: try again later"
+        return _reject(state, delivery, messages.COMMAND_REJECT_REASON_BUSY, message, now_ms=now_ms)
+    done_unacked, ids = _journal_counts(state)
+    busy_reason = busy.why_busy(
         state.lanes[body.lane],
         done_unacked=done_unacked,
         ids=ids,
         journal_full=state.journal_full,
         kept=entry is not None,
     )
-    if why is not None:
-        message = f"{why.value}: try again later"
-        return _rejected(state, delivery, messages.COMMAND_REJECT_REASON_BUSY, message, now_ms=now_ms)
-    grounds = _approval_for(state, delivery, entry, now_ms=now_ms)
-    if isinstance(grounds, CommandRefusal):
+    if busy_reason is not None:
+        message = f"{busy_reason.value}: try again later"
+        return _reject(state, delivery, messages.COMMAND_REJECT_REASON_BUSY, message, now_ms=now_ms)
+    approval = _approval_for(state, delivery, entry, now_ms=now_ms)
+    if isinstance(approval, CommandRefusal):
         if entry is not None:
-            return _finish_leftover(state, entry, frame.attempt, grounds, now_ms=now_ms)
-        return _rejected(state, delivery, grounds.reason, grounds.message, now_ms=now_ms)
-    counted: tuple[DaemonEffect, ...] = ()
-    if grounds is Approval.UNBATCHED:
+            return _finish_leftover(state, entry, frame.attempt, approval, now_ms=now_ms)
+        return _reject(state, delivery, approval.reason, approval.message, now_ms=now_ms)
+    count_writes: tuple[DaemonEffect, ...] = ()
+    if approval is Approval.UNBATCHED:
         before = (body.command_id, state.unbatched)
         state = changed(state, unbatched=state.unbatched.ran(now_ms=now_ms), uncounted=before)
-        counted = (CountUnbatched(state.unbatched),)
+        count_writes = (CountUnbatched(state.unbatched),)
     started = JournalEntry(
         command_id=body.command_id,
         kind=body.kind,
@@ -194,21 +194,21 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
         start_version=facts.daemon_version,
     )
     serialized = frame.SerializeToString()
-    keep: DaemonEffect
+    journal_write: DaemonEffect
     if entry is None:
         accepted = replace(
             started, state=CommandState.ACKED, started=False, start_boot_id="", start_role=0, start_version=""
         )
-        keep = AcceptCommand(accepted, serialized)
+        journal_write = AcceptCommand(accepted, serialized)
     else:
-        keep = TakeUpCommand(body.command_id, frame.attempt, facts.process_id, serialized)
+        journal_write = TakeUpCommand(body.command_id, frame.attempt, facts.process_id, serialized)
     state = changed(state, entries={**state.entries, body.command_id: started})
     state = updates.with_lane(state, body.lane, lanes.held(state.lanes[body.lane], body.command_id))
     update = updates.update_of(state, body.command_id, frame.attempt, CommandState.RUNNING, now_ms=now_ms)
     update.started_at_ms = update.at_ms
     return state, (
-        keep,
-        *counted,
+        journal_write,
+        *count_writes,
         StartCommand(body.command_id, facts.boot_id, facts.role, facts.daemon_version),
         *updates.answer(state, update),
         StartHandler(body.command_id, frame.attempt, body),
@@ -218,7 +218,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
 def _approval_for(
     state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None, *, now_ms: int
 ) -> CommandRefusal | Approval:
-    """Return the approval that allows a command to start. An earlier process has counted a command that it started."""
+    """Return the approval that allows a command to start. A command that started before is not counted again."""
     if entry is not None and entry.started:
         return Approval.NOT_NEEDED
     return authority.judge_approval(
@@ -236,7 +236,7 @@ def _approval_for(
 def journal_refused(state: DaemonSession, command_id: str, *, now_ms: int) -> Outcome:
     """Undo an acceptance for which the journal had no room, and answer BUSY. The command has not begun.
 
-    A command that `_lost` has ended gets its result all the same.
+    A command that `_fail_lost_command` has ended still reports its result.
     """
     entry = state.entries.get(command_id)
     if entry is None:
@@ -257,18 +257,18 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
     """Return the fault of a command's body, kind, lane or deadline; None when it may run here."""
     body, kind = delivery.body, delivery.kind
     if not body.command_id:
-        return CommandRefusal(messages.COMMAND_REJECT_REASON_INVALID, "the body names no command_id")
+        return CommandRefusal(messages.COMMAND_REJECT_REASON_INVALID, "the body has no command_id")
     if body.node_id != state.facts.node_id:
         message = f"the command is for node {body.node_id!r}, this is {state.facts.node_id!r}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_WRONG_NODE, message)
     if body.trust_domain and state.facts.trust_domain and body.trust_domain != state.facts.trust_domain:
-        message = f"the command is of trust domain {body.trust_domain!r}, this is {state.facts.trust_domain!r}"
+        message = f"the command is for trust domain {body.trust_domain!r}, this is {state.facts.trust_domain!r}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_WRONG_NODE, message)
     if kind is None or (state.upgrade_only and body.kind != UPGRADE_KIND):
-        message = f"this session takes only {UPGRADE_KIND}" if state.upgrade_only else f"unknown kind {body.kind!r}"
+        message = f"this session accepts only {UPGRADE_KIND}" if state.upgrade_only else f"unknown kind {body.kind!r}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_UNSUPPORTED, message)
     if state.facts.role not in kind.roles:
-        message = f"{body.kind} is not for role {state.facts.role}"
+        message = f"{body.kind} is not allowed for role {state.facts.role}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_KIND_NOT_ALLOWED, message)
     if body.lane != kind.lane or body.lane not in state.lanes:
         message = f"{body.kind} belongs to lane {int(kind.lane)}, the body says {int(body.lane)}"
@@ -277,11 +277,11 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
         message = "timeout_ms and not_after_ms must be set"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_INVALID, message)
     if body.not_before_ms >= body.not_after_ms:
-        message = f"not_before is {body.not_before_ms} ms and not_after {body.not_after_ms}: there is no time between"
+        message = f"not_before ({body.not_before_ms} ms) must be earlier than not_after ({body.not_after_ms} ms)"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_INVALID, message)
     now = clock.session_time(state.clock, now_ms=now_ms)
     if now >= body.not_after_ms:
-        message = f"not_after was {body.not_after_ms} ms, it is {now} ms by this session's time"
+        message = f"not_after was {body.not_after_ms} ms, but the session time is {now} ms"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_EXPIRED, message)
     try:
         unpack_payload(kind, body)
@@ -290,7 +290,7 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
     return None
 
 
-def _rejected(
+def _reject(
     state: DaemonSession,
     delivery: _Delivery,
     reason: messages.CommandRejectReason.ValueType,
@@ -310,7 +310,7 @@ def _rejected(
 
 
 def cancelled(state: DaemonSession, frame: messages.Cancel, *, now_ms: int) -> Outcome:
-    """Obey a cancel frame by the table of `delivery.cancel`."""
+    """Handle a cancel frame as `delivery.cancel` specifies."""
     command_id = frame.command_id
     entry = state.entries.get(command_id) or state.settled.get(command_id)
     action = cancel.daemon_action(entry, remembered=command_id in state.cancelled, process_id=state.facts.process_id)
@@ -321,7 +321,7 @@ def cancelled(state: DaemonSession, frame: messages.Cancel, *, now_ms: int) -> O
     if action is DaemonCancel.FINISH and entry is not None:
         attempt, started = entry.attempt, entry.started
         update = updates.cancelled_update(state, command_id, attempt, now_ms=now_ms, started=started)
-        return _finished(state, entry, update)
+        return _finish(state, entry, update)
     if action is DaemonCancel.REMEMBER and not journal_rules.may_remember(command_id, cancelled=len(state.cancelled)):
         return refusals.counted(state, Relayed.CANCEL, "not-remembered"), ()
     update = updates.cancelled_update(state, command_id, 0, now_ms=now_ms)
@@ -358,19 +358,19 @@ def handler_finished(state: DaemonSession, given: HandlerFinished, *, now_ms: in
     update.message = given.message
     if given.signature is not None:
         update.signature.CopyFrom(given.signature)
-    return _finished(state, entry, update)
+    return _finish(state, entry, update)
 
 
 def _finish_leftover(
-    state: DaemonSession, entry: JournalEntry, attempt: int, unfit: CommandRefusal, *, now_ms: int
+    state: DaemonSession, entry: JournalEntry, attempt: int, fault: CommandRefusal, *, now_ms: int
 ) -> Outcome:
-    """End a command that an earlier process left and that must not run any more. The journal keeps its end."""
+    """Fail an earlier process's unfinished command that may no longer run, and store the result."""
     update = updates.update_of(state, entry.command_id, attempt, CommandState.FAILED, now_ms=now_ms)
-    update.reason = rejection_reason(unfit.reason)
-    update.message = unfit.message
-    return _finished(state, entry, update)
+    update.reason = rejection_reason(fault.reason)
+    update.message = fault.message
+    return _finish(state, entry, update)
 
 
-def _finished(state: DaemonSession, entry: JournalEntry, update: messages.CommandUpdate) -> Outcome:
+def _finish(state: DaemonSession, entry: JournalEntry, update: messages.CommandUpdate) -> Outcome:
     state, write = updates.journal_end(state, entry, update)
     return state, (write, *updates.answer(state, update))

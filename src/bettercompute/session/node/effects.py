@@ -18,7 +18,7 @@ from bettercompute.protocol import messages
 
 @dataclass(frozen=True, slots=True)
 class AcceptCommand:
-    """Keep a delivered command. A full journal refuses this write alone, and `JournalRefused` is the answer."""
+    """Store a delivered command. This is the only write that a full journal refuses, with `JournalRefused`."""
 
     entry: JournalEntry
     command: bytes
@@ -37,7 +37,7 @@ class TakeUpCommand:
 
 @dataclass(frozen=True, slots=True)
 class StartCommand:
-    """Note that a command is about to begin. Proofs of self-terminating kinds compare boot, role and version."""
+    """Record that a command starts. After a reboot or an upgrade, boot, role and version show whether it worked."""
 
     command_id: str
     boot_id: str
@@ -79,7 +79,7 @@ class ForgetCommands:
 
 @dataclass(frozen=True, slots=True)
 class RememberCancelled:
-    """Keep the unknown id of a cancel, so that its late delivery is refused."""
+    """Store the id of a command that was cancelled before it arrived, so that a late delivery is refused."""
 
     command_id: str
     mark_ms: int
@@ -200,7 +200,7 @@ class ApplyTrust:
 
 @dataclass(frozen=True, slots=True)
 class ApplyDesired:
-    """Check a desired state by `delivery.desired_state` and converge the host to it."""
+    """Check a desired state with `delivery.desired_state` and converge the host to it."""
 
     desired: messages.DesiredState
 

@@ -1,6 +1,6 @@
 """What a daemon does as time passes: it sends heartbeats, events and its status, and it ends silent or drained streams.
 
-No rule needs a punctual tick: it may come at any time. See docs/sessions.md, "Liveness".
+Ticks may come early or late: no rule depends on their timing. See docs/sessions.md, "Liveness".
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ TICK_MAX_MS = 5_000
 def ticked(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
     """Return the state and the effects after a tick."""
     state = changed(state, last_heard_ms=max(state.last_heard_ms, given.last_heard_ms))
-    ending = _ending(state, now_ms=now_ms)
+    ending = _reason_to_end(state, now_ms=now_ms)
     if ending is not None:
         return changed(state, phase=StreamPhase.ENDING), (ending,)
     if state.phase is not StreamPhase.LIVE or state.next_heartbeat_at_ms is None or now_ms < state.next_heartbeat_at_ms:
         return state, ()
-    return _beat(state, given, now_ms=now_ms)
+    return _send_heartbeat(state, given, now_ms=now_ms)
 
 
 def next_tick_ms(state: DaemonSession, *, now_ms: int) -> int:
@@ -53,7 +53,7 @@ def next_tick_ms(state: DaemonSession, *, now_ms: int) -> int:
     return max(0, due_ms - now_ms)
 
 
-def _ending(state: DaemonSession, *, now_ms: int) -> EndSession | None:
+def _reason_to_end(state: DaemonSession, *, now_ms: int) -> EndSession | None:
     if state.phase not in (StreamPhase.LIVE, StreamPhase.AWAITING_WELCOME):
         return None
     if liveness.server_silent(last_heard_ms=state.last_heard_ms, now_ms=now_ms):
@@ -66,36 +66,36 @@ def _ending(state: DaemonSession, *, now_ms: int) -> EndSession | None:
     return None
 
 
-def _beat(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
+def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> Outcome:
     """Send a heartbeat and move the server time mark. Once a minute store the mark and delete old ids."""
-    carries = liveness.carries_hashes(heartbeats_sent=state.heartbeats_sent, inventory_changed=state.hashes_due)
+    with_hashes = liveness.carries_hashes(heartbeats_sent=state.heartbeats_sent, inventory_changed=state.hashes_due)
     beat = messages.Heartbeat(
         lanes=[
             messages.LaneState(lane=messages.Lane.ValueType(key), free=lane.free, received=lane.received)
             for key, lane in sorted(state.lanes.items())
         ],
-        load=given.load,
+        load=tick.load,
         applied_generation=state.advertised.applied_generation,
-        inventory_hashes=state.advertised.inventory_hashes if carries else {},
+        inventory_hashes=state.advertised.inventory_hashes if with_hashes else {},
     )
     before = state.clock
-    judged = clock.ticked(before, wall_ms=given.wall_ms, now_ms=now_ms)
+    new_clock = clock.ticked(before, wall_ms=tick.wall_ms, now_ms=now_ms)
     state = replace(
         state,
-        clock=judged,
+        clock=new_clock,
         heartbeats_sent=state.heartbeats_sent + 1,
         hashes_due=False,
         next_heartbeat_at_ms=now_ms + state.heartbeat_interval_ms,
     )
     effects: list[DaemonEffect] = []
-    if clock.store_due(judged, now_ms=now_ms):
+    if clock.store_due(new_clock, now_ms=now_ms):
         state, writes = _store_time(state, now_ms=now_ms)
         effects += writes
     effects.append(SendAgentFrame(messages.AgentFrame(heartbeat=beat)))
-    if judged.unconfirmed != before.unconfirmed:
-        effects.append(clock_condition(judged))
-    if (judged.host_off, judged.unconfirmed) != (before.host_off, before.unconfirmed):
-        effects += host_clock_change(before, judged)
+    if new_clock.unconfirmed != before.unconfirmed:
+        effects.append(clock_condition(new_clock))
+    if (new_clock.host_off, new_clock.unconfirmed) != (before.host_off, before.unconfirmed):
+        effects += host_clock_change(before, new_clock)
     if not state.refused_reported:
         # Report with the heartbeat, not at each refusal, or a gateway could trigger endless reports.
         state, report = report_status(state)
@@ -106,15 +106,15 @@ def _beat(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
 def _store_time(state: DaemonSession, *, now_ms: int) -> Outcome:
     mark_ms = state.clock.mark_ms
     effects: list[DaemonEffect] = [StoreTime(mark_ms, clock.confirmed_time(state.clock, now_ms=now_ms))]
-    gone = journal_rules.forgettable(
+    expired_ids = journal_rules.forgettable(
         (*state.entries.values(), *state.settled.values()),
         state.cancelled,
         process_id=state.facts.process_id,
         mark_ms=mark_ms,
     )
-    if gone:
-        effects.append(ForgetCommands(gone))
-        state = updates.forgotten(state, gone)
+    if expired_ids:
+        effects.append(ForgetCommands(expired_ids))
+        state = updates.forgotten(state, expired_ids)
     return changed(state, clock=clock.stored(state.clock, now_ms=now_ms)), tuple(effects)
 
 

@@ -1,4 +1,4 @@
-"""The Hello of a daemon, from its journal and its state. See docs/sessions.md, "Hello"."""
+"""Build a daemon's Hello from its journal and its state. See docs/sessions.md, "Hello"."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def new_hello(state: DaemonSession) -> tuple[messages.Hello, frozenset[str]]:
         approver_set_sha256=state.authority.approvers.sha256,
         process_id=facts.process_id,
     )
-    room = MAX_HELLO_BYTES - hello.ByteSize()
-    carried: set[str] = set()
+    bytes_left = MAX_HELLO_BYTES - hello.ByteSize()
+    result_ids: set[str] = set()
     for entry in done:
-        room -= len(entry.update) + UPDATE_OVERHEAD_BYTES
-        if room < 0:
+        bytes_left -= len(entry.update) + UPDATE_OVERHEAD_BYTES
+        if bytes_left < 0:
             break
         hello.done_results.add().MergeFromString(entry.update)
-        carried.add(entry.command_id)
-    return hello, frozenset(carried)
+        result_ids.add(entry.command_id)
+    return hello, frozenset(result_ids)

@@ -39,7 +39,7 @@ class GatewayProven:
 
 @dataclass(frozen=True, slots=True)
 class ServerFrameReceived:
-    """A decoded frame of the gateway, with the host's wall clock at its arrival."""
+    """A decoded frame from the gateway, with the host's wall clock at its arrival."""
 
     frame: messages.ServerFrame
     wall_ms: int

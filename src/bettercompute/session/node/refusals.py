@@ -1,7 +1,7 @@
 """Counts of frames that a daemon refused, by kind of content and reason.
 
-A gateway that alters, invents or repeats commands gets nowhere, and operators must be able to see that it tries. Status
-reports and `bcd status` show the counts of this process. No rule depends on them. See docs/security.md, "What a
+A gateway that alters, invents or repeats commands does not succeed, but operators must be able to see the attempts.
+Status reports and `bcd status` show the counts of this process. No rule depends on them. See docs/security.md, "What a
 compromised gateway can do".
 """
 

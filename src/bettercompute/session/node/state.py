@@ -141,7 +141,7 @@ class DaemonSession:
     trust_reported: bool = True
     """The gateway knows the trust bundle in force, from Hello or from a status report."""
     refused: Mapping[tuple[str, str], int] = field(default_factory=dict)
-    """The counts of `refusals`, by relayed thing and reason."""
+    """The counts of `refusals`, by kind of content and reason."""
     refused_reported: bool = True
     drain_at_ms: int | None = None
     last_heard_ms: int = 0

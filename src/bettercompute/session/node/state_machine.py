@@ -70,7 +70,7 @@ def start(
 ) -> Outcome:
     """Return the state of a new process, and the first effects.
 
-    The processes that an earlier daemon left running have been ended. The resume rules decide about each of its
+    The processes that an earlier daemon left running have been ended. The resume rules settle each of its
     unfinished commands, and then the daemon dials. The new version of an `upgrade` takes its command over.
     """
     state = DaemonSession(
@@ -99,16 +99,16 @@ def start(
         verdict = resume.at_start(entry, boot_id=facts.boot_id, role=facts.role, daemon_version=facts.daemon_version)
         if verdict not in _ENDS_AT_START:
             continue
-        reached, reason, message = _ENDS_AT_START[verdict]
+        final_state, reason, message = _ENDS_AT_START[verdict]
         if upgrade is not None and upgrade.command_id == entry.command_id:
             if verdict is AtStart.SUCCEEDED and not upgrade.failure:
-                taken = replace(entry, process_id=facts.process_id)
-                state = changed(state, entries={**state.entries, entry.command_id: taken})
+                adopted = replace(entry, process_id=facts.process_id)
+                state = changed(state, entries={**state.entries, entry.command_id: adopted})
                 effects.append(TakeUpCommand(entry.command_id, entry.attempt, facts.process_id, entry.command))
                 continue
             if verdict is AtStart.NO_EFFECT and upgrade.failure:
                 reason, message = resume.ROLLED_BACK, upgrade.failure
-        update = updates.end_update(state, entry, reached, reason=reason, message=message, now_ms=now_ms)
+        update = updates.end_update(state, entry, final_state, reason=reason, message=message, now_ms=now_ms)
         state, write = updates.journal_end(state, entry, update)
         effects.append(write)
     effects.append(WaitThenDial(0, Redial.NEW_CONNECTION, 0))
@@ -120,12 +120,12 @@ _ENDS_AT_START = {
     AtStart.NO_EFFECT: (
         CommandState.FAILED,
         resume.NO_EFFECT,
-        "it was started and this process shows no sign of its effect; it is not run again",
+        "it was started, but had no visible effect after the daemon restarted; it is not run again",
     ),
     AtStart.INTERRUPTED: (
         CommandState.FAILED,
         resume.INTERRUPTED,
-        "the daemon ended while it ran, and it is not safe to run twice",
+        "the daemon stopped while it was running, and it is not safe to run twice",
     ),
 }
 
@@ -142,36 +142,36 @@ def _check_clock(state: DaemonSession, *, now_ms: int) -> Outcome:
 
     Its frames may have waited as long. The next Welcome brings the time again.
     """
-    seen, unseen_ms = clock.looked(state.clock, now_ms=now_ms)
-    if seen is not state.clock:
-        state = changed(state, clock=seen)
-    if not unseen_ms or state.phase not in (StreamPhase.AWAITING_WELCOME, StreamPhase.LIVE):
+    new_clock, gap_ms = clock.looked(state.clock, now_ms=now_ms)
+    if new_clock is not state.clock:
+        state = changed(state, clock=new_clock)
+    if not gap_ms or state.phase not in (StreamPhase.AWAITING_WELCOME, StreamPhase.LIVE):
         return state, ()
     message = (
-        f"{unseen_ms} ms have passed without a look at the clock: this process stood still, the host slept, or its "
-        "clock leapt. Reconnecting to get the time"
+        f"{gap_ms} ms passed between two clock readings: the process was paused, the host was suspended, or its "
+        "clock jumped. Reconnecting to get the server time"
     )
     return changed(state, phase=StreamPhase.ENDING), (EndSession("time-unseen", message),)
 
 
-def _route(state: DaemonSession, given: inputs.DaemonInput, *, now_ms: int) -> Outcome:
-    match given:
+def _route(state: DaemonSession, event: inputs.DaemonInput, *, now_ms: int) -> Outcome:
+    match event:
         case inputs.ServerFrameReceived():
-            return _frame_received(state, given, now_ms=now_ms)
+            return _on_frame(state, event, now_ms=now_ms)
         case inputs.Dialed():
-            return _dialed(state, given, now_ms=now_ms)
+            return _on_dialed(state, event, now_ms=now_ms)
         case inputs.GatewayProven(not_before_ms, not_after_ms):
             return changed(state, serving_not_before_ms=not_before_ms, serving_not_after_ms=not_after_ms), ()
         case inputs.StreamEnded():
-            return _stream_ended(state, given)
+            return _on_stream_end(state, event)
         case inputs.DaemonTick():
-            return heartbeat.ticked(state, given, now_ms=now_ms)
+            return heartbeat.ticked(state, event, now_ms=now_ms)
         case inputs.RelayRefused(what, reason):
             return refusals.counted(state, what, reason), ()
         case inputs.HandlerProgressed():
-            return commands.progressed(state, given, now_ms=now_ms)
+            return commands.progressed(state, event, now_ms=now_ms)
         case inputs.HandlerFinished():
-            return commands.handler_finished(state, given, now_ms=now_ms)
+            return commands.handler_finished(state, event, now_ms=now_ms)
         case inputs.JournalRefused(command_id):
             return commands.journal_refused(state, command_id, now_ms=now_ms)
         case inputs.JournalRoom(full):
@@ -183,7 +183,7 @@ def _route(state: DaemonSession, given: inputs.DaemonInput, *, now_ms: int) -> O
         case inputs.EventsSent(session_id, last_seq):
             return heartbeat.events_sent(state, session_id=session_id, last_seq=last_seq)
         case inputs.InventoryCollected(hashes):
-            return _inventory_collected(state, hashes)
+            return _on_inventory(state, hashes)
         case inputs.StatusChanged(report):
             return heartbeat.report_status(changed(state, status=report))
         case inputs.SpecHeld(observed_generation, applied_generation, spec_sha256):
@@ -204,21 +204,21 @@ def _route(state: DaemonSession, given: inputs.DaemonInput, *, now_ms: int) -> O
 # The stream
 
 
-def _dialed(state: DaemonSession, given: inputs.Dialed, *, now_ms: int) -> Outcome:
+def _on_dialed(state: DaemonSession, event: inputs.Dialed, *, now_ms: int) -> Outcome:
     """Send Hello: with a fresh nonce if the last Welcome was applied, otherwise with the same pair again."""
     effects: tuple[DaemonEffect, ...] = ()
     if not state.hello_nonce:
-        state = changed(state, hello_nonce=given.fresh_nonce)
+        state = changed(state, hello_nonce=event.fresh_nonce)
         effects = (StoreNonces(state.hello_nonce, state.previous_hello_nonce),)
-    hello, carried = new_hello(state)
+    hello, result_ids = new_hello(state)
     state = replace(
         state,
         phase=StreamPhase.AWAITING_WELCOME,
-        serving_not_before_ms=given.serving_not_before_ms,
-        serving_not_after_ms=given.serving_not_after_ms,
+        serving_not_before_ms=event.serving_not_before_ms,
+        serving_not_after_ms=event.serving_not_after_ms,
         dialed_at_ms=now_ms,
         last_heard_ms=now_ms,
-        hello_results=carried,
+        hello_results=result_ids,
         trust_reported=True,
         lanes={},
         session_id="",
@@ -228,34 +228,34 @@ def _dialed(state: DaemonSession, given: inputs.Dialed, *, now_ms: int) -> Outco
     return state, (*effects, SendAgentFrame(messages.AgentFrame(hello=hello)))
 
 
-def _stream_ended(state: DaemonSession, given: inputs.StreamEnded) -> Outcome:
+def _on_stream_end(state: DaemonSession, event: inputs.StreamEnded) -> Outcome:
     """Wait as `backoff` says, then dial again. A daemon never gives up, whatever ended the stream."""
     backoff, wait = next_wait(
         state.backoff,
-        StreamEnd(status=given.status, reason=given.reason, pushback_ms=given.pushback_ms),
-        jitter=given.jitter,
+        StreamEnd(status=event.status, reason=event.reason, pushback_ms=event.pushback_ms),
+        jitter=event.jitter,
     )
     state = replace(
         state, phase=StreamPhase.OFFLINE, backoff=backoff, lanes={}, next_heartbeat_at_ms=None, sending_events=False
     )
     effects: list[DaemonEffect] = []
-    if given.status not in (None, Status.OK):
-        effects.append(Warn(given.reason or given.status.name.lower(), given.message))
+    if event.status not in (None, Status.OK):
+        effects.append(Warn(event.reason or event.status.name.lower(), event.message))
     effects.append(WaitThenDial(wait.delay_ms, wait.redial, backoff.bucket_refusals))
     return state, tuple(effects)
 
 
-def _frame_received(state: DaemonSession, given: inputs.ServerFrameReceived, *, now_ms: int) -> Outcome:
+def _on_frame(state: DaemonSession, event: inputs.ServerFrameReceived, *, now_ms: int) -> Outcome:
     """Route one frame. Before Welcome no other frame is handled, except the revocation of this identity."""
-    frame = given.frame
+    frame = event.frame
     case = frame.WhichOneof("frame")
     state = changed(state, last_heard_ms=now_ms)
     if state.phase is StreamPhase.AWAITING_WELCOME:
         if case == "welcome":
-            return _welcomed(state, frame.welcome, wall_ms=given.wall_ms, now_ms=now_ms)
+            return _on_welcome(state, frame.welcome, wall_ms=event.wall_ms, now_ms=now_ms)
         if case == "revoked":
-            return _revoked(state, frame.revoked)
-        message = f"the gateway's first frame is {case or 'unknown'}, it must be welcome; nothing of it was obeyed"
+            return _on_revoked(state, frame.revoked)
+        message = f"the gateway's first frame is {case or 'unknown'}, it must be welcome; the frame was ignored"
         state = refusals.counted(state, Relayed.WELCOME, "not-welcome")
         return changed(state, phase=StreamPhase.ENDING), (EndSession("not-welcome", message),)
     if state.phase is not StreamPhase.LIVE:
@@ -266,13 +266,13 @@ def _frame_received(state: DaemonSession, given: inputs.ServerFrameReceived, *, 
         case "cancel":
             return commands.cancelled(state, frame.cancel, now_ms=now_ms)
         case "ack":
-            return _acked(state, frame.ack)
+            return _on_ack(state, frame.ack)
         case "desired":
             return state, () if state.upgrade_only else (ApplyDesired(frame.desired),)
         case "drain":
             return changed(state, drain_at_ms=now_ms + frame.drain.reconnect_after_ms), ()
         case "revoked":
-            return _revoked(state, frame.revoked)
+            return _on_revoked(state, frame.revoked)
         case "open_tunnel":
             return state, () if state.upgrade_only else (OpenTunnel(frame.open_tunnel),)
         case "secret":
@@ -285,7 +285,7 @@ def _frame_received(state: DaemonSession, given: inputs.ServerFrameReceived, *, 
             return state, ()
 
 
-def _welcomed(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int, now_ms: int) -> Outcome:
+def _on_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int, now_ms: int) -> Outcome:
     """Apply Welcome. On a live session send the requested sections, results, events and the status."""
     state, effects = apply_welcome(state, welcome, wall_ms=wall_ms, now_ms=now_ms)
     if state.phase is not StreamPhase.LIVE:
@@ -299,12 +299,12 @@ def _welcomed(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int, 
     return state, (*effects, *requested, *results, *batch, *status)
 
 
-def _acked(state: DaemonSession, ack: messages.Ack) -> Outcome:
+def _on_ack(state: DaemonSession, ack: messages.Ack) -> Outcome:
     """Mark results and events as stored by the control plane. An ack for another journal's events is ignored."""
     effects: list[DaemonEffect] = []
-    state, known = updates.acked(state, ack.command_ids)
-    if known:
-        effects.append(AckCommands(known))
+    state, acked_ids = updates.acked(state, ack.command_ids)
+    if acked_ids:
+        effects.append(AckCommands(acked_ids))
     seq = min(ack.acked_event_seq, state.last_event_seq)
     if ack.journal_id == state.journal_id and seq > state.acked_event_seq:
         state = changed(state, acked_event_seq=seq, sent_event_seq=max(seq, state.sent_event_seq))
@@ -313,7 +313,7 @@ def _acked(state: DaemonSession, ack: messages.Ack) -> Outcome:
     return state, (*effects, *batch)
 
 
-def _revoked(state: DaemonSession, notice: messages.RevocationNotice) -> Outcome:
+def _on_revoked(state: DaemonSession, notice: messages.RevocationNotice) -> Outcome:
     """Show the reason and the cure on this host. The gateway ends the session."""
     message = notice_text(notice)[:MAX_SENTENCE_CHARS]
     return state, (
@@ -322,7 +322,7 @@ def _revoked(state: DaemonSession, notice: messages.RevocationNotice) -> Outcome
     )
 
 
-def _inventory_collected(state: DaemonSession, hashes: inputs.Hashes) -> Outcome:
+def _on_inventory(state: DaemonSession, hashes: inputs.Hashes) -> Outcome:
     """Send changed sections, and the hashes with the next heartbeat: an inventory counts once both agree."""
     sections = inventory.changed_sections(before=state.advertised.inventory_hashes, after=hashes)
     state = changed(state, advertised=replace(state.advertised, inventory_hashes=dict(hashes)))

@@ -1,4 +1,4 @@
-"""Updates of commands: how a daemon reports states and results, and keeps results until the gateway has acked them.
+"""Command updates: how a daemon reports states and results, and keeps results until the gateway has acked them.
 
 A result is in the journal before it is sent. After its ack the id stays, until no late delivery can run the command
 again. See docs/delivery.md, "On the node".
@@ -35,9 +35,9 @@ def journal_end(
 
 def owed_results(state: DaemonSession) -> tuple[SendAgentFrame, ...]:
     """Return the frames of results that this stream's Hello did not carry, oldest first."""
-    owed = [entry for entry in state.entries.values() if entry.done and entry.command_id not in state.hello_results]
-    owed.sort(key=attrgetter("done_mark_ms"))
-    return tuple(map(_result_frame, owed))
+    unsent = [entry for entry in state.entries.values() if entry.done and entry.command_id not in state.hello_results]
+    unsent.sort(key=attrgetter("done_mark_ms"))
+    return tuple(map(_result_frame, unsent))
 
 
 def _result_frame(entry: JournalEntry) -> SendAgentFrame:
@@ -105,25 +105,25 @@ def cancelled_update(
 
 def acked(state: DaemonSession, command_ids: Iterable[str]) -> tuple[DaemonSession, tuple[str, ...]]:
     """Return the state after the gateway stored these results, and the ids that the journal has as done."""
-    known = {}
+    acked_entries = {}
     for command_id in command_ids:
         entry = state.entries.get(command_id)
         if entry is not None and entry.done:
-            known[command_id] = replace(entry, acked=True, update=b"")
-    if not known:
+            acked_entries[command_id] = replace(entry, acked=True, update=b"")
+    if not acked_entries:
         return state, ()
-    entries = {name: entry for name, entry in state.entries.items() if name not in known}
-    return changed(state, entries=entries, settled={**state.settled, **known}), tuple(known)
+    entries = {name: entry for name, entry in state.entries.items() if name not in acked_entries}
+    return changed(state, entries=entries, settled={**state.settled, **acked_entries}), tuple(acked_entries)
 
 
 def forgotten(state: DaemonSession, command_ids: Iterable[str]) -> DaemonSession:
     """Return the state without these ids."""
-    gone = frozenset(command_ids)
+    removed_ids = frozenset(command_ids)
 
     def keep(held: Mapping[str, JournalEntry]) -> Mapping[str, JournalEntry]:
-        return {name: entry for name, entry in held.items() if name not in gone}
+        return {name: entry for name, entry in held.items() if name not in removed_ids}
 
-    cancelled_ids = {name: mark for name, mark in state.cancelled.items() if name not in gone}
+    cancelled_ids = {name: mark for name, mark in state.cancelled.items() if name not in removed_ids}
     return changed(state, entries=keep(state.entries), settled=keep(state.settled), cancelled=cancelled_ids)
 
 

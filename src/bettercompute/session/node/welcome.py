@@ -1,4 +1,4 @@
-"""Welcome at the daemon.
+"""Validate and apply the gateway's Welcome frame.
 
 It is a barrier: the daemon handles no other frame of a session before it has accepted Welcome.
 
@@ -40,7 +40,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     On a live session the caller then sends sections, results, events and status.
     """
     before = state.clock
-    judged = clock.welcomed(
+    new_clock = clock.welcomed(
         before,
         server_time_ms=welcome.server_time_ms,
         wall_ms=wall_ms,
@@ -48,14 +48,14 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
         leaf_not_before_ms=state.serving_not_before_ms,
         leaf_not_after_ms=state.serving_not_after_ms,
     )
-    if isinstance(judged, clock.TimeRefused):
-        ended = replace(refusals.counted(state, Relayed.WELCOME, judged.reason), phase=StreamPhase.ENDING)
-        return ended, (Warn(judged.reason, judged.message), EndSession(judged.reason, judged.message))
+    if isinstance(new_clock, clock.TimeRefused):
+        ended = replace(refusals.counted(state, Relayed.WELCOME, new_clock.reason), phase=StreamPhase.ENDING)
+        return ended, (Warn(new_clock.reason, new_clock.message), EndSession(new_clock.reason, new_clock.message))
     if not epochs.is_possible(welcome.epoch):
         state = refusals.counted(state, Relayed.WELCOME, "epoch-out-of-range")
     state = replace(
         state,
-        clock=clock.stored(judged, now_ms=now_ms),
+        clock=clock.stored(new_clock, now_ms=now_ms),
         last_epoch=epochs.remembered(state.last_epoch, told=welcome.epoch),
         hello_nonce=b"",
         previous_hello_nonce=state.hello_nonce,
@@ -66,12 +66,12 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     writes = (
         StoreNonces(state.hello_nonce, state.previous_hello_nonce),
         StoreEpoch(state.last_epoch),
-        StoreTime(judged.mark_ms, clock.confirmed_time(judged, now_ms=now_ms)),
+        StoreTime(new_clock.mark_ms, clock.confirmed_time(new_clock, now_ms=now_ms)),
     )
     if welcome.new_journal:
         message = (
-            "the control plane knows more than this journal: a restored disk, or a copy of this machine. Taking a new "
-            "journal id and connecting again"
+            "this journal is behind the control plane: the disk was restored, or the machine was cloned. "
+            "Reconnecting with a new journal id"
         )
         ended = replace(state, phase=StreamPhase.ENDING)
         return ended, (*writes, TakeNewJournalId(), Warn(NEW_JOURNAL, message), EndSession(NEW_JOURNAL, message))
@@ -80,7 +80,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     acks = (AckEvents(acked),) if acked > state.acked_event_seq else ()
     trust = (ApplyTrust(welcome.trust),) if welcome.HasField("trust") else ()
     live = _live(state, welcome, acked_event_seq=acked, now_ms=now_ms)
-    return live, (*writes, *acks, clock_condition(judged), *host_clock_change(before, judged), *trust)
+    return live, (*writes, *acks, clock_condition(new_clock), *host_clock_change(before, new_clock), *trust)
 
 
 def _live(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: int, now_ms: int) -> DaemonSession:
@@ -121,7 +121,7 @@ def clock_condition(judged: clock.NodeClock) -> SetCondition:
         reason="server-time-ahead" if judged.unconfirmed else "",
         message=(
             "the server's time is more than 1 h ahead of any confirmed time and this host's clock does not agree: "
-            "obeyed for this session only. Set the host's clock, or run `bcd clock reset`"
+            "it is used for this session only. Set the host's clock, or run `bcd clock reset`"
         )
         if judged.unconfirmed
         else "",
@@ -135,7 +135,7 @@ def host_clock_change(before: clock.NodeClock, judged: clock.NodeClock) -> tuple
         return (SetCondition(HOST_CLOCK_OFF, holds=False),) if before.host_off else ()
     message = (
         "this host's clock is more than 1 h from the control plane's time: run a time service (chrony, "
-        "systemd-timesyncd). Until then a gateway that lies as this clock does is believed; should one have done so, "
-        "the way back is `bcd clock reset`, once the clock is right"
+        "systemd-timesyncd). Until then, a gateway that reports the same wrong time would be trusted. If that has "
+        "happened, correct the clock and run `bcd clock reset`"
     )
     return (SetCondition(HOST_CLOCK_OFF, holds=True, reason="host-clock-off", message=message),)
