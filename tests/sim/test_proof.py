@@ -60,7 +60,7 @@ def nothing_sent(patch: Patch) -> Scenario:
 
 
 def cancels_not_sent(patch: Patch) -> Scenario:
-    patch.setattr(gateway_state_machine, "_cancel_requested", lambda state, _command_id, _reason: (state, ()))
+    patch.setattr(gateway_state_machine, "_on_cancel_requested", lambda state, _command_id, _reason: (state, ()))
     return QUIET
 
 
@@ -120,14 +120,14 @@ def events_forgotten_when_sent(patch: Patch) -> Scenario:
 
 
 def results_forgotten_when_sent(patch: Patch) -> Scenario:
-    real = node_commands._finished
+    real = node_commands._finish
 
     def finished(state, entry, update):
         state, said = real(state, entry, update)
         entries = {key: kept for key, kept in state.entries.items() if key != entry.command_id}
         return replace(state, entries=entries), said
 
-    patch.setattr(node_commands, "_finished", finished)
+    patch.setattr(node_commands, "_finish", finished)
     # Only of a kind that may not run twice is more than time lost, and few of those end in one run.
     return replace(CUTS, phases=replace(CUTS.phases, faults_s=90), work=Work(command_every_s=2, cancel_share=0))
 

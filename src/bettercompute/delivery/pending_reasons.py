@@ -160,12 +160,12 @@ def _not_before(facts: WaitingFacts) -> str | None:
 
 
 def _approvals(facts: WaitingFacts) -> str | None:
-    held = facts.approval
-    if held is None:
+    approval = facts.approval
+    if approval is None:
         return None
-    by = f", by {', '.join(held.approved_by)}" if held.approved_by else ""
-    progress = f"{len(held.approved_by)} of {held.required}{by}"
-    return f"waiting for approvals ({progress}): better-compute approve {held.batch_id}"
+    by = f", by {', '.join(approval.approved_by)}" if approval.approved_by else ""
+    progress = f"{len(approval.approved_by)} of {approval.required}{by}"
+    return f"waiting for approvals ({progress}): better-compute approve {approval.batch_id}"
 
 
 def _busy(facts: WaitingFacts) -> str | None:
@@ -241,11 +241,11 @@ def _no_credit(facts: WaitingFacts) -> str | None:
     granted = DEFAULT_CREDITS[Lane(facts.lane)] if facts.lane in DEFAULT_CREDITS else 0
     if len(facts.holders) + len(facts.abandoned) < granted:
         return None
-    held = ", ".join(
+    holders = ", ".join(
         [f"{item.command_id} ({item.kind}, {item.state.name.lower()})" for item in facts.holders]
         + [f"{item.command_id} ({item.kind}, abandoned but possibly still running)" for item in facts.abandoned]
     )
-    return f"all {granted} credits of the lane are taken: {held or 'the node grants none'}"
+    return f"all {granted} credits of the lane are taken: {holders or 'the node grants none'}"
 
 
 def _held_back(facts: WaitingFacts) -> str | None:

@@ -157,22 +157,22 @@ class _Parser:
 
     def _key(self) -> str:
         self._skip_spaces()
-        found = _KEY.match(self._text, self._at)
-        if found is None or len(found[0]) > KEY_CHARACTERS_MAX:
+        match = _KEY.match(self._text, self._at)
+        if match is None or len(match[0]) > KEY_CHARACTERS_MAX:
             raise self._refuse("a label key is expected, as in gpu=h100 or site!=x")
-        self._at = found.end()
+        self._at = match.end()
         self._skip_spaces()
-        return found[0]
+        return match[0]
 
     def _value(self, key: str) -> str:
         self._skip_spaces()
-        found = _VALUE.match(self._text, self._at)
-        assert found is not None, "the pattern also matches an empty string"
-        if len(found[0]) > VALUE_CHARACTERS_MAX:
+        match = _VALUE.match(self._text, self._at)
+        assert match is not None, "the pattern also matches an empty string"
+        if len(match[0]) > VALUE_CHARACTERS_MAX:
             raise self._refuse(f"a value has at most {VALUE_CHARACTERS_MAX} characters")
-        self._at = found.end()
+        self._at = match.end()
         self._skip_spaces()
-        return found[0].lower() if key in NODE_FIELDS and NODE_FIELDS[key].is_lower_case else found[0]
+        return match[0].lower() if key in NODE_FIELDS and NODE_FIELDS[key].is_lower_case else match[0]
 
     def _take(self, token: str) -> bool:
         if not self._text.startswith(token, self._at):
@@ -182,9 +182,9 @@ class _Parser:
         return True
 
     def _skip_spaces(self) -> None:
-        found = _SPACE.match(self._text, self._at)
-        assert found is not None, "the pattern also matches an empty string"
-        self._at = found.end()
+        match = _SPACE.match(self._text, self._at)
+        assert match is not None, "the pattern also matches an empty string"
+        self._at = match.end()
 
     def _refuse(self, expected: str) -> Refused:
         rest = self._text[self._at : self._at + 20]

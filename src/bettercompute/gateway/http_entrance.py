@@ -117,7 +117,7 @@ class HttpEntrance:
         call.peer = replace(
             call.peer,
             certificate_chain=proven.certificate.chain_der[:1],
-            through_opened_tls=True,
+            behind_tls_proxy=True,
             first_message_proven=bool(claims.first_message_sha256),
         )
         call.accept_headers = lambda: {
@@ -148,7 +148,7 @@ class HttpEntrance:
             )
             node_id = identity_of(leaf).node_id
             self._renewals.check(node_id)
-            call.peer = replace(call.peer, certificate_chain=(request.certificate_chain[0],), through_opened_tls=True)
+            call.peer = replace(call.peer, certificate_chain=(request.certificate_chain[0],), behind_tls_proxy=True)
 
         await call.serve(functools.partial(self._router.handle, admit=admit))
         if call.succeeded:

@@ -280,7 +280,7 @@ class GatewayIncarnation:
             lane_credits=LANE_CREDITS,
             heartbeat_interval_ms=heartbeat_interval_ms(len(self.registry)),
             peer_address=peer.address,
-            signed_only=peer.through_opened_tls,
+            signed_only=peer.behind_tls_proxy,
             hello_proven=peer.first_message_proven,
             trust_version=trust_version,
             duplicate_hellos_max=self._config.duplicate_hellos_max,

@@ -141,15 +141,15 @@ class RevocationFeed:
             for session in registry.with_serial(row.serial):
                 session.handle(NodeRevoked(_notice(row)))
         for node in nodes:
-            found = registry.get(node.node_id)
-            if found is None:
+            node_session = registry.get(node.node_id)
+            if node_session is None:
                 continue
             if node.revocation is not None:
                 notice = lock_rules.revoked_notice(node.node_id, node.revocation)
-                notice.serials[:] = [found.state.certificate_serial]
-                found.handle(NodeRevoked(notice))
+                notice.serials[:] = [node_session.state.certificate_serial]
+                node_session.handle(NodeRevoked(notice))
             else:
-                self.check(found)
+                self.check(node_session)
 
     def _apply_changes(self, rows: list[RevokedCertificate], nodes: list[NodeStanding]) -> None:
         for row in rows:

@@ -82,7 +82,7 @@ class Peer:
     address: str
     port: int
     certificate_chain: tuple[bytes, ...] = ()
-    through_opened_tls: bool = False
+    behind_tls_proxy: bool = False
     """A proxy terminates TLS and may read or alter the traffic. The peer proved its identity with a signature."""
     first_message_proven: bool = True
     """False: such a proxy may have altered even the first message."""

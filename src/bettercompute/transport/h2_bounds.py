@@ -62,14 +62,14 @@ def silence_hot_paths() -> None:
     That saves a tenth of the CPU time per message.
     """
 
-    def say_nothing(*_arguments: object, **_options: object) -> None:
+    def skip_logging(*_arguments: object, **_options: object) -> None:
         return None
 
     def short_repr(frame: Frame) -> str:
         return frame.__class__.__name__
 
     for name in ("hpack.hpack", "hpack.table"):
-        logging.getLogger(name).debug = say_nothing  # type: ignore[method-assign] # isEnabledFor alone costs as much
+        logging.getLogger(name).debug = skip_logging  # type: ignore[method-assign] # isEnabledFor alone costs as much
     Frame.__repr__ = short_repr  # type: ignore[method-assign] # h2 formats each frame for a logger that drops it
 
 
@@ -284,9 +284,11 @@ class BoundedH2(H2Connection):
         self._frame_dispatch_table.clear()
 
     @property
-    def owes_bytes(self) -> bool:
+    def has_output(self) -> bool:
         """Return whether `data_to_send` has bytes to return."""
         return bool(self._data_to_send)
+
+    owes_bytes = has_output  # its name in the first release
 
     def announce_goaway(self) -> None:
         """Queue a GOAWAY after which open streams can finish. h2's own GOAWAY closes them."""

@@ -129,7 +129,7 @@ class H2Core:
     @property
     def has_output(self) -> bool:
         """Return whether `output` would produce bytes or events. After most frames of an idle call it would not."""
-        return bool(self._sendable) or bool(self.events) or self._h2.owes_bytes
+        return bool(self._sendable) or bool(self.events) or self._h2.has_output
 
     def ping(self, payload: bytes) -> None:
         """Queue a PING of 8 bytes."""

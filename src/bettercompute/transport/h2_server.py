@@ -34,11 +34,13 @@ class H2Server(H2Core):
         """Record that a handler has returned. Only then can another call use its slot."""
         self._h2.running -= 1
 
-    def count_strangers(self) -> None:
+    def treat_as_anonymous(self) -> None:
         """Treat the client as anonymous: share its memory limit with all such clients, and lower its abuse limit."""
         self._is_anonymous = True
         self._h2.bucket.lower_burst(self.limits.anonymous_abuse_burst)
         self._h2.bill_calls = True
+
+    count_strangers = treat_as_anonymous  # its name in the first release
 
     def never_bill(self, path: str) -> None:
         """Exempt calls of `path` from the abuse limit."""

@@ -75,7 +75,7 @@ class ServerProtocol(H2Protocol):
             chain = verified_chain(ssl_object)
             self.peer = replace(self.peer, certificate_chain=chain)
             if not chain:
-                self.core.count_strangers()
+                self.core.treat_as_anonymous()
         self.never_connected = False
         super().connection_made(transport)
         self._opened(self)

@@ -115,7 +115,7 @@ async def test_dispatch_sends_nothing_that_a_newer_session_elsewhere_should_have
     )
     await seed.add_command(rig.database, "node-a", "c1")
     rig.gateway.incarnation.dispatcher.poke("node-a")
-    await rig.until(lambda: not rig.gateway.incarnation.dispatcher._named)
+    await rig.until(lambda: not rig.gateway.incarnation.dispatcher._to_dispatch)
     await rig.database.query("SELECT 1")
     assert await seed.state_of(rig.database, "c1") == CommandState.PENDING
 

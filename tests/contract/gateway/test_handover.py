@@ -114,7 +114,7 @@ async def test_a_gateway_that_stops_while_it_gives_its_id_up_leaves_nothing_behi
     await other.stop()
     await server.close(drain_ms=0)
     assert all(task.done() for task in given_up._tasks)
-    assert not given_up._holder._thread.is_alive()
+    assert not given_up._lease_runner._thread.is_alive()
 
 
 async def test_everybody_leaves_a_draining_gateway_with_their_work(rig):

@@ -177,7 +177,7 @@ async def test_an_unknown_method_and_a_tunnel_that_was_not_asked_for(rig):
     connection = rig.server.connect(certificate_chain=node.chain)
     refusals = {
         "/bettercompute.agent.v1.AgentGateway/Nothing": (Status.UNIMPLEMENTED, "unknown-method", "Nothing"),
-        service.TUNNEL: (Status.NOT_FOUND, "not-found", "does not wait for a tunnel"),
+        service.TUNNEL: (Status.NOT_FOUND, "not-found", "is pending for this node"),
     }
     for path, (status, reason, named) in refusals.items():
         with pytest.raises(Refused) as caught:

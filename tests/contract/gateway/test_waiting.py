@@ -181,7 +181,7 @@ async def test_what_is_abandoned_has_failed_is_published_and_stops(rig, monkeypa
     assert await reasons(rig, "next") == [WaitingFor.NO_CREDIT]
     facts = await pending_reasons.facts(rig.database, command_id="next")
     assert facts is not None
-    assert "c1 (inventory.refresh, abandoned, and may run there still)" in decide(facts)[0].sentence
+    assert "c1 (inventory.refresh, abandoned but possibly still running)" in decide(facts)[0].sentence
     assert (await daemon.receive("cancel")).cancel.command_id == "c1"
     daemon.update("c1", messages.COMMAND_STATE_CANCELLED, attempt=1)
     assert (await daemon.command()).command_id == "next"

@@ -90,7 +90,7 @@ async def test_a_token_has_the_login_of_its_role_or_the_one_it_is_given(
         ({"name": "has space"}, "name is 'has space': write 1 to 63 letters"),
         ({"name": "x", "role": "root"}, "role"),
         ({"name": "x", "labels": {"site": "a"}}, "site"),
-        ({"name": "x", "labels": {"rack": "no space"}}, "no value"),
+        ({"name": "x", "labels": {"rack": "no space"}}, "not a valid value"),
         ({"name": "x", "role": "admin", "labels": {"rack": "7"}}, "whole installation"),
         ({"name": "x", "login": "bob"}, "'none', 'user' or 'root'"),
         ({"name": "x", "login": "user"}, "a viewer runs no programs"),

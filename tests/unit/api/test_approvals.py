@@ -223,7 +223,7 @@ async def test_a_run_in_steps_is_approved_as_a_whole_and_sent_as_its_maker_says(
     assert (approved["state"], approved["stepwise"]) == ("approved", True)
     [why] = (await api.get(f"/v1/commands/{first}/why")).json()["reasons"][-1:]
     assert why["sentence"].startswith(
-        f"it waits for its step of the rolling run that {made_by(approved)} leads; and it is not sent for another"
+        f"it is waiting for its step in a rolling run driven by {made_by(approved)}; and it will not be sent for"
     )
     assert [(await step(api, batch_id, first))["released"] for _ in range(2)] == [1, 0]
     commands = {
@@ -260,7 +260,7 @@ async def test_a_run_that_needs_no_approval_goes_in_steps_too(api: httpx.AsyncCl
     batch_id, (first, second) = made["batch_id"], (command["id"] for command in made["commands"])
     assert (made["approvals_required"], (await api.get("/v1/approvals")).json()) == (0, [])
     [why] = (await api.get(f"/v1/commands/{first}/why")).json()["reasons"][-1:]
-    assert why["sentence"].startswith("it waits for its step of the rolling run that")
+    assert why["sentence"].startswith("it is waiting for its step in a rolling run driven by")
     assert await step(api, batch_id, first) == {"batch_id": batch_id, "state": "approved", "released": 1}
     assert (await api.post(f"/v1/batches/{batch_id}/stop")).json()["cancelled"] == 1
     states = [(await api.get(f"/v1/commands/{one}")).json()["state"] for one in (first, second)]

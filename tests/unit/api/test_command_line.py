@@ -134,7 +134,7 @@ async def test_labels_select_who_is_asked(bettercompute, four_nodes) -> None:
         (("run", "inventory.refresh", "--all", "--soak", "5m"), "name them by canary"),
         (("run", "inventory.refresh", "--all", "--window", "at night"), "write days, hours and a time zone"),
         (("nodes", "label", "n1", "gpu"), "write KEY=VALUE"),
-        (("nodes", "label", "n1", "bc.dev/cap.nvml=1"), "the control plane's own"),
+        (("nodes", "label", "n1", "bc.dev/cap.nvml=1"), "reserved for the control plane"),
     ],
     ids=["both", "grammar", "failures", "share", "soak", "window", "label", "system"],
 )

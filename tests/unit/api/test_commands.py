@@ -82,7 +82,7 @@ async def test_the_same_idempotency_key_acts_once(clients: Clients, two_nodes) -
         ({"kind": "inventory.refresh"}, 400, "one of the three"),
         ({"kind": "inventory.refresh", "all": True, "nodes": ["n1"]}, 400, "one of the three"),
         ({"kind": "inventory.refresh", "selector": "a=1", "nodes": ["n1"]}, 400, "one of the three"),
-        ({"kind": "inventory.refresh", "selector": "a=1,"}, 400, "selector, character 5: a label's key is expected"),
+        ({"kind": "inventory.refresh", "selector": "a=1,"}, 400, "selector, character 5: a label key is expected"),
         ({"kind": "inventory.refresh", "selector": "a=1"}, 404, "no node that matches the selector"),
         ({"kind": "inventory.refresh", "nodes": ["n1"], "batch_id": "x"}, 404, "no batch 'x' to add to"),
         ({"kind": "inventory.refresh", "nodes": ["n1", "n9"]}, 404, "no node n9"),

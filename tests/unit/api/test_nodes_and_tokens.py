@@ -115,7 +115,7 @@ async def test_labels_are_set_removed_and_selected_by(clients: Clients, context:
     [act] = await audit.list_page(context.database, page_size=1, action="node.label")
     assert (act.target, act.details) == ("node/n1", {"set": {"gpu": "h200"}, "removed": ["rack"]})
     for body, says in (
-        ({"set": {"bc.dev/cap.nvml": "1"}}, "the control plane's own"),
+        ({"set": {"bc.dev/cap.nvml": "1"}}, "reserved for the control plane"),
         ({"set": {"a": "1"}, "remove": ["a"]}, "both set and removed"),
         ({"set": {f"k{number}": "" for number in range(256)}}, "would have 257 labels, 256 is the limit"),
     ):
@@ -158,7 +158,7 @@ async def test_a_token_for_many_machines(clients: Clients) -> None:
         ({"site": "U_ber"}, "u_ber"),
         ({"node_id": "Not A Name"}, "for example not-a-name"),
         ({"node_id": "n1", "uses": 2}, "is good for one machine"),
-        ({"labels": {"bc.dev/x": "1"}}, "the control plane's own"),
+        ({"labels": {"bc.dev/x": "1"}}, "reserved for the control plane"),
         ({"labels": {"rack": "a b"}}, "label rack"),
     ],
 )

@@ -52,7 +52,7 @@ AWAY = {
 @pytest.mark.parametrize(
     ("changes", "wait", "says"),
     [
-        ({}, WaitingFor.DISPATCH, "nothing stands in its way"),
+        ({}, WaitingFor.DISPATCH, "nothing blocks it"),
         ({"ahead": 3}, WaitingFor.TURN, "3 commands"),
         ({"now_ms": 10_000}, WaitingFor.EXPIRY, "deadline"),
         ({"not_before_ms": 3_000}, WaitingFor.NOT_BEFORE, "another 2 s"),
@@ -70,7 +70,7 @@ AWAY = {
         (
             {"not_before_ms": 10_000, "asked_not_before_ms": 2_000, "led_by": "ops"},
             WaitingFor.NOT_BEFORE,
-            "the rolling run that ops leads; and it is not sent for another 1 s",
+            "a rolling run driven by ops; and it will not be sent for another 1 s",
         ),
         ({"not_before_ms": 3_000, "busy_count": 2}, WaitingFor.BUSY, "BUSY 2 times"),
         (AWAY, WaitingFor.NO_SESSION, "disconnected (stale)"),

@@ -191,7 +191,7 @@ async def test_a_session_by_websocket(site):
     client, server = await site.session()
     assert (site.first, server.metadata["x-bc-attempt"], server.path) == ([b"hello"], "3", service.SESSION)
     assert server.peer.certificate_chain == site.identity.chain_der[:1]
-    assert (server.peer.through_opened_tls, server.peer.first_message_proven) == (True, True)
+    assert (server.peer.behind_tls_proxy, server.peer.first_message_proven) == (True, True)
     server.send(b"welcome")
     assert await client.receive() == b"welcome"
     assert client.server_certificate.not_after_ms > WORLD.clock.now_ms()
@@ -456,7 +456,7 @@ def test_the_seventh_certificate_waits_for_the_first_to_be_an_hour_old():
         limit.count("n1")
         clock.at_ms += 60_000
     limit.check("n2")
-    with pytest.raises(Exception, match="the next one in 3240000 ms"):
+    with pytest.raises(Exception, match="retry in 3240000 ms"):
         limit.check("n1")
     clock.at_ms = 3_600_000
     limit.check("n1")

@@ -218,7 +218,7 @@ def case_of(flavour):
         (
             {"flavour": "safe", "cancel": True, "journal_changed": True},
             resume.CANCELLED,
-            "a cancel was asked for, and the node came back with a new journal: nothing there knows the command",
+            "a cancel was requested, and the node reconnected with a new journal that lacks the command",
         ),
         (
             {"flavour": "upgrade", "boot_changed": True},

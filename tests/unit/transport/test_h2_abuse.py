@@ -115,7 +115,7 @@ def rapid_reset(wire: Wire, count: int) -> None:
 def test_a_stranger_is_borne_with_for_less_long(stranger: bool, borne: int):
     wire = Wire()
     if stranger:
-        wire.server.count_strangers()
+        wire.server.treat_as_anonymous()
     left = int(wire.server._h2.bucket.tokens)
     assert borne - 2 <= left <= borne, "the preface's own SETTINGS are paid for"
     wire.send_frames(*(ping() for _ in range(left)))
@@ -128,7 +128,7 @@ def test_a_stranger_is_borne_with_for_less_long(stranger: bool, borne: int):
 def test_the_calls_of_a_stranger_are_billed_although_each_is_answered(stranger: bool):
     wire = Wire()
     if stranger:
-        wire.server.count_strangers()
+        wire.server.treat_as_anonymous()
     for _ in range(2 * DEFAULT_LIMITS.anonymous_abuse_burst):
         stream_id = wire.open_call()
         wire.exchange()

@@ -176,7 +176,7 @@ def test_strangers_share_one_allowance_and_give_it_back():
     allowance = HoldAllowance(bytes_max=300_000)
     wires = [Wire(allowance=allowance) for _ in range(3)]
     for wire in wires:
-        wire.server.count_strangers()
+        wire.server.treat_as_anonymous()
         stream_id = wire.open_call()
         wire.client.send_data(stream_id, grpc_call.prefix(bytes(200_000)), end_stream=False)
         for _ in range(8):

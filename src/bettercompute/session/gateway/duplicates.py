@@ -62,7 +62,7 @@ def has_forked(row_nonce: bytes, claim: HelloIdentity) -> bool:
 
 
 def was_live(row: SessionRow, *, now_ms: int) -> bool:
-    """Return whether a gateway held the previous session until now, by its last-seen time and its heartbeat interval."""
+    """Return whether the previous session was still live, judging by its last-seen time and heartbeat interval."""
     return (
         bool(row.gateway_id)
         and row.disconnected_at_ms is None
