@@ -11,7 +11,7 @@ import pytest
 
 from bettercompute.system import system_world
 from bettercompute.transport.streams import DialTarget, ServerCall, dial, serve, server_context
-from bettercompute.transport.tcp import AddressInfo, NoneAnswered, _families_in_turn, connect_first
+from bettercompute.transport.tcp import AddressInfo, NoneAnswered, _interleave_families, connect_first
 from tests.contract.transport.authority import shared_pki
 
 
@@ -68,9 +68,9 @@ def test_families_take_turns():
     def of(*families: int) -> list[AddressInfo]:
         return [(family, 1, 6, "", (str(place),)) for place, family in enumerate(families)]
 
-    assert [info[4][0] for info in _families_in_turn(of(10, 10, 10, 2, 2))] == ["0", "3", "1", "4", "2"]
-    assert _families_in_turn(of(2, 2)) == of(2, 2)
-    assert _families_in_turn([]) == []
+    assert [info[4][0] for info in _interleave_families(of(10, 10, 10, 2, 2))] == ["0", "3", "1", "4", "2"]
+    assert _interleave_families(of(2, 2)) == of(2, 2)
+    assert _interleave_families([]) == []
 
 
 async def test_a_gateway_is_reached_by_its_second_address(silent: AddressInfo, monkeypatch: pytest.MonkeyPatch):
