@@ -87,7 +87,7 @@ AWAY = {
         ({"signed_only": True}, WaitingFor.UNSIGNED, "not signed"),
         ({"holders": HOLDERS}, WaitingFor.NO_CREDIT, "h7 (inventory.refresh, running)"),
         ({"state": CommandState.DISPATCHED}, WaitingFor.NODE, "not confirmed"),
-        ({"state": CommandState.RUNNING, "holders": HOLDERS}, WaitingFor.NODE, "runs"),
+        ({"state": CommandState.RUNNING, "holders": HOLDERS}, WaitingFor.NODE, "is running"),
         ({"state": CommandState.RUNNING, "cancel_requested": True}, WaitingFor.CANCEL, "cancel"),
         ({"state": CommandState.RUNNING, **AWAY}, WaitingFor.NO_SESSION, "disconnected"),
         ({"state": CommandState.ACKED, "held_back": True, "holders": HOLDERS}, WaitingFor.HELD_BACK, "earlier session"),

@@ -267,7 +267,7 @@ def test_a_frame_longer_than_announced_is_refused_on_its_header():
     goaway = wire.goaway()
     assert goaway is not None
     assert goaway.error_code == ErrorCodes.FRAME_SIZE_ERROR
-    assert goaway.additional_data == b"a frame of 16777215 bytes; this end takes 16384"
+    assert goaway.additional_data == b"a frame of 16777215 bytes; the limit is 16384"
 
 
 @pytest.mark.parametrize("size", [0, 1, 1_000])
