@@ -35,7 +35,7 @@ _OUTPUT: Final = TypeAdapter[Any](Any)
 
 
 class Failed(Exception):
-    """Ends the command as failed: a short stable reason such as `no-outlet`, and a sentence for people."""
+    """Ends the command as failed: a short stable reason such as `no-outlet`, and a human-readable message."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -60,7 +60,7 @@ def serve(
     destructive: Collection[str] = (),
     kind: str = DEFAULT_KIND,
 ) -> None:
-    """Serve until SIGTERM or SIGINT. Wrong arguments end the program with an error message."""
+    """Serve until SIGTERM or SIGINT. Invalid arguments end the program with an error message."""
 
     async def main() -> None:
         serving = asyncio.create_task(
@@ -137,35 +137,41 @@ class _Method:
         self.streams = inspect.isasyncgenfunction(function)
         self._function = function
         parameters = inspect.signature(function).parameters.values()
-        named = [one for one in parameters if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}]
+        named = [
+            parameter
+            for parameter in parameters
+            if parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}
+        ]
         try:
             hints = get_type_hints(function, include_extras=True)
-            self._types = {one.name: TypeAdapter[Any](hints.get(one.name, Any)) for one in named}
+            self._types = {parameter.name: TypeAdapter[Any](hints.get(parameter.name, Any)) for parameter in named}
         except (NameError, PydanticUserError) as error:
             raise ValueError(
                 f"{function.__name__} cannot take its input from JSON ({str(error).partition('. ')[0]}): "
                 "change the annotation, or begin the method's name with _"
             ) from None
-        self._required = [one.name for one in named if one.default is one.empty]
-        self._takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
+        self._required = [parameter.name for parameter in named if parameter.default is parameter.empty]
+        self._takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
     def arguments(self, input_json: str) -> dict[str, Any]:
         """Return the arguments for an input. Raises `Failed` with all of its problems."""
-        given = parse_json(input_json)
-        if not isinstance(given, dict):
-            raise Failed("bad-input", f"the input is {shown(given)}: it must be an object")
-        problems = [f"{name} is missing" for name in self._required if name not in given]
-        for name, value in given.items():
+        values = parse_json(input_json)
+        if not isinstance(values, dict):
+            raise Failed("bad-input", f"the input is {shown(values)}: it must be an object")
+        problems = [f"{name} is missing" for name in self._required if name not in values]
+        for name, value in values.items():
             if name in self._types:
                 try:
-                    given[name] = self._types[name].validate_json(json.dumps(value), strict=True)
+                    values[name] = self._types[name].validate_json(json.dumps(value), strict=True)
                 except ValidationError as error:
-                    problems += [f"{'.'.join(map(str, (name, *one['loc'])))}: {one['msg']}" for one in error.errors()]
+                    problems += [
+                        f"{'.'.join(map(str, (name, *item['loc'])))}: {item['msg']}" for item in error.errors()
+                    ]
             elif not self._takes_any:
                 problems.append(f"{shown(name)} is unknown (it takes {', '.join(self._types) or 'nothing'})")
         if problems:
             raise Failed("bad-input", "; ".join(problems))
-        return given
+        return values
 
     async def run(self, input_json: str, call: ServerCall) -> object:
         """Run the method and return its output. It is cancelled when the call ends. Raises `Failed`."""
@@ -186,9 +192,9 @@ class _Method:
         if inspect.iscoroutinefunction(self._function):
             return await self._function(**arguments)
         if not self.streams:
-            returned = await asyncio.to_thread(self._function, **arguments)
+            result = await asyncio.to_thread(self._function, **arguments)
             # A decorator can hide that the method is a coroutine.
-            return await returned if inspect.isawaitable(returned) else returned
+            return await result if inspect.isawaitable(result) else result
         output = None
         async with contextlib.aclosing(self._function(**arguments)) as items:
             async for item in items:

@@ -1,7 +1,7 @@
-"""Three kinds of error: the caller must act (`Refused`), a retry may help (`Unavailable`), or we erred (`Bug`).
+"""Three kinds of error: the caller must act (`Refused`), a retry may help (`Unavailable`), or we have a bug (`Bug`).
 
 Each has a gRPC status number (`protocol.statuses.Status`), a short stable reason code (`x-bc-reason`), and a sentence
-with the thing, the value, the limit and the cure. Some say when to retry.
+that names the subject, its value, the limit and the fix. Some say when to retry.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class BetterComputeError(Exception):
 
 
 class Refused(BetterComputeError):
-    """The request is not possible. The peer or the user must change something, or wait for `pushback_ms`."""
+    """The request is rejected. The peer or the user must change something, or wait for `pushback_ms`."""
 
 
 class Unavailable(BetterComputeError):
@@ -33,7 +33,7 @@ class Unavailable(BetterComputeError):
 
 
 class Bug(BetterComputeError):
-    """An invariant is broken. Catch it only to end the part that is broken, never to continue that part."""
+    """An invariant is broken. Catch it only to shut down the affected component, never to keep it running."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, status=STATUS_INTERNAL, reason="bug")

@@ -16,7 +16,7 @@ class SystemClock:
     _boottime = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
     def __init__(self) -> None:
-        self._onward = MonotonicClock()
+        self._monotonic = MonotonicClock()
 
     def now_ms(self) -> int:
         """Return the wall clock in Unix milliseconds."""
@@ -24,7 +24,7 @@ class SystemClock:
 
     def monotonic_ms(self) -> int:
         """Return milliseconds since boot, suspended time included."""
-        return self._onward.read(time.clock_gettime_ns(self._boottime) // 1_000_000)
+        return self._monotonic.read(time.clock_gettime_ns(self._boottime) // 1_000_000)
 
 
 class SystemDice:
@@ -43,17 +43,17 @@ class SystemDice:
 
 
 class SystemIds:
-    """UUIDv7 (RFC 9562) by the wall clock and kernel randomness, strictly rising within a process."""
+    """UUIDv7 (RFC 9562) from the wall clock and kernel randomness, strictly increasing within a process."""
 
     def __init__(self) -> None:
         self._last = 0
 
     def uuid7(self) -> str:
         """Return a new UUIDv7; a second one within a millisecond, or after a clock step back, still sorts later."""
-        drawn = int.from_bytes(os.urandom(10), "big")
-        stamp = (time.time_ns() // 1_000_000 << 12) | (drawn >> 64 & 0x7FF)
+        entropy = int.from_bytes(os.urandom(10), "big")
+        stamp = (time.time_ns() // 1_000_000 << 12) | (entropy >> 64 & 0x7FF)
         self._last = stamp = max(stamp, self._last + 1)
-        value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | (drawn & (1 << 62) - 1)
+        value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | (entropy & (1 << 62) - 1)
         # Formatted by hand: `uuid.UUID` costs four times as much, and each event and command has an id.
         digits = f"{value:032x}"
         return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

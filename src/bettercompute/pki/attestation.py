@@ -66,9 +66,9 @@ def judge_update(
 ) -> Judged:
     """Return whether the node signed the stored result of a command."""
     if not signature:
-        return Judged(Attestation.UNSIGNED, "no signature of the node came with it")
+        return Judged(Attestation.UNSIGNED, "it has no node signature")
     covered = command_update_input(command_id=command_id, state=state, result=result)
-    return _judge(signature, covered, keys)
+    return _verify(signature, covered, keys)
 
 
 def judge_report(
@@ -85,10 +85,10 @@ def judge_report(
     clock or the loss of its journal.
     """
     if not report.HasField("attested"):
-        return Judged(Attestation.UNSIGNED, "no statement of the node came with it")
-    judged = _judge(report.attested.signature.SerializeToString(), attested_report_input(report.attested.body), keys)
-    if judged.attestation is not Attestation.VERIFIED:
-        return judged
+        return Judged(Attestation.UNSIGNED, "it has no signed statement from the node")
+    verdict = _verify(report.attested.signature.SerializeToString(), attested_report_input(report.attested.body), keys)
+    if verdict.attestation is not Attestation.VERIFIED:
+        return verdict
     try:
         body = messages.AttestedReportBody.FromString(report.attested.body)
     except DecodeError:
@@ -96,16 +96,16 @@ def judge_report(
     if body.node_id != node_id:
         return Judged(Attestation.FORGED, f"the statement belongs to node {body.node_id[:64]!a}")
     if body.at_ms > now_ms + AHEAD_MAX_MS:
-        return Judged(Attestation.VERIFIED, f"not taken: the statement is of {body.at_ms} ms, and it is {now_ms} ms")
+        return Judged(Attestation.VERIFIED, f"ignored: its time {body.at_ms} ms is in the future (now: {now_ms} ms)")
     if not is_newest(body.at_ms, newest_ms=newest_ms, now_ms=now_ms):
-        return Judged(Attestation.VERIFIED, f"not taken: it is of {body.at_ms} ms, one of {newest_ms} ms is known")
-    return judged
+        return Judged(Attestation.VERIFIED, f"ignored: its time {body.at_ms} ms is before the latest, {newest_ms} ms")
+    return verdict
 
 
 def is_newest(at_ms: int, *, newest_ms: int, now_ms: int) -> bool:
     """Return whether a statement with this time replaces the newest known one.
 
-    A gateway can repeat an old statement, which must not hide a newer one. A statement from the future is ignored,
+    A gateway can replay an old statement, which must not hide a newer one. A statement from the future is ignored,
     because it would hide everything that the node reports until then. For the same reason, a stored statement no longer
     counts if it is from the future, for example because the control plane's clock was wrong.
     """
@@ -138,7 +138,7 @@ def shown_by(
     return found if found.identity.node_id == node_id else None
 
 
-def _judge(signature: bytes, covered: bytes, keys: Sequence[ec.EllipticCurvePublicKey]) -> Judged:
+def _verify(signature: bytes, covered: bytes, keys: Sequence[ec.EllipticCurvePublicKey]) -> Judged:
     try:
         signatures.verify_pinned(messages.Signature.FromString(signature), keys, covered)
     except DecodeError:

@@ -1,8 +1,8 @@
 """Create and verify the certificates of the three hierarchies.
 
-* The *serving CA* signs the gateways' certificates. Daemons pin it by the SHA-256 of its public key. * The *node CA*
-signs node certificates, for client authentication only. It cannot sign another CA. * The *command root* signs the
-certificates of worker keys, which sign commands and specs.
+* The *serving CA* signs the gateways' certificates. Daemons pin it by the SHA-256 of its public key.
+* The *node CA* signs node certificates, for client authentication only. It cannot sign another CA.
+* The *command root* signs the certificates of worker keys, which sign commands and specs.
 
 All keys are ECDSA on P-256 with SHA-256. The caller passes times and random serial numbers, so the same inputs always
 describe the same certificate. X.509 has a resolution of seconds, so milliseconds are cut off. See docs/security.md,
@@ -198,11 +198,11 @@ def check_csr(csr_der: bytes) -> ec.EllipticCurvePublicKey:
         algorithm = request.signature_hash_algorithm
         proven = request.is_signature_valid
     except (*UNREADABLE, InvalidSignature) as error:
-        raise _bad_csr("it is not a DER certificate request, or of an unsupported algorithm") from error
+        raise _bad_csr("it is not a DER certificate request, or uses an unsupported algorithm") from error
     if not is_p256(public_key):
         raise _bad_csr("its key is not on P-256")
     if not isinstance(algorithm, hashes.SHA256) or not proven:
-        raise _bad_csr("it is not signed with its own key by ECDSA with SHA-256")
+        raise _bad_csr("it is not signed with its own key using ECDSA with SHA-256")
     assert isinstance(public_key, ec.EllipticCurvePublicKey)
     return public_key
 
@@ -225,7 +225,7 @@ def verify_chain(
         raise _bad_certificate(f"{now_ms} ms is outside the times at which a certificate can be valid")
     leaf, *intermediates = map(load_certificate, chain_der)
     if leaf in roots:
-        raise _bad_certificate("the leaf is one of the roots itself")
+        raise _bad_certificate("the leaf is itself one of the roots")
     _check_leaf(leaf, use)
     if not roots:
         raise _bad_certificate("no root is configured to verify it")
@@ -382,7 +382,7 @@ def _serving_name(text: str) -> x509.GeneralName:
     problem = f"{text[:DNS_NAME_CHARACTERS_MAX]!r} is neither a DNS name nor an IP address"
     host = _host_of(name)
     if host:
-        problem += f": a certificate names the host alone, so write {host}"
+        problem += f": a certificate contains only the host, so write {host}"
     raise refuse(Reason.INVALID_NAME, problem)
 
 
@@ -418,7 +418,7 @@ def _check_leaf(leaf: x509.Certificate, use: Use) -> None:
     if constraints.ca or key_usage.key_cert_sign or not key_usage.digital_signature:
         raise _bad_certificate("it is not a leaf that may sign")
     if usages != list(use.extended_key_usages):
-        raise _bad_certificate(f"its extended key usage is not that of a {use.name.lower()} certificate, and only that")
+        raise _bad_certificate(f"its extended key usage is not exactly that of a {use.name.lower()} certificate")
 
 
 def _explain_failure(leaf: x509.Certificate, error: Exception, *, now_ms: int) -> Refused:

@@ -30,7 +30,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 ATTESTOR = "cloud-iid"
 DOCUMENT_BYTES_MAX = 6 * 1024  # both clouds need less than 2 KiB
 KEY_BITS_MIN = 2048
-# A document of AWS never expires by itself, and every process of the instance can read it.
+# An AWS document never expires by itself, and every process of the instance can read it.
 AWS_LIFETIME_MS = 3_600_000
 GCP_ISSUER = "https://accounts.google.com"
 
@@ -45,7 +45,7 @@ _SEALED = jwe.SealedPurpose(
 
 
 class Cloud(StrEnum):
-    """The clouds whose documents are understood."""
+    """The supported clouds."""
 
     AWS = "aws"
     GCP = "gcp"
@@ -64,7 +64,7 @@ class Instance:
     """The content of a verified document."""
 
     account: str
-    """As `aws:123456789012` or `gcp:PROJECT`."""
+    """For example `aws:123456789012` or `gcp:PROJECT`."""
     instance_id: str
     expires_at_ms: int
 
@@ -77,14 +77,14 @@ def parse_account(text: str) -> str:
     if _ACCOUNT.fullmatch(account) is None:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"attestor {ATTESTOR} needs an account, and {text[:80]!a} is none: write aws:123456789012 (12 digits) or "
+            f"attestor {ATTESTOR} needs an account, not {text[:80]!a}: write aws:123456789012 (12 digits) or "
             "gcp:PROJECT (the project's id, not its number)",
         )
     return account
 
 
 def account_sha256(account: str) -> bytes:
-    """Return the digest by which the token of an account is found."""
+    """Return the digest used to look up an account's token."""
     return hashlib.sha256(f"bettercompute.v1/cloud-account/{account}".encode()).digest()
 
 
@@ -105,7 +105,7 @@ def unseal(sealed: bytes, *, key: ec.EllipticCurvePrivateKey, csr_der: bytes, no
     if claims.get("aud") != audience(csr_der):
         raise refuse_instance("its document was sealed for another certificate request")
     if claims.get("cloud") not in list(Cloud):
-        raise refuse_instance(f"its cloud is not one of {', '.join(Cloud)}: join by a token with a secret")
+        raise refuse_instance(f"its cloud is not one of {', '.join(Cloud)}: join with a token that has a secret")
     return Document(Cloud(str(claims["cloud"])), str(claims.get("document")))
 
 
@@ -117,7 +117,9 @@ def verify(document: Document, *, signers: Sequence[x509.Certificate], csr_der: 
         else:
             instance = _verify_gcp(document.text, signers, csr_der=csr_der)
     except (ValueError, KeyError, TypeError, OverflowError):
-        raise refuse_instance(f"its document was altered, or is not of an instance of {document.cloud}") from None
+        raise refuse_instance(
+            f"its document was altered, or does not describe an instance on {document.cloud}"
+        ) from None
     check_node_id(instance.instance_id)
     return instance
 

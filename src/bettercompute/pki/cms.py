@@ -1,7 +1,7 @@
 """Read a signed message with one signer and SHA-256 (CMS SignedData, RFC 5652), as AWS signs identity documents.
 
 `cryptography` makes such messages but does not verify them, and AWS writes BER with indefinite lengths, not DER. No
-algorithm or certificate that the message names is used: the caller verifies it by keys of its own.
+algorithm or certificate that the message names is used: the caller verifies it with its own keys.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def parse(data: bytes) -> SignedMessage:
         raise ValueError("it has no signed attributes")
     digest = _DIGEST_ATTRIBUTE + hashlib.sha256(payload.content).digest()
     if not any(attribute.encoded == digest for attribute in attributes.children):
-        raise ValueError("its content has another SHA-256 than the signed one")
+        raise ValueError("its content does not match the signed SHA-256")
     # Section 5.4: the attributes are signed under the tag of a set.
     signed = bytes([_SET]) + attributes.encoded[1:]
     return SignedMessage(content=payload.content, signed=signed, signature=signature.content)
@@ -59,21 +59,21 @@ def _read(data: bytes, *, depth: int) -> _Element:
     if depth > DEPTH_MAX:
         raise ValueError(f"it nests more than {DEPTH_MAX} elements")
     tag, length = data[:2]
-    at, indefinite = 2, length == _INDEFINITE
+    offset, indefinite = 2, length == _INDEFINITE
     if length > _INDEFINITE:
-        at += length - _INDEFINITE
-        length = int.from_bytes(data[2:at], "big")
-    end = len(data) if indefinite else at + length
+        offset += length - _INDEFINITE
+        length = int.from_bytes(data[2:offset], "big")
+    end = len(data) if indefinite else offset + length
     if end > len(data) or (indefinite and not tag & _CONSTRUCTED):
-        raise ValueError("an element has no end")
+        raise ValueError("an element is truncated")
     if not tag & _CONSTRUCTED:
-        return _Element(encoded=data[:end], content=data[at:end])
+        return _Element(encoded=data[:end], content=data[offset:end])
     children: list[_Element] = []
-    while not (data.startswith(_END_OF_CONTENT, at) if indefinite else at == end):
-        children.append(_read(data[at:end], depth=depth + 1))
-        at += len(children[-1].encoded)
+    while not (data.startswith(_END_OF_CONTENT, offset) if indefinite else offset == end):
+        children.append(_read(data[offset:end], depth=depth + 1))
+        offset += len(children[-1].encoded)
     return _Element(
-        encoded=data[: at + len(_END_OF_CONTENT) if indefinite else end],
+        encoded=data[: offset + len(_END_OF_CONTENT) if indefinite else end],
         content=b"".join(child.content for child in children),
         children=tuple(children),
     )

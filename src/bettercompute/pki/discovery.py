@@ -69,37 +69,41 @@ def verify_assertion(
     signatures.verify(signed.signature, shown.public_key, discovery_assertion_input(signed.body))
     agent = shown.identity
     if agent.role != ROLE_SITE:
-        raise _refused(f"node {agent.node_id} signed it, whose role is {agent.role}: only a site agent may assert")
-    said = decode_message(messages.site.DiscoveryAssertion, signed.body, limit=MAX_JOIN_BYTES)
-    if (said.site_node_id, said.site) != (agent.node_id, agent.site):
+        raise _refused(f"node {agent.node_id} signed it, but its role is {agent.role}: only a site agent may sign")
+    assertion = decode_message(messages.site.DiscoveryAssertion, signed.body, limit=MAX_JOIN_BYTES)
+    if (assertion.site_node_id, assertion.site) != (agent.node_id, agent.site):
         raise _refused(
-            f"it speaks for {said.site_node_id[:64]!a} of site {said.site[:64]!a}, and {agent.node_id} of site "
+            f"it names {assertion.site_node_id[:64]!a} of site {assertion.site[:64]!a}, but {agent.node_id} of site "
             f"{agent.site} signed it"
         )
-    _check_times(said, now_ms=now_ms)
-    if _MAC_ADDRESS.fullmatch(said.mac_address) is None:
+    _check_times(assertion, now_ms=now_ms)
+    if _MAC_ADDRESS.fullmatch(assertion.mac_address) is None:
         raise _refused(
-            f"{said.mac_address[:64]!a} is not a hardware address: write six pairs of lower-case hex, with colons"
+            f"{assertion.mac_address[:64]!a} is not a hardware address: write six pairs of lower-case hex, with colons"
         )
-    if len(said.nonce_sha256) != SHA256_BYTES:
-        raise _refused(f"the digest of its nonce has {len(said.nonce_sha256)} bytes, a SHA-256 has {SHA256_BYTES}")
+    if len(assertion.nonce_sha256) != SHA256_BYTES:
+        raise _refused(f"the digest of its nonce has {len(assertion.nonce_sha256)} bytes, a SHA-256 has {SHA256_BYTES}")
     return Discovered(
         shown=shown,
         body=signed.body,
-        mac_address=said.mac_address,
-        uuid=said.uuid.lower(),
-        nonce_sha256=said.nonce_sha256,
-        not_after_ms=said.not_after_ms,
+        mac_address=assertion.mac_address,
+        uuid=assertion.uuid.lower(),
+        nonce_sha256=assertion.nonce_sha256,
+        not_after_ms=assertion.not_after_ms,
     )
 
 
-def _check_times(said: messages.site.DiscoveryAssertion, *, now_ms: int) -> None:
-    if said.not_after_ms <= now_ms:
-        raise _refused(f"it was good until {said.not_after_ms} ms and it is {now_ms} ms: boot the machine again")
-    if said.issued_at_ms > now_ms + CLOCK_SKEW_MS:
-        raise _refused(f"it was made {said.issued_at_ms - now_ms} ms from now: set the clock of the site agent")
-    if said.not_after_ms - said.issued_at_ms > LIFETIME_MS_MAX:
-        raise _refused(f"it is good for {said.not_after_ms - said.issued_at_ms} ms, {LIFETIME_MS_MAX} are the limit")
+def _check_times(assertion: messages.site.DiscoveryAssertion, *, now_ms: int) -> None:
+    if assertion.not_after_ms <= now_ms:
+        raise _refused(f"it expired at {assertion.not_after_ms} ms (now: {now_ms} ms): boot the machine again")
+    if assertion.issued_at_ms > now_ms + CLOCK_SKEW_MS:
+        raise _refused(
+            f"it is dated {assertion.issued_at_ms - now_ms} ms in the future: correct the site agent's clock"
+        )
+    if assertion.not_after_ms - assertion.issued_at_ms > LIFETIME_MS_MAX:
+        raise _refused(
+            f"it is valid for {assertion.not_after_ms - assertion.issued_at_ms} ms, the limit is {LIFETIME_MS_MAX}"
+        )
 
 
 def _refused(why: str) -> Refused:

@@ -112,7 +112,7 @@ class LocalFiles:
             if not folder.is_dir():
                 raise
         else:
-            _leave_to_owner_of(folder.parent, folder)
+            _inherit_owner(folder.parent, folder)
 
     def write_synced(self, path: Path, data: bytes) -> None:
         """Write and fsync a private file, and replace an existing one."""
@@ -121,7 +121,7 @@ class LocalFiles:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             with os.fdopen(os.open(path, flags, PRIVATE_FILE_MODE), "wb") as file:
-                _leave_to_owner_of(path.parent, file.fileno())
+                _inherit_owner(path.parent, file.fileno())
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
@@ -158,11 +158,11 @@ class LocalFiles:
             os.close(descriptor)
 
 
-def _leave_to_owner_of(folder: Path, made: Path | int) -> None:
+def _inherit_owner(folder: Path, target: Path | int) -> None:
     if os.geteuid() == 0:
         owner = folder.stat()
         if owner.st_uid != 0:
-            os.chown(made, owner.st_uid, owner.st_gid)
+            os.chown(target, owner.st_uid, owner.st_gid)
 
 
 def replace_file(disk: DurableFiles, path: Path, data: bytes) -> None:
@@ -202,16 +202,16 @@ def place_folder(disk: DurableFiles, folder: Path, files: Mapping[str, bytes]) -
 def remove_folder_with_files(disk: DurableFiles, folder: Path) -> None:
     """Remove a folder with its content. Can be repeated after a crash."""
     for name in disk.names(folder):
-        inside = folder / name
-        if disk.is_folder(inside) and disk.link_target(inside) is None:
-            remove_folder_with_files(disk, inside)
+        child = folder / name
+        if disk.is_folder(child) and disk.link_target(child) is None:
+            remove_folder_with_files(disk, child)
         else:
-            disk.remove(inside)
+            disk.remove(child)
     disk.remove_folder(folder)
 
 
 def make_folders(disk: DurableFiles, folder: Path) -> None:
-    """Make a folder and the missing ones above it, each fsynced into its parent."""
+    """Create a folder and its missing parents, each fsynced into its parent."""
     missing = [candidate for candidate in (folder, *folder.parents) if not disk.is_folder(candidate)]
     for candidate in reversed(missing):
         disk.make_folder(candidate)

@@ -130,12 +130,12 @@ def check_node_id(text: str) -> str:
     """Return `text` if it is a valid node id. Refuse others with INVALID_ARGUMENT."""
     if is_node_id(text):
         return text
-    likely = _NOT_IN_A_NODE_ID.sub("-", text.lower()).strip("-.")
+    suggestion = _NOT_IN_A_NODE_ID.sub("-", text.lower()).strip("-.")
     raise refuse(
         Reason.INVALID_NAME,
-        f"{_shown(text)} is not a node id: use lower-case letters, digits and '-', beginning with a letter or digit, "
+        f"{_quote(text)} is not a node id: use lower-case letters, digits and '-', beginning with a letter or digit, "
         f"in parts joined by single dots, at most {NAME_LENGTH_MAX} characters"
-        + (f"; for example {likely}" if is_node_id(likely) else ""),
+        + (f"; for example {suggestion}" if is_node_id(suggestion) else ""),
     )
 
 
@@ -145,7 +145,7 @@ def check_site(text: str) -> str:
         return text
     raise refuse(
         Reason.INVALID_NAME,
-        f"{_shown(text)} is not a site: use lower-case letters, digits and '-', beginning with a letter or digit, "
+        f"{_quote(text)} is not a site: use lower-case letters, digits and '-', beginning with a letter or digit, "
         f"at most {NAME_LENGTH_MAX} characters",
     )
 
@@ -156,7 +156,7 @@ def check_trust_domain(text: str) -> str:
         return text
     raise refuse(
         Reason.INVALID_NAME,
-        f"{_shown(text)} is not a trust domain: use lower-case letters, digits, '-' and '_' in labels joined by single "
+        f"{_quote(text)} is not a trust domain: use lower-case letters, digits, '-' and '_' in labels joined by single "
         f"dots, at most {TRUST_DOMAIN_LENGTH_MAX} characters",
     )
 
@@ -165,7 +165,7 @@ def check_role(text: str) -> str:
     """Return `text` if it is a known role. Refuse others with INVALID_ARGUMENT."""
     if text in ROLES:
         return text
-    raise refuse(Reason.INVALID_NAME, f"{_shown(text)} is not a role: use one of {', '.join(ROLES)}")
+    raise refuse(Reason.INVALID_NAME, f"{_quote(text)} is not a role: use one of {', '.join(ROLES)}")
 
 
 def role_of(agent_role: messages.AgentRole.ValueType) -> str | None:
@@ -193,13 +193,13 @@ def parse_uris(uris: Sequence[str]) -> NodeIdentity:
     statements = [uri for uri in uris if uri is not spiffe_ids[0]]
     for uri in statements:
         if not uri.startswith(_STATEMENT):
-            raise _not_an_identity(f"its URI name {_shown(uri)} is neither an identity nor a {_STATEMENT} statement")
+            raise _not_an_identity(f"its URI name {_quote(uri)} is neither an identity nor a {_STATEMENT} statement")
     role = _single_statement(statements, _STATEMENT_ROLE)
     if role is not None and role not in ROLES:
-        raise _not_an_identity(f"it states the role {_shown(role)}, which is not one of {', '.join(ROLES)}")
+        raise _not_an_identity(f"it states the role {_quote(role)}, which is not one of {', '.join(ROLES)}")
     attestation_key = _single_statement(statements, _STATEMENT_ATTESTATION_KEY)
     if attestation_key is not None and _SHA256_HEX.fullmatch(attestation_key) is None:
-        raise _not_an_identity(f"its attestation key {_shown(attestation_key)} is not a SHA-256 in lower-case hex")
+        raise _not_an_identity(f"its attestation key {_quote(attestation_key)} is not a SHA-256 in lower-case hex")
     return NodeIdentity(
         trust_domain=trust_domain,
         site=site,
@@ -231,21 +231,21 @@ def _parse_spiffe_id(uri: str) -> tuple[str, str, str]:
     match = _SPIFFE.fullmatch(uri) if len(uri) <= URI_LENGTH_MAX else None
     if match is None:
         raise _not_an_identity(
-            f"{_shown(uri)} is not of the form spiffe://<trust-domain>/site/<site>/node/<node-id> in lower case"
+            f"{_quote(uri)} is not of the form spiffe://<trust-domain>/site/<site>/node/<node-id> in lower case"
         )
     trust_domain, site, node_id = match.groups()
     if not is_trust_domain(trust_domain):
-        raise _not_an_identity(f"{_shown(trust_domain)} is not a trust domain")
+        raise _not_an_identity(f"{_quote(trust_domain)} is not a trust domain")
     for what, valid, name in (("site", is_name, site), ("node id", is_node_id, node_id)):
         if not valid(name):
-            raise _not_an_identity(f"{_shown(name)} is not a {what}")
+            raise _not_an_identity(f"{_quote(name)} is not a {what}")
     return trust_domain, site, node_id
 
 
 def _single_statement(statements: Sequence[str], prefix: str) -> str | None:
     values = [uri.removeprefix(prefix) for uri in statements if uri.startswith(prefix)]
     if len(values) > 1:
-        raise _not_an_identity(f"it states {prefix} {len(values)} times, once is the limit")
+        raise _not_an_identity(f"it states {prefix} {len(values)} times, but only once is allowed")
     return values[0] if values else None
 
 
@@ -253,6 +253,6 @@ def _not_an_identity(why: str) -> Refused:
     return refuse(Reason.BAD_CERTIFICATE, f"the certificate names no node: {why}")
 
 
-def _shown(text: str) -> str:
+def _quote(text: str) -> str:
     """Quote untrusted text for a message, shortened and with escaped control characters."""
     return ascii(text if len(text) <= 80 else text[:77] + "...")

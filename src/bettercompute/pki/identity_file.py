@@ -66,11 +66,11 @@ def parse(data: bytes, *, path: str) -> IdentityRecord:
     except (ValueError, RecursionError) as error:
         raise damaged(path, "it is not JSON") from error
     if not isinstance(content, dict) or type(content.get("format")) is not int or content["format"] < FORMAT:
-        raise damaged(path, f"it is not of format {FORMAT}")
+        raise damaged(path, f"it is not in format {FORMAT}")
     if content["format"] > FORMAT:
         raise NewerIdentity(
-            f"{path} is of format {content['format']}, and this bcd reads {FORMAT}: run the newer bcd that wrote it; "
-            "the identity is as it was",
+            f"{path} has format {content['format']}, but this bcd reads {FORMAT}: run the newer bcd that wrote it; "
+            "the identity was not changed",
             status=STATUS_OF[Reason.INVALID_CONFIG],
             reason=Reason.INVALID_CONFIG,
         )
@@ -110,19 +110,19 @@ def _approvers_content(approvers: ApproverSet) -> dict[str, Any] | None:
 
 def _approvers(content: dict[str, Any], path: str) -> ApproverSet:
     """Parse the approver set. Refuse a damaged one, because without it the node would require no approvals."""
-    held = content.get("approvers")
-    if held is None:
+    stored = content.get("approvers")
+    if stored is None:
         return NO_APPROVERS
     try:
-        epoch, keys = int(held["epoch"]), [base64.b64decode(key, validate=True) for key in held["keys"]]
+        epoch, keys = int(stored["epoch"]), [base64.b64decode(key, validate=True) for key in stored["keys"]]
         if not keys:
             return ApproverSet(epoch=epoch, keys=(), threshold=0, tiers=())
         return make_approver_set(
             keys,
             epoch=epoch,
-            threshold=int(held["threshold"]),
-            tiers=map(int, held["tiers"]),
-            unbatched_per_hour=int(held["unbatched_per_hour"]),
+            threshold=int(stored["threshold"]),
+            tiers=map(int, stored["tiers"]),
+            unbatched_per_hour=int(stored["unbatched_per_hour"]),
         )
     except (KeyError, TypeError, ValueError, binascii.Error, Refused) as error:
         raise damaged(path, "approvers is not a valid approver set") from error
@@ -131,7 +131,7 @@ def _approvers(content: dict[str, Any], path: str) -> ApproverSet:
 def _text(content: dict[str, Any], name: str, path: str) -> str:
     value = content.get(name)
     if not isinstance(value, str) or not value:
-        raise damaged(path, f"{name} is missing or not a text")
+        raise damaged(path, f"{name} is missing or not a string")
     return value
 
 

@@ -80,7 +80,7 @@ def check_command(
             command_input(command.body),
             roots=roots,
             subject=body.kind,
-            made_at_ms=body.issued_at_ms,
+            signed_at_ms=body.issued_at_ms,
             valid_at_ms=now_ms,
             now_ms=now_ms,
         )
@@ -92,8 +92,8 @@ def check_desired_state(
     """Refuse a desired state without a valid signature.
 
     Its chain must have been valid when it was signed. It need not be valid today, because a spec can be in force for
-    years, longer than a worker certificate. To end a leaked key, set the root's `not_after_ms` or remove the root from
-    the bundle.
+    years, longer than a worker certificate. To revoke a leaked key, set the root's `not_after_ms` or remove the root
+    from the bundle.
     """
     if roots:
         _check(
@@ -101,7 +101,7 @@ def check_desired_state(
             desired_state_input(desired.body),
             roots=roots,
             subject=DESIRED_STATE,
-            made_at_ms=body.issued_at_ms,
+            signed_at_ms=body.issued_at_ms,
             valid_at_ms=body.issued_at_ms,
             now_ms=now_ms,
         )
@@ -127,7 +127,7 @@ def check_secret(
         secret_value_input(ref=request.ref, epk=request.epk, value=value),
         roots=roots,
         subject=kind,
-        made_at_ms=now_ms,
+        signed_at_ms=now_ms,
         valid_at_ms=now_ms,
         now_ms=now_ms,
     )
@@ -139,14 +139,14 @@ def _check(
     *,
     roots: Sequence[CommandRoot],
     subject: str,
-    made_at_ms: int,
+    signed_at_ms: int,
     valid_at_ms: int,
     now_ms: int,
 ) -> None:
     if signature is None:
         raise refuse(Reason.BAD_PROOF, "it is not signed, and this node accepts only signed intent")
-    vouching: list[CommandRoot] = []
-    why: Refused | None = None
+    issuers: list[CommandRoot] = []
+    last_error: Refused | None = None
     for root in roots:
         try:
             signatures.verify_chained(
@@ -157,20 +157,20 @@ def _check(
                 now_ms=valid_at_ms,
             )
         except Refused as refused:
-            why = refused
+            last_error = refused
         else:
-            vouching.append(root)
-    if not vouching:
-        assert why is not None, "there was at least one root"
-        raise refuse(Reason.BAD_PROOF, why.message) from why
-    latest_ms = max(made_at_ms, now_ms)
-    in_time = [root for root in vouching if root.not_before_ms <= made_at_ms and _ends_ms(root) > latest_ms]
-    if not in_time:
+            issuers.append(root)
+    if not issuers:
+        assert last_error is not None, "there was at least one root"
+        raise refuse(Reason.BAD_PROOF, last_error.message) from last_error
+    latest_ms = max(signed_at_ms, now_ms)
+    valid_roots = [root for root in issuers if root.not_before_ms <= signed_at_ms and _ends_ms(root) > latest_ms]
+    if not valid_roots:
         raise refuse(
             Reason.BAD_PROOF,
-            f"it was signed at {made_at_ms} ms and came at {now_ms} ms, outside the time in which its root may sign",
+            f"it was signed at {signed_at_ms} ms and received at {now_ms} ms, outside its root's validity period",
         )
-    if not any(not root.allowed_kinds or subject in root.allowed_kinds for root in in_time):
+    if not any(not root.allowed_kinds or subject in root.allowed_kinds for root in valid_roots):
         raise refuse(Reason.ACCESS_DENIED, f"the root that signed it may not sign {subject}")
 
 

@@ -59,11 +59,13 @@ def read_challenge(
 ) -> JoinChallenge:
     """Verify a challenge that one of `keys` made for this attestor, request and claim. Refuse any other."""
     if len(challenge) != CHALLENGE_BYTES or not challenge.startswith(_VERSION):
-        raise _refused(f"it has {len(challenge)} bytes, or is of another version; ours have {CHALLENGE_BYTES}")
+        raise _refused(
+            f"it has {len(challenge)} bytes, or a different version; the expected length is {CHALLENGE_BYTES}"
+        )
     head, mac = split(challenge)
     macs = [_mac(key, head, attestor=attestor, csr_der=csr_der, about=about) for key in keys]
     if not any(hmac.compare_digest(expected, mac) for expected in macs):
-        raise _refused("it was given for another request, altered, or not given here")
+        raise _refused("it was altered, or issued for another request or by another installation")
     expires_at_ms = int.from_bytes(head[1 : 1 + _TIME_BYTES], "big")
     assert expires_at_ms <= MAX_TIME_MS, "the MAC proves that this service chose the time"
     return JoinChallenge(nonce=head[1 + _TIME_BYTES :].hex(), expires_at_ms=expires_at_ms)

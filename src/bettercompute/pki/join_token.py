@@ -110,7 +110,7 @@ def parse_token(text: str) -> JoinToken:
     try:
         data = jwe.base64url_decode(text.removeprefix(PREFIX))
     except ValueError as error:
-        raise _malformed("it has characters that no token has, or lacks its end") from error
+        raise _malformed("it has invalid characters, or is truncated") from error
     body, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if _checksum(body) != checksum:
         raise _malformed("its checksum is wrong: a part is missing or was altered")
@@ -183,7 +183,7 @@ def open_proof(
     if claims.get("challenge_sha256") != (hashlib.sha256(challenge).hexdigest() if challenge else None):
         raise _malformed("it was sealed for another challenge")
     if sealed_role != role:
-        raise _malformed(f"it was sealed for role {sealed_role[:40]!a}, and the request asks for {role!r}")
+        raise _malformed(f"it was sealed for role {sealed_role[:40]!a}, but the request asks for {role!r}")
     return JoinProof(secret=secret_bytes, csr_sha256=csr_sha256, role=sealed_role, sealed_at_ms=sealed_at_ms)
 
 
@@ -236,7 +236,7 @@ def _fields(body: bytes) -> Iterator[tuple[int, bytes]]:
         number, length = body[position], body[position + 1] if position + 1 < len(body) else 0
         value = body[position + 2 : position + 2 + length]
         if position + 2 > len(body) or len(value) != length:
-            raise _malformed("its last field is cut")
+            raise _malformed("its last field is truncated")
         yield number, value
         position += 2 + length
 

@@ -90,8 +90,8 @@ def seal(
     """Encrypt `claims` for `recipient`, valid from `now_ms` for `lifetime_ms`."""
     assert is_p256(recipient), "all our keys are on P-256"
     assert 0 < lifetime_ms <= purpose.lifetime_ms_max, f"a {purpose.typ} lives at most {purpose.lifetime_ms_max} ms"
-    assert _ISSUED not in claims, f"{_ISSUED} is written here"
-    assert _EXPIRES not in claims, f"{_EXPIRES} is written here"
+    assert _ISSUED not in claims, f"{_ISSUED} is set by this function"
+    assert _EXPIRES not in claims, f"{_EXPIRES} is set by this function"
     content = {**claims, _ISSUED: now_ms, _EXPIRES: now_ms + lifetime_ms}
     plaintext = json.dumps(content, separators=(",", ":"), sort_keys=True, ensure_ascii=False).encode()
     assert len(plaintext) <= purpose.content_bytes_max, f"a {purpose.typ} holds {purpose.content_bytes_max} bytes"
@@ -110,7 +110,7 @@ def unseal(
     try:
         plaintext = jwe.decrypt_compact(compact, ECKey.import_key(key), registry=_registry()).plaintext
     except (JoseError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise _refused(purpose, "it was not sealed to this key, or was altered on the way") from error
+        raise _refused(purpose, "it was not sealed to this key, or was altered in transit") from error
     assert plaintext is not None, "decrypting yields a plaintext or raises"
     claims = _parse_claims(plaintext, purpose)
     _check_times(claims, purpose, now_ms=now_ms)
@@ -147,7 +147,7 @@ def _check_form(compact: str, purpose: SealedPurpose) -> None:
         raise _refused(purpose, f"it has {len(segments)} segments, a compact JWE has 5")
     try:
         header_bytes, wrapped_key, nonce, ciphertext, tag = (base64url_decode(segment) for segment in segments)
-        header = json.loads(header_bytes, object_pairs_hook=_without_repetition)
+        header = json.loads(header_bytes, object_pairs_hook=_reject_duplicate_keys)
     except (ValueError, RecursionError) as error:
         raise _refused(
             purpose, "its segments are not canonical base64url, or its header is not a JSON object"
@@ -155,7 +155,7 @@ def _check_form(compact: str, purpose: SealedPurpose) -> None:
     if len(segments[0]) > _HEADER_CHARACTERS_MAX or not isinstance(header, dict) or header.keys() != _HEADER_NAMES:
         raise _refused(purpose, f"its header does not have exactly the names {', '.join(sorted(_HEADER_NAMES))}")
     if (header["alg"], header["enc"], header["typ"]) != (ALGORITHM, ENCRYPTION, purpose.typ):
-        raise _refused(purpose, f"it is not of type {purpose.typ} by {ALGORITHM} and {ENCRYPTION}")
+        raise _refused(purpose, f"it is not of type {purpose.typ} with {ALGORITHM} and {ENCRYPTION}")
     _check_ephemeral_key(header["epk"], purpose)
     if (len(wrapped_key), len(nonce), len(tag)) != (_WRAPPED_KEY_BYTES, _NONCE_BYTES, _TAG_BYTES):
         raise _refused(purpose, "its wrapped key, nonce or tag has the wrong length")
@@ -178,7 +178,7 @@ def _check_ephemeral_key(epk: object, purpose: SealedPurpose) -> None:
 
 def _parse_claims(plaintext: bytes, purpose: SealedPurpose) -> dict[str, str | int]:
     try:
-        claims = json.loads(plaintext, object_pairs_hook=_without_repetition)
+        claims = json.loads(plaintext, object_pairs_hook=_reject_duplicate_keys)
     except (ValueError, RecursionError) as error:
         raise _refused(purpose, "its content is not a JSON object") from error
     if not isinstance(claims, dict) or not all(type(value) in (str, int) for value in claims.values()):
@@ -189,18 +189,16 @@ def _parse_claims(plaintext: bytes, purpose: SealedPurpose) -> dict[str, str | i
 def _check_times(claims: Claims, purpose: SealedPurpose, *, now_ms: int) -> None:
     issued, expires = claims.get(_ISSUED), claims.get(_EXPIRES)
     if not (isinstance(issued, int) and isinstance(expires, int) and 0 <= issued < expires < _TIME_MAX_MS):
-        raise _refused(
-            purpose, f"it does not say when it was sealed ({_ISSUED}) and until when it is good ({_EXPIRES})"
-        )
+        raise _refused(purpose, f"its issue time ({_ISSUED}) or expiry ({_EXPIRES}) is missing or invalid")
     if expires - issued > purpose.lifetime_ms_max:
-        raise _refused(purpose, f"it claims to live {expires - issued} ms, the limit is {purpose.lifetime_ms_max}")
+        raise _refused(purpose, f"its lifetime is {expires - issued} ms, the limit is {purpose.lifetime_ms_max}")
     if not purpose.clock_checked:
         return
     if not issued - CLOCK_SKEW_MS <= now_ms < expires + CLOCK_SKEW_MS:
-        raise _refused(purpose, "it is not good at this time: is this host's clock right?")
+        raise _refused(purpose, "it has expired or is not valid yet: is this host's clock right?")
 
 
-def _without_repetition(pairs: list[tuple[str, object]]) -> dict[str, object]:
+def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
     names = dict(pairs)
     if len(names) != len(pairs):
         raise ValueError("a name is repeated")

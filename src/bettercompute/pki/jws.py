@@ -34,7 +34,7 @@ class Jws:
 
 
 def sign(header: Mapping[str, Any], claims: Mapping[str, Any], key: ec.EllipticCurvePrivateKey) -> str:
-    """Return the compact form. `header` lacks only the algorithm."""
+    """Return the compact form. The algorithm is added to `header`."""
     parts = ({"alg": ALGORITHM, **header}, claims)
     signed = ".".join(base64url(json.dumps(part, separators=(",", ":")).encode()) for part in parts)
     return f"{signed}.{base64url(signatures.sign_raw(key, signed.encode()))}"
@@ -53,15 +53,15 @@ def parse(compact: str, *, algorithm: str = ALGORITHM) -> Jws:
 
 def _json_object(part: str) -> dict[str, Any]:
     try:
-        value = json.loads(base64url_decode(part), object_pairs_hook=_without_repetition)
+        value = json.loads(base64url_decode(part), object_pairs_hook=_reject_duplicate_keys)
     except RecursionError:
         raise ValueError("too deeply nested") from None
     if not isinstance(value, dict):
-        raise ValueError("not a JSON object")  # noqa: TRY004 - what parses it expects ValueError
+        raise ValueError("not a JSON object")  # noqa: TRY004 - callers expect ValueError
     return value
 
 
-def _without_repetition(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     names = dict(pairs)
     if len(names) != len(pairs):
         raise ValueError("a name is repeated")

@@ -1,4 +1,4 @@
-"""Make ES256 JSON Web Tokens, and the key set by which others verify them.
+"""Create ES256 JSON Web Tokens, and the key set that verifies them.
 
 Tunnel tickets and workload tokens are JWTs. `pki.tickets` verifies tickets, and is stricter than a JWT library.
 """

@@ -46,7 +46,7 @@ def key_from_pem(data: bytes, *, name: str) -> ec.EllipticCurvePrivateKey:
         key = load_pem_private_key(data, password=None)
     except UNREADABLE as error:
         if b"BEGIN PUBLIC KEY" in data:
-            raise _unreadable(name, "it contains a public key, and the private key is needed") from error
+            raise _unreadable(name, "it contains a public key, but the private key is needed") from error
         raise _unreadable(name, "it does not contain an unencrypted PEM private key") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_p256(key.public_key()):
         raise _unreadable(name, "its key is not on P-256")
@@ -159,7 +159,7 @@ class KeyFolder:
 
     def _missing(self) -> str:
         if self.names():
-            return "there is no such file: put it back from your copy of the folder"
+            return "there is no such file: restore it from your backup of the folder"
         return f"there is no such file: run `better-compute pki init --dir {self.folder}`"
 
     def _read(self, file_name: str) -> bytes:

@@ -52,9 +52,9 @@ def shown(
     leaf = certificates.verify_chain(chain_der, roots=roots, use=Use.CLIENT, now_ms=now_ms)
     identity = identity_of(leaf)
     if identity.trust_domain != trust_domain:
-        raise refuse(Reason.BAD_CERTIFICATE, f"the certificate is of trust domain {identity.trust_domain}, not ours")
+        raise refuse(Reason.BAD_CERTIFICATE, f"the certificate is for trust domain {identity.trust_domain}, not ours")
     public_key = leaf.public_key()
-    assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain lets only P-256 pass"
+    assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain accepts only P-256"
     return PossessionProof(
         identity=identity,
         chain_der=tuple(chain_der),
@@ -76,7 +76,7 @@ def check_new_key(
     if expected is None:
         return
     if not key_attestation:
-        raise tpm.refuse_tpm(f"the key of certificate {certificate.serial} is in a TPM, and the new key is in none")
+        raise tpm.refuse_tpm(f"the key of certificate {certificate.serial} is in a TPM, but the new key is not")
     attestation = decode_message(messages.KeyAttestation, key_attestation, limit=MAX_JOIN_BYTES)
     attester = tpm.verify_key(attestation, csr_der=csr_der, public_key=public_key)
     if attester.sha256.hex() != expected:
@@ -89,7 +89,7 @@ def check_dated(client_time_ms: int, *, now_ms: int) -> None:
     if skew_ms > PROOF_WINDOW_MS:
         raise refuse(
             Reason.BAD_PROOF,
-            f"the proof is {skew_ms} ms from server time, the limit is {PROOF_WINDOW_MS}: date it by server time",
+            f"the proof is {skew_ms} ms from server time, the limit is {PROOF_WINDOW_MS}: use the server's time",
         )
 
 

@@ -99,11 +99,11 @@ def make_approver_set(
     for spki in distinct:
         approver_key(spki)
     if not 1 <= threshold <= len(distinct):
-        raise _bad_set(f"a threshold of {threshold}: with {len(distinct)} approvers it is 1 to {len(distinct)}")
+        raise _bad_set(f"a threshold of {threshold}: with {len(distinct)} approvers it must be 1 to {len(distinct)}")
     if not 0 <= unbatched_per_hour <= UNBATCHED_PER_HOUR_MAX:
-        raise _bad_set(f"{unbatched_per_hour} unbatched an hour: it is 0 to {UNBATCHED_PER_HOUR_MAX}")
+        raise _bad_set(f"{unbatched_per_hour} unbatched commands per hour: the limit is 0 to {UNBATCHED_PER_HOUR_MAX}")
     if epoch < 1:
-        raise _bad_set("epoch 0 is that of an installation without approvers: the first set has epoch 1")
+        raise _bad_set("epoch 0 is reserved for an installation without approvers: the first set has epoch 1")
     return ApproverSet(
         epoch=epoch,
         keys=distinct,
@@ -196,9 +196,9 @@ def batch_proofs(leaves: Sequence[bytes]) -> list[messages.BatchProof]:
         messages.BatchProof(
             leaf_index=index,
             path=[
-                level[beside]
+                level[sibling]
                 for height, level in enumerate(levels[:-1])
-                if (beside := (index >> height) ^ 1) < len(level)
+                if (sibling := (index >> height) ^ 1) < len(level)
             ],
         )
         for index in range(len(leaves))
@@ -208,11 +208,11 @@ def batch_proofs(leaves: Sequence[bytes]) -> list[messages.BatchProof]:
 def _levels(leaves: Sequence[bytes]) -> list[list[bytes]]:
     """Return the levels of the tree, leaves first.
 
-    A node without a neighbour moves up unchanged. This gives the shape of RFC 6962, whose left part always has the
+    A node without a sibling moves up unchanged. This gives the shape of RFC 6962, whose left part always has the
     largest possible power of two.
     """
     if not 1 <= len(leaves) <= BATCH_COMMANDS_MAX:
-        raise refuse(Reason.BAD_REQUEST, f"a batch of {len(leaves)} commands: it has 1 to {BATCH_COMMANDS_MAX}")
+        raise refuse(Reason.BAD_REQUEST, f"a batch of {len(leaves)} commands: it must have 1 to {BATCH_COMMANDS_MAX}")
     levels = [list(leaves)]
     while len(levels[-1]) > 1:
         below = levels[-1]
@@ -230,18 +230,18 @@ def proves(leaf: bytes, proof: messages.BatchProof, *, root: bytes, size: int) -
     index, last = proof.leaf_index, size - 1
     if not 0 <= index <= last < BATCH_COMMANDS_MAX or len(proof.path) > PATH_MAX:
         return False
-    reached = leaf
-    for beside in proof.path:
+    digest = leaf
+    for sibling in proof.path:
         if last == 0:
             return False
         if index % 2 or index == last:
-            reached = _parent(beside, reached)
+            digest = _parent(sibling, digest)
             while index % 2 == 0 and index:
                 index, last = index >> 1, last >> 1
         else:
-            reached = _parent(reached, beside)
+            digest = _parent(digest, sibling)
         index, last = index >> 1, last >> 1
-    return last == 0 and reached == root
+    return last == 0 and digest == root
 
 
 # Decisions of a daemon on a destructive command
@@ -301,22 +301,22 @@ def judge_approval(
         if used < approvers.unbatched_per_hour:
             return Approval.UNBATCHED
         raise _not_approved(
-            f"{kind.name} is destructive and comes without a batch approval; {used} of "
-            f"{approvers.unbatched_per_hour} unbatched ones an hour are used: have {approvers.threshold} approvers "
+            f"{kind.name} is destructive and has no batch approval; {used} of "
+            f"{approvers.unbatched_per_hour} unbatched runs per hour are used: have {approvers.threshold} approvers "
             "sign the batch (`better-compute approve`)"
         )
     approval = command.batch_approval
     if server_time_ms >= approval.not_after_ms:
-        raise _not_approved(f"the approval of batch {approval.batch_id!r} ended at {approval.not_after_ms} ms")
+        raise _not_approved(f"the approval of batch {approval.batch_id!r} expired at {approval.not_after_ms} ms")
     leaf = batch_leaf(command_id=body.command_id, node_id=body.node_id, kind=body.kind, body=command.body)
     if not proves(leaf, command.batch_proof, root=approval.scope_root, size=approval.scope_size):
-        raise _not_approved(f"the command is not one of those that batch {approval.batch_id!r} was approved for")
+        raise _not_approved(f"the command is not part of the approved batch {approval.batch_id!r}")
     signing_input = batch_approval_input(approval, trust_domain=trust_domain)
     signed = approvers_who_signed(approvers, approval.signatures, signing_input)
     if signed < approvers.threshold:
         raise _not_approved(
             f"batch {approval.batch_id!r} is signed by {signed} approvers of this node's set (epoch "
-            f"{approvers.epoch}); it takes {approvers.threshold}"
+            f"{approvers.epoch}); it needs {approvers.threshold}"
         )
     return Approval.BATCH
 

@@ -1,7 +1,7 @@
 """Describe a batch to its approver, from the same bytes that the nodes will receive.
 
 Approvers need not trust the control plane. This module computes the batch's Merkle root from the commands and parses
-each command like a node does. If the batch is inconsistent, or if this release cannot read all of it, it is refused
+each command as a node does. If the batch is inconsistent, or if this release cannot read all of it, it is refused
 instead of being shown in part. See docs/approvals.md.
 """
 
@@ -54,22 +54,22 @@ class Review:
 def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Sequence[OfferedCommand]) -> Review:
     """Return a description of the batch. Refuse a batch whose commands do not match its root, with BAD_PROOF."""
     if not commands:
-        raise _wrong(batch_id, "it has no commands")
+        raise _bad_batch(batch_id, "it has no commands")
     bodies = [_body(batch_id, command) for command in commands]
     leaves = [
         quorum.batch_leaf(command_id=body.command_id, node_id=body.node_id, kind=body.kind, body=command.body)
         for body, command in zip(bodies, commands, strict=True)
     ]
     if quorum.scope_root(leaves) != scope_root:
-        raise _wrong(batch_id, "its scope root is not that of the commands that it is said to hold")
+        raise _bad_batch(batch_id, "its scope root does not match its commands")
     if any(body.not_before_ms >= not_after_ms for body in bodies):
-        raise _wrong(batch_id, "some of it may begin only when none of it may any more")
+        raise _bad_batch(batch_id, "some commands are scheduled to start after the approval expires")
     kinds, domains = {body.kind for body in bodies}, {body.trust_domain for body in bodies}
     if len(kinds) != 1 or len(domains) != 1:
-        raise _wrong(batch_id, f"it mixes kinds or trust domains: {', '.join(sorted(kinds | domains))}")
+        raise _bad_batch(batch_id, f"it mixes kinds or trust domains: {', '.join(sorted(kinds | domains))}")
     kind = KINDS.get(kinds.pop())
     if kind is None:
-        raise _wrong(batch_id, f"kind {bodies[0].kind} is not known to this release: approve it with a newer one")
+        raise _bad_batch(batch_id, f"kind {bodies[0].kind} is not known to this release: approve it with a newer one")
     payloads = Counter(_payload_bytes(batch_id, kind, body) for body in bodies)
     return Review(
         approval=messages.BatchApproval(
@@ -90,11 +90,11 @@ def _body(batch_id: str, command: OfferedCommand) -> messages.CommandBody:
     try:
         body = messages.CommandBody.FromString(command.body)
     except DecodeError as error:
-        raise _wrong(batch_id, f"the body of command {command.command_id} does not decode") from error
+        raise _bad_batch(batch_id, f"the body of command {command.command_id} does not decode") from error
     if (body.command_id, body.node_id, body.kind) != (command.command_id, command.node_id, command.kind):
-        raise _wrong(batch_id, f"command {command.command_id} is shown as another than its body is")
+        raise _bad_batch(batch_id, f"command {command.command_id} does not match the id, node or kind in its body")
     if says_more(body):
-        raise _wrong(batch_id, f"command {command.command_id} says more than this release can read: use a newer one")
+        raise _bad_batch(batch_id, f"command {command.command_id} has fields unknown to this release: use a newer one")
     return body
 
 
@@ -102,11 +102,11 @@ def _payload_bytes(batch_id: str, kind: CommandKind, body: messages.CommandBody)
     try:
         payload = unpack_payload(kind, body)
     except Refused as refused:
-        raise _wrong(batch_id, refused.message) from refused
+        raise _bad_batch(batch_id, refused.message) from refused
     if says_more(payload):
-        raise _wrong(batch_id, f"the payload of {kind.name} says more than this release can read: use a newer one")
+        raise _bad_batch(batch_id, f"the payload of {kind.name} has fields unknown to this release: use a newer one")
     return payload.SerializeToString(deterministic=True)
 
 
-def _wrong(batch_id: str, why: str) -> Refused:
+def _bad_batch(batch_id: str, why: str) -> Refused:
     return refuse(Reason.BAD_PROOF, f"batch {batch_id} cannot be approved: {why}")

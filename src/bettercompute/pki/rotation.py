@@ -152,7 +152,7 @@ def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[Trust
         raise refuse(
             Reason.INVALID_CONFIG,
             f"the key folder's {own.purpose} ({own.key_sha256[:16]}) was retired: it is a copy from before a rotation; "
-            "copy the present key folder here",
+            "copy the current key folder here",
         )
     return tuple(keys)
 
@@ -163,7 +163,7 @@ def prepare(keys: Sequence[TrustedKey], new: TrustedKey) -> tuple[TrustedKey, ..
     It replaces another prepared key, because nothing depends on that one yet and its files may be lost.
     """
     purpose = new.purpose
-    _require_founded(keys, purpose)
+    _require_current_key(keys, purpose)
     for key in keys:
         if (key.purpose, key.key_sha256) == (purpose, new.key_sha256):
             if key.stage is KeyStage.NEXT:
@@ -175,14 +175,14 @@ def prepare(keys: Sequence[TrustedKey], new: TrustedKey) -> tuple[TrustedKey, ..
             f"the last rotation of the {purpose} is not finished: {held.key_sha256[:16]} is still trusted; run the "
             "stage retire first",
         )
-    return (*(_moved(key, RotationStep.PREPARE, purpose) for key in keys), replace(new, stage=KeyStage.NEXT))
+    return (*(_after_step(key, RotationStep.PREPARE, purpose) for key in keys), replace(new, stage=KeyStage.NEXT))
 
 
 def switch(
     keys: Sequence[TrustedKey], purpose: Purpose, *, key_sha256: str, dependents: Dependents
 ) -> tuple[TrustedKey, ...]:
     """Make the next key the current one. Refuse with CONFLICT and the names of the nodes that do not know it yet."""
-    _require_founded(keys, purpose)
+    _require_current_key(keys, purpose)
     if [key.key_sha256 for key in in_stage(keys, purpose, KeyStage.CURRENT)] == [key_sha256]:
         return tuple(keys)
     prepared = in_stage(keys, purpose, KeyStage.NEXT)
@@ -191,8 +191,8 @@ def switch(
     if prepared[0].key_sha256 != key_sha256:
         raise refuse(
             Reason.CONFLICT,
-            f"the {purpose} that is prepared is {prepared[0].key_sha256[:16]}, not {key_sha256[:16]}: is the key "
-            "folder the one in which it was made?",
+            f"the prepared {purpose} is {prepared[0].key_sha256[:16]}, not {key_sha256[:16]}: was it "
+            "prepared in this key folder?",
         )
     if dependents.gateways.count:
         raise refuse(
@@ -202,7 +202,7 @@ def switch(
         )
     if dependents.behind.count:
         which = "nodes" if waits_for_absent(purpose) else "connected nodes"
-        cure = (
+        advice = (
             "wait until they have connected; revoke nodes that will not come back, or exclude them with --except NODE"
             if waits_for_absent(purpose)
             else "gateways ask them to reconnect for it; `pki trust-version` shows the version of each node, and "
@@ -211,14 +211,14 @@ def switch(
         raise refuse(
             Reason.CONFLICT,
             f"{dependents.behind.count} {which} do not hold trust version {prepared[0].first_version}, which lists the "
-            f"next {purpose}: {dependents.behind}; {cure}",
+            f"next {purpose}: {dependents.behind}; {advice}",
         )
-    return tuple(_moved(key, RotationStep.SWITCH, purpose) for key in keys)
+    return tuple(_after_step(key, RotationStep.SWITCH, purpose) for key in keys)
 
 
 def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependents) -> tuple[TrustedKey, ...]:
     """Retire the previous keys. Refuse with CONFLICT while something depends on them."""
-    _require_founded(keys, purpose)
+    _require_current_key(keys, purpose)
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced:
         if in_stage(keys, purpose, KeyStage.NEXT):
@@ -234,9 +234,9 @@ def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependen
     if dependents.open_commands or dependents.specs:
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.open_commands} commands that have not ended and the specs of {dependents.specs} nodes are "
-            f"signed under the previous {purpose}: the worker signs specs again within about a minute, commands "
-            "end or expire (`commands list`), or are cancelled",
+            f"{dependents.open_commands} unfinished commands and the specs of {dependents.specs} nodes are "
+            f"signed under the previous {purpose}: the worker re-signs specs within about a minute; wait for the "
+            "commands to finish or expire (`commands list`), or cancel them",
         )
     if dependents.gateways.count:
         raise refuse(
@@ -257,15 +257,15 @@ def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependen
             f"{dependents.behind.count} nodes still depend on the previous {purpose}: {dependents.behind}; wait until "
             "they have connected; revoke nodes that will not come back, or exclude them with --except NODE",
         )
-    return tuple(_moved(key, RotationStep.RETIRE, purpose) for key in keys)
+    return tuple(_after_step(key, RotationStep.RETIRE, purpose) for key in keys)
 
 
-def _moved(key: TrustedKey, step: RotationStep, purpose: Purpose) -> TrustedKey:
+def _after_step(key: TrustedKey, step: RotationStep, purpose: Purpose) -> TrustedKey:
     if key.purpose is not purpose:
         return key
     return replace(key, stage=MOVES.get((key.stage, step), key.stage))
 
 
-def _require_founded(keys: Sequence[TrustedKey], purpose: Purpose) -> None:
+def _require_current_key(keys: Sequence[TrustedKey], purpose: Purpose) -> None:
     if not in_stage(keys, purpose, KeyStage.CURRENT):
         raise refuse(Reason.CONFLICT, f"there is no {purpose} in use yet: start the api, which publishes the first")

@@ -78,7 +78,7 @@ def verify_pinned(
     for key in pinned_keys:
         if certificates.spki_sha256(key) == signature.kid:
             return verify(signature, key, signing_input)
-    raise _bad_signature(f"it is by key {signature.kid[:64]!a}, which is not pinned")
+    raise _bad_signature(f"it is signed by key {signature.kid[:64]!a}, which is not pinned")
 
 
 def verify_chained(
@@ -92,7 +92,7 @@ def verify_chained(
     """Verify an envelope with its own certificate chain, and the chain with pinned roots. Return the signer's leaf."""
     leaf = certificates.verify_chain(list(signature.certificate_chain), roots=roots, use=use, now_ms=now_ms)
     public_key = leaf.public_key()
-    assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain lets only P-256 pass"
+    assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain accepts only P-256"
     verify_raw(public_key, signature.value, signing_input)
     return leaf
 

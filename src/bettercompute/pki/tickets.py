@@ -92,7 +92,7 @@ def sign_ticket(ticket: Ticket, key: ec.EllipticCurvePrivateKey) -> str:
         raise refuse(
             Reason.BAD_REQUEST,
             f"the request makes a ticket of {len(compact)} characters, the limit is {TICKET_CHARS_MAX}: send long "
-            "arguments by standard input",
+            "arguments on standard input",
         )
     return compact
 
@@ -108,7 +108,7 @@ def verify_ticket(compact: str, *, key_set: str, issuer: str, node_id: str, now_
         ticket = jws.parse(compact)
         keys = _keys(key_set)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise TicketRefused(TicketFault.MALFORMED, "it, or the key set of this node, is not well formed") from error
+        raise TicketRefused(TicketFault.MALFORMED, "it, or the key set of this node, is malformed") from error
     if ticket.header.keys() != _HEADER_NAMES or ticket.header["typ"] != TYPE:
         raise TicketRefused(TicketFault.MALFORMED, f"its header is not exactly {jws.ALGORITHM}, {TYPE} and a key id")
     key = keys.get(str(ticket.header["kid"]))
@@ -125,14 +125,14 @@ def _parse_claims(claims: Mapping[str, Any], *, issuer: str, node_id: str, now_s
     if claims.keys() != _CLAIM_NAMES:
         raise TicketRefused(TicketFault.MALFORMED, "it does not have exactly the claims of a ticket")
     if claims["iss"] != issuer or claims["aud"] != _audience(node_id):
-        raise TicketRefused(TicketFault.WRONG_NODE, "it is of another installation, or for another node")
+        raise TicketRefused(TicketFault.WRONG_NODE, "it is from another installation, or for another node")
     issued, expires = claims["iat"], claims["exp"]
     if type(issued) is not int or type(expires) is not int or expires != issued + LIFETIME_S:
-        raise TicketRefused(TicketFault.MALFORMED, f"it is not good for exactly {LIFETIME_S} s")
+        raise TicketRefused(TicketFault.MALFORMED, f"its lifetime is not exactly {LIFETIME_S} s")
     if not issued - SKEW_S <= now_s < expires:
         raise TicketRefused(
             TicketFault.EXPIRED,
-            f"it was good for {LIFETIME_S} s from {issued} s, and it is {now_s:.0f} s: ask for a new one",
+            f"it is valid for {LIFETIME_S} s from {issued} s, but the time is {now_s:.0f} s: request a new one",
         )
     if not (isinstance(claims["sid"], str) and claims["sid"] == claims["jti"] and isinstance(claims["sub"], str)):
         raise TicketRefused(TicketFault.MALFORMED, "its sid, jti or sub is wrong")
@@ -141,9 +141,9 @@ def _parse_claims(claims: Mapping[str, Any], *, issuer: str, node_id: str, now_s
         one_use_key = base64url_decode(claims["epk"])
         read_point(one_use_key)
     except (Refused, ValueError, TypeError, AttributeError) as error:
-        raise TicketRefused(TicketFault.MALFORMED, "its request or its one-use key is not well formed") from error
+        raise TicketRefused(TicketFault.MALFORMED, "its request or its one-use key is malformed") from error
     if request.op != claims["op"]:
-        raise TicketRefused(TicketFault.MALFORMED, "its op is not that of its request")
+        raise TicketRefused(TicketFault.MALFORMED, "its op does not match its request")
     return Ticket(
         tunnel_id=claims["sid"],
         node_id=node_id,
@@ -176,7 +176,7 @@ def _key_id(key: ec.EllipticCurvePublicKey) -> str:
 
 
 def _keys(key_set: str) -> dict[str, ec.EllipticCurvePublicKey]:
-    """Return the P-256 keys of a key set by their computed ids. A `kid` that the set claims does not count."""
+    """Return the P-256 keys of a key set by their computed ids. The `kid` fields in the set are ignored."""
     found = {}
     for entry in json.loads(key_set)["keys"]:
         if (entry.get("kty"), entry.get("crv")) != ("EC", "P-256"):

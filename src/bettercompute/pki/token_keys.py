@@ -35,9 +35,9 @@ def renewed(
 ) -> tuple[TokenKey, ...]:
     """Return the keys to publish now, oldest first. Add a new key if one is due."""
     kept = [
-        one
-        for one, following in zip_longest(keys, keys[1:])
-        if following is None or now_s < following.made_at_s + ANNOUNCED_S + KEPT_S
+        entry
+        for entry, successor in zip_longest(keys, keys[1:])
+        if successor is None or now_s < successor.made_at_s + ANNOUNCED_S + KEPT_S
     ]
     if not kept or now_s >= kept[-1].made_at_s + SIGNS_S:
         kept.append(TokenKey(make(), now_s))
@@ -46,13 +46,13 @@ def renewed(
 
 def signing_key(keys: Sequence[TokenKey], *, now_s: int) -> TokenKey:
     """Return the newest key that has been published for long enough. The very first key is used at once."""
-    announced = [one for one in keys if now_s >= one.made_at_s + ANNOUNCED_S]
+    announced = [entry for entry in keys if now_s >= entry.made_at_s + ANNOUNCED_S]
     return announced[-1] if announced else keys[0]
 
 
 def write_keys(keys: Sequence[TokenKey]) -> bytes:
     """Serialize the keys for storage."""
-    rows = [{"made_at_s": one.made_at_s, "pem": keyfiles.key_to_pem(one.key).decode()} for one in keys]
+    rows = [{"made_at_s": entry.made_at_s, "pem": keyfiles.key_to_pem(entry.key).decode()} for entry in keys]
     return json.dumps(rows).encode()
 
 

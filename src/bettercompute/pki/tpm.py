@@ -42,7 +42,7 @@ _GENERATED_BY_TPM = 0xFF544347  # TPM_GENERATED_VALUE: a restricted key signs it
 _ATTEST_CERTIFY = 0x8017  # TPM_ST_ATTEST_CERTIFY
 _CLOCK_AND_FIRMWARE_BYTES = 17 + 8  # TPMS_CLOCK_INFO and the firmware's version
 _AES_BLOCK_BYTES = 16
-_ROOTS = "`roots` under [tpm] of the control plane, and restart it"
+_ROOTS_HINT = "`roots` under [tpm] of the control plane, and restart it"
 
 
 class Algorithm(IntEnum):
@@ -102,15 +102,15 @@ class Reader:
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._offset = 0
 
     def take(self, count: int) -> bytes:
         """Return the next `count` bytes."""
-        taken = self._data[self._at : self._at + count]
-        if len(taken) != count:
+        chunk = self._data[self._offset : self._offset + count]
+        if len(chunk) != count:
             raise ValueError(f"it ends after {len(self._data)} bytes")
-        self._at += count
-        return taken
+        self._offset += count
+        return chunk
 
     def uint16(self) -> int:
         """Read a 16-bit number."""
@@ -126,18 +126,18 @@ class Reader:
 
     def rest(self) -> bytes:
         """Return the remaining bytes."""
-        return self.take(len(self._data) - self._at)
+        return self.take(len(self._data) - self._offset)
 
     def expect(self, *numbers: int) -> None:
         """Read 16-bit numbers and check that they have these values."""
         found = tuple(self.uint16() for _ in numbers)
         if found != numbers:
-            raise ValueError(f"it has {_listed(found)} in the place of {_listed(numbers)}")
+            raise ValueError(f"it has {_hex_list(found)} instead of {_hex_list(numbers)}")
 
     def end(self) -> None:
         """Check that nothing follows."""
-        if self._at != len(self._data):
-            raise ValueError(f"{len(self._data) - self._at} bytes follow it")
+        if self._offset != len(self._data):
+            raise ValueError(f"{len(self._data) - self._offset} trailing bytes follow it")
 
 
 def sized(data: bytes) -> bytes:
@@ -171,9 +171,9 @@ def verify_key(
     attester = _key("attestation key", attestation.attestation_public)
     certified = _key("node key", attestation.key_public)
     if Attribute.RESTRICTED not in attester.attributes or Attribute.DECRYPT in attester.attributes:
-        raise refuse_tpm("its attestation key is not restricted: it signs anything, also a false certification")
+        raise refuse_tpm("its attestation key is not restricted: it could sign a forged certification")
     if certified.key != public_key:
-        raise refuse_tpm("its certification is for another key than the certificate request's")
+        raise refuse_tpm("its certified key is not the key of the certificate request")
     _verify_signature(attestation, attester)
     try:
         extra, name = _read_certification(attestation.certification)
@@ -191,10 +191,10 @@ def verify_endorsement(
 ) -> rsa.RSAPublicKey:
     """Return the endorsement key that one of the listed manufacturers certifies. Refuse any other with ATTESTATION."""
     if not roots:
-        raise refuse_tpm(f"no manufacturer is trusted here: add their certificates to {_ROOTS}")
+        raise refuse_tpm(f"no manufacturer is trusted here: add their certificates to {_ROOTS_HINT}")
     if not 1 <= len(chain_der) <= certificates.CHAIN_LENGTH_MAX:
         raise refuse_tpm(
-            f"the machine shows {len(chain_der)} endorsement certificates, and 1 to {certificates.CHAIN_LENGTH_MAX} "
+            f"the machine sent {len(chain_der)} endorsement certificates, but 1 to {certificates.CHAIN_LENGTH_MAX} "
             "are needed: get it from the manufacturer, and name it in `certificate` under [tpm] of bcd's configuration"
         )
     try:
@@ -208,23 +208,23 @@ def verify_endorsement(
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     if not begin <= now <= end:
         raise refuse_tpm(
-            f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: join by a token with a secret"
+            f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: use a token that has a secret"
         )
-    anything = verification.ExtensionPolicy.permit_all()
-    authority = anything.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
+    permit_all = verification.ExtensionPolicy.permit_all()
+    authority = permit_all.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
     builder = (
         verification.PolicyBuilder()
         .store(verification.Store(list(roots)))
         .time(now.replace(tzinfo=None))
-        .extension_policies(ca_policy=authority, ee_policy=anything)
+        .extension_policies(ca_policy=authority, ee_policy=permit_all)
     )
     try:
         builder.build_client_verifier().verify(leaf, intermediates)
         key = leaf.public_key()
     except (verification.VerificationError, *UNREADABLE):
         raise refuse_tpm(
-            f"its endorsement certificate does not lead to a listed manufacturer (issued by {issuer!a}): "
-            f"if you trust that one, add its certificate to {_ROOTS}"
+            f"its endorsement certificate does not chain to a listed manufacturer (issued by {issuer!a}): "
+            f"if you trust that issuer, add its certificate to {_ROOTS_HINT}"
         ) from None
     if not isinstance(key, rsa.RSAPublicKey) or key.key_size != ENDORSEMENT_KEY_BITS:
         raise refuse_tpm(f"its endorsement key is not an RSA key of {ENDORSEMENT_KEY_BITS} bits")
@@ -262,9 +262,9 @@ def _key(what: str, encoded: bytes) -> PublicArea:
     try:
         area = read_public(encoded)
     except ValueError as error:
-        raise refuse_tpm(f"its {what} is not a P-256 key that signs by ECDSA with SHA-256: {error}") from None
+        raise refuse_tpm(f"its {what} is not a P-256 signing key for ECDSA with SHA-256: {error}") from None
     if BOUND_TO_TPM not in area.attributes or Attribute.SIGN not in area.attributes:
-        raise refuse_tpm(f"its {what} may leave the TPM, was not made in it, or does not sign")
+        raise refuse_tpm(f"its {what} is exportable, was not generated in the TPM, or cannot sign")
     return area
 
 
@@ -283,7 +283,7 @@ def _read_certification(data: bytes) -> tuple[bytes, bytes]:
     """Return the extra data and the name of the certified key of a TPMS_ATTEST."""
     reader = Reader(data)
     if reader.uint32() != _GENERATED_BY_TPM:
-        raise ValueError("the TPM has not made it")
+        raise ValueError("it was not generated by the TPM")
     reader.expect(_ATTEST_CERTIFY)
     reader.sized()  # the signer's qualified name
     extra = reader.sized()
@@ -312,8 +312,8 @@ def _encrypt_cfb(key: bytes, data: bytes) -> bytes:
     """
     block_cipher = Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305 - one block each, chained below
     encrypted, previous = b"", bytes(_AES_BLOCK_BYTES)
-    for at in range(0, len(data), _AES_BLOCK_BYTES):
-        block = data[at : at + _AES_BLOCK_BYTES]
+    for offset in range(0, len(data), _AES_BLOCK_BYTES):
+        block = data[offset : offset + _AES_BLOCK_BYTES]
         previous = bytes(a ^ b for a, b in zip(block, block_cipher.update(previous), strict=False))
         encrypted += previous
     return encrypted
@@ -323,5 +323,5 @@ def _uint16(number: int) -> bytes:
     return number.to_bytes(2, "big")
 
 
-def _listed(numbers: Sequence[int]) -> str:
+def _hex_list(numbers: Sequence[int]) -> str:
     return ", ".join(f"{number:#06x}" for number in numbers)

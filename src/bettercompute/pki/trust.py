@@ -101,7 +101,7 @@ def accept(
     """Return a bundle if a daemon must replace its current one. None: it is not newer. Refuses an invalid bundle."""
     trust = verify(signed, pinned_keys=pinned_keys)
     if trust.content.trust_domain != trust_domain:
-        raise _bad_bundle(f"it is of trust domain {trust.content.trust_domain}, this node is of {trust_domain}")
+        raise _bad_bundle(f"it is for trust domain {trust.content.trust_domain}, but this node is in {trust_domain}")
     if held is not None and trust.version <= held.version:
         return None
     return trust
@@ -144,8 +144,8 @@ def newer_of(held: Trust, brought: Trust) -> Trust:
 def enforced_approvers(held: ApproverSet, trust: Trust) -> tuple[ApproverSet, SetChange]:
     """Return the approver set that a node enforces after accepting a bundle, and the reason."""
     content = trust.content
-    given = [messages.Signature.FromString(signature) for signature in content.approver_signatures]
-    change = quorum.judge_set(held, content.approvers, given, trust_domain=content.trust_domain)
+    set_signatures = [messages.Signature.FromString(signature) for signature in content.approver_signatures]
+    change = quorum.judge_set(held, content.approvers, set_signatures, trust_domain=content.trust_domain)
     return (content.approvers if change is SetChange.TAKE else held), change
 
 
@@ -171,7 +171,7 @@ def _parse(bundle: messages.TrustBundle) -> TrustContent:
     if not identity.is_trust_domain(bundle.trust_domain):
         raise _bad_bundle(f"{bundle.trust_domain[:80]!a} is not a trust domain")
     if len(bundle.approver_set_signatures) > quorum.APPROVERS_MAX:
-        raise _bad_bundle(f"it has over {quorum.APPROVERS_MAX} signatures under its approver set")
+        raise _bad_bundle(f"it has over {quorum.APPROVERS_MAX} signatures on its approver set")
     if any(len(pin) != _SHA256_BYTES for pin in bundle.serving_ca_spki_sha256):
         raise _bad_bundle("a serving CA pin is not a SHA-256")
     return TrustContent(

@@ -42,28 +42,28 @@ class Direction(Enum):
 
 
 class FrameSealer:
-    """Encrypts the frames of one direction, in their order."""
+    """Encrypts the frames of one direction, in order."""
 
     def __init__(self, key: bytes, direction: Direction) -> None:
         self._cipher = AESGCM(key)
         self._direction = direction.value
-        self._number = 0
+        self._sequence = 0
 
     def seal(self, frame: messages.TunnelFrame) -> bytes:
         """Return the serialized TunnelFrame that carries `frame` encrypted."""
-        nonce = self._direction + self._number.to_bytes(8, "big")
-        self._number += 1
+        nonce = self._direction + self._sequence.to_bytes(8, "big")
+        self._sequence += 1
         sealed = self._cipher.encrypt(nonce, frame.SerializeToString(), None)
         return messages.TunnelFrame(sealed=sealed).SerializeToString()
 
 
 class FrameOpener:
-    """Decrypts the frames of one direction, in their order."""
+    """Decrypts the frames of one direction, in order."""
 
     def __init__(self, key: bytes, direction: Direction) -> None:
         self._cipher = AESGCM(key)
         self._direction = direction.value
-        self._number = 0
+        self._sequence = 0
 
     def open(self, message: bytes) -> messages.TunnelFrame:
         """Return the frame in a serialized TunnelFrame.
@@ -72,15 +72,13 @@ class FrameOpener:
         """
         outer = decode_message(messages.TunnelFrame, message)
         if outer.WhichOneof("frame") != "sealed":
-            raise refuse(Reason.BAD_PROOF, "a frame of the tunnel is not encrypted: it was made on the way")
-        nonce = self._direction + self._number.to_bytes(8, "big")
+            raise refuse(Reason.BAD_PROOF, "a tunnel frame is not encrypted: it was injected in transit")
+        nonce = self._direction + self._sequence.to_bytes(8, "big")
         try:
             plain = self._cipher.decrypt(nonce, outer.sealed, None)
         except InvalidTag:
-            raise refuse(
-                Reason.BAD_PROOF, "a frame of the tunnel was altered, repeated or left out on the way"
-            ) from None
-        self._number += 1
+            raise refuse(Reason.BAD_PROOF, "a tunnel frame was altered, replayed or dropped in transit") from None
+        self._sequence += 1
         return decode_message(messages.TunnelFrame, plain)
 
 
@@ -110,7 +108,7 @@ def accept_key(
 ) -> bytes:
     """Return the tunnel's key. `node_keys` are those of the node's valid certificates.
 
-    Refuses with BAD_PROOF an answer that the node did not give to this ticket.
+    Refuses with BAD_PROOF unless the node signed the answer for this ticket.
     """
     signed = tunnel_key_input(tunnel_id=tunnel_id, ticket=compact_ticket, key=opened.key)
     signatures.verify_pinned(opened.node_sig, node_keys, signed)

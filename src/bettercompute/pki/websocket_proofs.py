@@ -36,14 +36,14 @@ _NONCE: Final = re.compile(r"[A-Za-z0-9_-]{22,128}")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeClaims:
-    """What a node proves."""
+    """The claims in a node's proof."""
 
     node_id: str
     host: str
     """The gateway's host, as the node dials it, without a port."""
     nonce: str
     proof_id: str
-    """Used once."""
+    """A single-use id that prevents replays."""
     first_message_sha256: bytes
     """Empty: the first message is not proven."""
     issued_at_s: int
@@ -82,9 +82,9 @@ def sign_node_proof(claims: NodeClaims, *, key: ec.EllipticCurvePrivateKey, chai
 def verify_node_proof(
     compact: str, *, nonce: str, host: str, roots: Sequence[x509.Certificate], trust_domain: str, now_ms: int
 ) -> ProvenNode:
-    """Return what a node has proven. The caller also makes sure that no proof is used twice.
+    """Verify a node's proof and return its claims. The caller must ensure that no proof is used twice.
 
-    Raises `Refused`: BAD_PROOF, or the reason that makes the certificate bad.
+    Raises `Refused`: BAD_PROOF, or the reason why the certificate is invalid.
     """
     proof, chain_der = _parse(compact, NODE_TYPE)
     certificate = possession.shown(chain_der, roots=roots, trust_domain=trust_domain, now_ms=now_ms)
@@ -100,20 +100,18 @@ def verify_node_proof(
         )
         expires_at_s = _seconds(proof.claims, "exp")
     except ValueError as error:
-        raise _bad_proof(f"its claims are not well formed: {error}") from error
+        raise _bad_proof(f"its claims are malformed: {error}") from error
     possession.check_dated(claims.issued_at_s * 1000, now_ms=now_ms)
     if not claims.issued_at_s < expires_at_s <= claims.issued_at_s + LIFETIME_S_MAX or now_ms >= expires_at_s * 1000:
-        raise _bad_proof(f"it has expired, or is good for more than {LIFETIME_S_MAX} s")
+        raise _bad_proof(f"it has expired, or is valid for more than {LIFETIME_S_MAX} s")
     if claims.node_id != certificate.identity.node_id:
-        raise _bad_proof("it names another node than its certificate")
+        raise _bad_proof("its node id does not match its certificate")
     if claims.host != host:
-        raise _bad_proof(
-            f"it is for the host {claims.host!a}, and this gateway is {host}: `[websocket] url` must agree"
-        )
+        raise _bad_proof(f"it is for the host {claims.host!a}, but this gateway is {host}: check `[websocket] url`")
     if claims.nonce != nonce or not is_nonce(nonce):
         raise _bad_proof("it is for another nonce, or the nonce is not 22 to 128 characters of base64url")
     if len(claims.first_message_sha256) not in (0, SHA256_BYTES):
-        raise _bad_proof("its hsh is no SHA-256")
+        raise _bad_proof("its hsh claim is not a SHA-256")
     return ProvenNode(claims=claims, certificate=certificate, expires_at_ms=expires_at_s * 1000)
 
 
@@ -144,7 +142,7 @@ def verify_gateway_proof(
     last_ms = certificates.not_after_ms(chain[0])
     leaf = certificates.verify_chain(chain_der, roots=pinned, use=Use.SERVER, now_ms=last_ms)
     public_key = leaf.public_key()
-    assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain lets only P-256 pass"
+    assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain accepts only P-256"
     proof.verify(public_key)
     if (proof.claims.get("sub"), proof.claims.get("nonce")) != (node_id, nonce):
         raise _bad_proof("it answers another node, or another nonce")
@@ -161,7 +159,7 @@ def _sign(kind: str, claims: Mapping[str, Any], *, key: ec.EllipticCurvePrivateK
     if len(compact) > PROOF_CHARS_MAX:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"the certificate chain makes a proof of {len(compact)} characters, and a header has room for "
+            f"the certificate chain makes a proof of {len(compact)} characters, but the header limit is "
             f"{PROOF_CHARS_MAX}: issue a certificate with fewer names",
         )
     return compact
@@ -173,10 +171,10 @@ def _parse(compact: str, kind: str) -> tuple[jws.Jws, list[bytes]]:
         raise _bad_proof(f"it has {len(compact)} characters, the limit is {PROOF_CHARS_MAX}")
     try:
         proof = jws.parse(compact)
-        shown = proof.header.get("x5c")
-        if proof.header.keys() != {"alg", "typ", "x5c"} or proof.header["typ"] != kind or not isinstance(shown, list):
+        x5c = proof.header.get("x5c")
+        if proof.header.keys() != {"alg", "typ", "x5c"} or proof.header["typ"] != kind or not isinstance(x5c, list):
             raise ValueError(f"its header is not exactly {jws.ALGORITHM}, {kind} and a chain")
-        chain_der = [base64.b64decode(str(one), validate=True) for one in shown]
+        chain_der = [base64.b64decode(str(item), validate=True) for item in x5c]
         if not 1 <= len(chain_der) <= certificates.CHAIN_LENGTH_MAX:
             raise ValueError(f"its chain does not have 1 to {certificates.CHAIN_LENGTH_MAX} certificates")
     except (ValueError, binascii.Error) as error:
@@ -187,14 +185,14 @@ def _parse(compact: str, kind: str) -> tuple[jws.Jws, list[bytes]]:
 def _text(claims: Mapping[str, Any], name: str) -> str:
     value = claims.get(name)
     if not isinstance(value, str) or not 0 < len(value) <= MAX_NAME_CHARS or not value.isprintable():
-        raise ValueError(f"{name} is no text of 1 to {MAX_NAME_CHARS} characters")
+        raise ValueError(f"{name} is not a string of 1 to {MAX_NAME_CHARS} characters")
     return value
 
 
 def _seconds(claims: Mapping[str, Any], name: str) -> int:
     value = claims.get(name)
     if type(value) is not int or not 0 <= value < 1 << 40:
-        raise ValueError(f"{name} is no time in seconds")
+        raise ValueError(f"{name} is not a timestamp in seconds")
     return value
 
 

@@ -27,7 +27,7 @@ def check_description(description: messages.driver.DescribeResponse) -> None:
     if description.protocol_version != PROTOCOL_VERSION:
         raise ValueError(f"protocol_version is {description.protocol_version}: it must be {PROTOCOL_VERSION}")
     if not DRIVER_NAME.fullmatch(description.name):
-        raise ValueError(f"name is {shown(description.name)}: it must have 1 to 64 small letters, digits, - and _")
+        raise ValueError(f"name is {shown(description.name)}: use 1 to 64 lower-case letters, digits, - and _")
     if not DRIVER_VERSION.fullmatch(description.version):
         raise ValueError(f"version is {shown(description.version)}: it must have 1 to 64 letters, digits and .+~_-")
     if description.kind not in {"", *DRIVER_KINDS}:
@@ -36,7 +36,7 @@ def check_description(description: messages.driver.DescribeResponse) -> None:
         raise ValueError(f"there are {len(names)} methods: at most {METHODS_MAX} are allowed")
     for name in names:
         if not _METHOD.fullmatch(name) or names.count(name) > 1:
-            raise ValueError(f"a method is named {shown(name)}: a name is unique, with 1 to 64 letters, digits and ._-")
+            raise ValueError(f"a method is named {shown(name)}: use a unique name of 1 to 64 letters, digits and ._-")
 
 
 def methods_by_driver(manifests: Iterable[messages.DriverManifest]) -> dict[str, dict[str, bool]]:
@@ -51,7 +51,7 @@ def methods_by_driver(manifests: Iterable[messages.DriverManifest]) -> dict[str,
 
 
 def parse_json(text: str) -> object:
-    """Return the value of an input or output. An empty text is an empty object. Raises ValueError."""
+    """Return the value of an input or output. An empty string is an empty object. Raises ValueError."""
     try:
         return json.loads(text or "{}", parse_constant=_refuse_constant)
     except RecursionError:

@@ -29,7 +29,7 @@ class SignaturePurpose(StrEnum):
     TRUST_BUNDLE = "trust-bundle"
     ATTESTED_REPORT = "attested-report"
     COMMAND_UPDATE = "command-update"
-    SECRET_REQUEST = "secret-request"  # noqa: S105 - a purpose, no secret
+    SECRET_REQUEST = "secret-request"  # noqa: S105 - a purpose, not a secret
     SECRET_VALUE = "secret-value"  # noqa: S105 - as above
     WORKLOAD_TOKEN = "workload-token"  # noqa: S105 - as above
     RENEW_POP = "renew-pop"

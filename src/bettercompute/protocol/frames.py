@@ -65,7 +65,7 @@ def decode_message(cls: type[M], data: bytes, *, limit: int = MAX_FRAME_BYTES) -
     try:
         return cls.FromString(data)
     except (DecodeError, ValueError) as error:
-        raise ProtocolError(f"{len(data)} bytes are no {cls.DESCRIPTOR.name}: {error}") from error
+        raise ProtocolError(f"{len(data)} bytes are not a valid {cls.DESCRIPTOR.name}: {error}") from error
 
 
 def refuse_oversize(name: str, *, size_bytes: int, limit: int) -> None:
@@ -76,7 +76,7 @@ def refuse_oversize(name: str, *, size_bytes: int, limit: int) -> None:
     """
     if size_bytes > limit:
         raise ProtocolError(
-            f"{name} of {size_bytes} bytes is over its bound of {limit}: send less, or in pieces",
+            f"{name} of {size_bytes} bytes exceeds the limit of {limit}: send less, or split it",
             code=ProtocolCode.FRAME_TOO_LARGE,
         )
 

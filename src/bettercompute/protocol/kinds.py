@@ -66,8 +66,8 @@ class CommandKind:
     capability: str | None = None
 
     def __post_init__(self) -> None:
-        assert self.self_terminating == (self.proof is not None), f"{self.name}: only the self-terminating have a proof"
-        assert self.destructive == bool(self.destructive_tiers), f"{self.name}: only the destructive have tiers"
+        assert self.self_terminating == (self.proof is not None), f"{self.name}: proof and self_terminating disagree"
+        assert self.destructive == bool(self.destructive_tiers), f"{self.name}: only destructive kinds have tiers"
         assert self.roles, f"{self.name}: some role must be able to run it"
         assert 0 < self.timeout_ms <= MAX_TIMEOUT_MS, f"{self.name}: the timeout is {self.timeout_ms} ms"
 

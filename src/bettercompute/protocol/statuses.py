@@ -77,7 +77,7 @@ class Reason(StrEnum):
     ROLE_MISMATCH = "role-mismatch"
     NOT_JOINED = "not-joined"
     LOCKED = "locked"
-    TOKEN_UNKNOWN = "token-unknown"  # noqa: S105 - a reason code, no secret
+    TOKEN_UNKNOWN = "token-unknown"  # noqa: S105 - a reason code, not a secret
     TOKEN_USED = "token-used"  # noqa: S105 - as above
     TOKEN_EXPIRED = "token-expired"  # noqa: S105 - as above
     TOKEN_REVOKED = "token-revoked"  # noqa: S105 - as above

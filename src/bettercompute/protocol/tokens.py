@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-API_TOKEN: Final = "bct1_"  # noqa: S105 - a prefix, no secret
+API_TOKEN: Final = "bct1_"  # noqa: S105 - a prefix, not a secret
 JOIN_TOKEN: Final = "bcj1_"  # noqa: S105 - as above
 SESSION: Final = "bcs1_"
 
@@ -20,9 +20,9 @@ NOT_FOR_THE_API: Final = (
 
 # White space, zero-width characters, the byte-order mark, and quotes. A shell removes quotes, but `docker run
 # --env-file` keeps them.
-_NO_PART = re.compile(r"[\s\u200b-\u200d\u2060\ufeff'\"]+")
+_STRAY_CHARACTERS = re.compile(r"[\s\u200b-\u200d\u2060\ufeff'\"]+")
 
 
 def cleaned(text: str) -> str:
     """Return a token without line breaks, spaces, quotes and invisible characters."""
-    return _NO_PART.sub("", text)
+    return _STRAY_CHARACTERS.sub("", text)

@@ -102,46 +102,46 @@ def _varint(value: int) -> bytes:
 
 def _fields(data: memoryview) -> Iterator[tuple[int, int | memoryview]]:
     """Yield the number and value of each field. Fields of a fixed size are left out: no frame has one."""
-    at = 0
-    while at < len(data):
-        key, at = _read_varint(data, at)
+    offset = 0
+    while offset < len(data):
+        key, offset = _read_varint(data, offset)
         number, wire_type = key >> 3, key & 7
         if wire_type == _VARINT:
-            value, at = _read_varint(data, at)
+            value, offset = _read_varint(data, offset)
             yield number, value
             continue
         length = _FIXED_BYTES.get(wire_type)
         if wire_type == _BYTES:
-            length, at = _read_varint(data, at)
-        if length is None or number == 0 or at + length > len(data):
-            raise _broken()
+            length, offset = _read_varint(data, offset)
+        if length is None or number == 0 or offset + length > len(data):
+            raise _malformed()
         if wire_type == _BYTES:
-            yield number, data[at : at + length]
-        at += length
+            yield number, data[offset : offset + length]
+        offset += length
 
 
-def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+def _read_varint(data: memoryview, offset: int) -> tuple[int, int]:
     value = 0
     for shift in range(0, _VARINT_BITS_MAX, 7):
-        if at >= len(data):
+        if offset >= len(data):
             break
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return value, at
-    raise _broken()
+            return value, offset
+    raise _malformed()
 
 
 def _number(value: int | memoryview | bytes) -> int:
     if isinstance(value, int):
         return value
-    raise _broken()
+    raise _malformed()
 
 
 def _bytes(value: int | memoryview | bytes) -> memoryview:
     if isinstance(value, int):
-        raise _broken()
+        raise _malformed()
     return memoryview(value)
 
 
@@ -149,8 +149,8 @@ def _text(value: int | memoryview | bytes) -> str:
     try:
         return str(_bytes(value), "utf-8")
     except UnicodeDecodeError:
-        raise _broken() from None
+        raise _malformed() from None
 
 
-def _broken() -> Exception:
-    return refuse(Reason.INVALID_FRAME, "the API sent a message that is no frame of a tunnel: it is of another release")
+def _malformed() -> Exception:
+    return refuse(Reason.INVALID_FRAME, "the API sent an invalid tunnel frame: it runs a different release")

@@ -1,4 +1,4 @@
-"""What a tunnel is asked to open: a program, the node's SSH server, or a TCP connection.
+"""Tunnel requests: open a program, the node's SSH server, or a TCP connection.
 
 The client sends the request as JSON, the API puts it into the signed ticket, and the node acts on it. All three use
 `parse_request`, so that none of them accepts what another refuses. Only the standard library is imported, because the
@@ -80,7 +80,7 @@ def parse_request(value: object) -> TunnelRequest:
     """Return the request in parsed JSON.
 
     Raises:
-        Refused: BAD_REQUEST with the field, its value and what it may be.
+        Refused: BAD_REQUEST with the field, its value and the valid values.
     """
     reader = _Reader(value)
     parse = _PARSERS.get(reader.text("op", characters_max=MAX_NAME_CHARS))
@@ -150,12 +150,12 @@ class _Reader:
 
     def __init__(self, value: object) -> None:
         if not isinstance(value, dict):
-            raise refuse(Reason.BAD_REQUEST, 'a tunnel is asked for by a JSON object, as in {"op": "exec"}')
-        self._given: Mapping[str, Any] = dict(value)
-        self._left = dict(value)
+            raise refuse(Reason.BAD_REQUEST, 'a tunnel request must be a JSON object, as in {"op": "exec"}')
+        self._fields: Mapping[str, Any] = dict(value)
+        self._unread = dict(value)
 
     def take(self, name: str, default: Any, limit: str, holds: Callable[[Any], bool]) -> Any:
-        value = self._left.pop(name, default)
+        value = self._unread.pop(name, default)
         if value is None:
             return default
         if type(value) is not type(default) or not holds(value):
@@ -163,47 +163,47 @@ class _Reader:
         return value
 
     def text(self, name: str, *, characters_max: int) -> str:
-        limit = f"must be a text without NUL, of at most {characters_max} characters"
+        limit = f"must be a string without NUL, of at most {characters_max} characters"
         text: str = self.take(name, "", limit, lambda found: len(found) <= characters_max and _is_text(found))
         return text
 
     def argv(self, name: str) -> tuple[str, ...]:
-        limit = "must be a list of texts without NUL, in UTF-8, the program first"
+        limit = "must be a list of strings without NUL, in UTF-8, the program first"
         empty: list[str] = []
         words = self.take(name, empty, limit, lambda found: all(map(_is_text, found)) and "" not in found[:1])
         return tuple(words)
 
     def environment(self, name: str) -> dict[str, str]:
-        limit = f"must hold at most {ENVIRONMENT_MAX} variables, each a name and a text without NUL"
+        limit = f"must hold at most {ENVIRONMENT_MAX} variables, each a name and a string without NUL"
         empty: dict[str, str] = {}
 
-        def fits(found: dict[str, object]) -> bool:
-            names_fit = all(map(_ENVIRONMENT_NAME.fullmatch, found))
-            return len(found) <= ENVIRONMENT_MAX and names_fit and all(map(_is_text, found.values()))
+        def is_valid(found: dict[str, object]) -> bool:
+            names_valid = all(map(_ENVIRONMENT_NAME.fullmatch, found))
+            return len(found) <= ENVIRONMENT_MAX and names_valid and all(map(_is_text, found.values()))
 
-        variables: dict[str, str] = self.take(name, empty, limit, fits)
+        variables: dict[str, str] = self.take(name, empty, limit, is_valid)
         return variables
 
     def terminal(self, name: str) -> TerminalSize | None:
         limit = f'must be a size from 0 to {SIZE_MAX}, as in {{"rows": 40, "columns": 120}}'
         empty: dict[str, int] = {}
 
-        def fits(found: dict[str, object]) -> bool:
+        def is_valid(found: dict[str, object]) -> bool:
             numbers = [value for value in found.values() if type(value) is int and 0 <= value <= SIZE_MAX]
             return found.keys() == {"rows", "columns"} and len(numbers) == 2
 
-        if self._left.get(name) is None:
-            self._left.pop(name, None)
+        if self._unread.get(name) is None:
+            self._unread.pop(name, None)
             return None
-        size = self.take(name, empty, limit, fits)
+        size = self.take(name, empty, limit, is_valid)
         return TerminalSize(rows=size["rows"], columns=size["columns"])
 
     def refuse_unknown(self) -> None:
-        for name in self._left:
-            raise self.wrong(name, f"is not a field of a request with op {self._given['op']!a}")
+        for name in self._unread:
+            raise self.wrong(name, f"is not a field of a request with op {self._fields['op']!a}")
 
     def wrong(self, name: str, limit: str) -> Exception:
-        shown = ascii(self._given.get(name))
+        shown = ascii(self._fields.get(name))
         shown = shown if len(shown) <= 100 else f"{shown[:100]}..."
         return refuse(Reason.BAD_REQUEST, f"the tunnel's {name[:100]!a} is {shown}: it {limit}")
 

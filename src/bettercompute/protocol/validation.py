@@ -142,8 +142,8 @@ def _check_of(message_name: str, field: FieldDescriptor) -> Check | None:
     name = f"{message_name}.{field.name}"
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
         return _map_check(name, field)
-    one = None if name in _UNCHECKED else _single_check(name, field)
-    return _list_check(name, one) if field.is_repeated else one
+    check_item = None if name in _UNCHECKED else _single_check(name, field)
+    return _list_check(name, check_item) if field.is_repeated else check_item
 
 
 def _single_check(name: str, field: FieldDescriptor) -> Check | None:
@@ -179,12 +179,12 @@ def _bytes_check(name: str, field: FieldDescriptor) -> Check:
     exact = limits.SHA256_BYTES if field.name.endswith("sha256") else EXACT_BYTES.get(name)
     if exact is not None:
         return _exact_bytes_check(exact)
-    most = MOST_BYTES[name]
+    maximum = MOST_BYTES[name]
 
     def check(path: Path, content: bytes) -> None:
-        if len(content) > most:
+        if len(content) > maximum:
             raise ProtocolError(
-                f"{path} has {len(content)} bytes: at most {most} are allowed", code=ProtocolCode.FRAME_TOO_LARGE
+                f"{path} has {len(content)} bytes: at most {maximum} are allowed", code=ProtocolCode.FRAME_TOO_LARGE
             )
 
     return check
@@ -198,15 +198,15 @@ def _exact_bytes_check(size_bytes: int) -> Check:
     return check
 
 
-def _list_check(name: str, one: Check | None) -> Check:
+def _list_check(name: str, check_item: Check | None) -> Check:
     count_max = COUNTS[name]
 
     def check(path: Path, values: Any) -> None:
         if len(values) > count_max:
             raise ProtocolError(f"{path} has {len(values)} entries: at most {count_max} are allowed")
-        if one is not None:
+        if check_item is not None:
             for index, value in enumerate(values):
-                one(path and f"{path}[{index}]", value)
+                check_item(path and f"{path}[{index}]", value)
 
     return check
 
@@ -232,10 +232,10 @@ def _check_time(path: Path, time_ms: int) -> None:
         raise ProtocolError(f"{path} is {time_ms}: Unix milliseconds from 0 to {limits.MAX_TIME_MS} are allowed")
 
 
-def _number_check(most: int) -> Check:
+def _number_check(maximum: int) -> Check:
     def check(path: Path, number: int) -> None:
-        if number > most:
-            raise ProtocolError(f"{path} is {number}: at most {most} is allowed")
+        if number > maximum:
+            raise ProtocolError(f"{path} is {number}: at most {maximum} is allowed")
 
     return check
 
@@ -321,7 +321,7 @@ def _refuse_escapes(text: str, value: object) -> None:
     """Refuse escapes that the database cannot store: a NUL, and half of a surrogate pair."""
     if _JSON_NUL.search(text):
         raise ValueError("it contains a NUL character")
-    # Python accepts a single surrogate, but UTF-8 cannot encode it.
+    # Python accepts a lone surrogate, but UTF-8 cannot encode it.
     json.dumps(value, ensure_ascii=False).encode()
 
 

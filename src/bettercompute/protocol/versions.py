@@ -80,7 +80,7 @@ def release_order(version: str) -> tuple[object, ...]:
     """Return a key that sorts versions of `bcd` as Python packages are sorted: 1.0.dev1, 1.0a1, 1.0rc1, 1.0, 1.0.post1.
 
     Raises:
-        ValueError: this is no such version.
+        ValueError: the text is not a valid version.
     """
     found = _RELEASE.fullmatch(version)
     if found is None or len(version) > VERSION_CHARS_MAX:

@@ -76,7 +76,7 @@ GATEWAY_READY_S = 10.0
 
 
 class ServerRole(StrEnum):
-    """The task of a control-plane process."""
+    """The role of a control-plane process."""
 
     API = "api"
     GATEWAY = "gateway"
@@ -194,7 +194,7 @@ async def _check_database_ready(database: Database) -> None:
 
 async def _check_gateway_ready(gateway: Gateway) -> None:
     if not gateway.ready:
-        raise Unavailable("the gateway admits no sessions: it has no lease, or it drains", reason=Reason.STARTING)
+        raise Unavailable("the gateway admits no sessions: it has no lease, or is draining", reason=Reason.STARTING)
 
 
 def _check_files(config: ServerConfig, *, roles: frozenset[ServerRole], world: World) -> None:

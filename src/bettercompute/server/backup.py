@@ -47,7 +47,7 @@ class Restored:
 
 
 def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> Saved:
-    """Write a backup to a new file. The control plane may run. Call it in the main thread, outside an event loop."""
+    """Write a backup to a new file. The control plane may be up. Call it in the main thread, outside any loop."""
     made_at = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="seconds")
     with (
         backup_file.new_file(path) as file,
@@ -101,33 +101,34 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             )
         if not config.database.dsn and embedded.find_running(config.state_path / "postgres") is not None:
             raise refuse(
-                Reason.CONFLICT, f"a control plane runs in {config.state_path}: stop it, and then restore the backup"
+                Reason.CONFLICT,
+                f"a control plane is running in {config.state_path}: stop it, and then restore the backup",
             )
         keys = {name.removeprefix(KEYS): backup.read(name) for name in backup.names() if name.startswith(KEYS)}
-        present = _files(config.pki_path)
-        if present and present != keys and not replace:
+        existing = _files(config.pki_path)
+        if existing and existing != keys and not replace:
             raise _would_replace(f"{config.pki_path} holds other keys")
         with database(config) as dsn, asyncio.Runner() as runner:
             facts = runner.run(dumps.inspect(dsn))
             if facts.users:
                 raise refuse(
                     Reason.CONFLICT,
-                    f"the control plane still runs ({', '.join(facts.users)}): stop every `better-compute serve` of "
+                    f"the control plane is still running ({', '.join(facts.users)}): stop every `better-compute serve` of "
                     "this database, and then restore the backup",
                 )
             if facts.relations and not facts.is_ours:
                 raise refuse(
                     Reason.CONFLICT,
-                    "the database holds tables of something else, which are never replaced: give better-compute a "
+                    "the database holds another application's tables, which are never replaced: give better-compute a "
                     "database of its own",
                 )
             if facts.relations and not replace:
                 raise _would_replace("the database holds an installation")
-            fresh = _write_beside(config.pki_path, keys)
+            staged = _stage_keys(config.pki_path, keys)
             with backup.stream(DATABASE) as dump:
                 dumps.load(dsn, dump, dumped_by=manifest["postgresql"], into=facts)
             runner.run(dumps.finish_restore(dsn, restored=facts.server))
-        replaced = _put_in_place(fresh, config.pki_path, now_ms=now_ms)
+        replaced = _install_keys(staged, config.pki_path, now_ms=now_ms)
         _restore_token(backup, config)
     return Restored(
         made_at=manifest["made_at"],
@@ -144,29 +145,29 @@ def _files(folder: Path) -> dict[str, bytes]:
     return {name: disk.read(folder / name) or b"" for name in disk.names(folder) if (folder / name).is_file()}
 
 
-def _write_beside(folder: Path, files: Mapping[str, bytes]) -> Path:
+def _stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
     """Write the new content of the key folder to a temporary folder, and return that."""
     disk = LocalFiles()
-    fresh = folder.with_name(f"{folder.name}.restored")
+    staged = folder.with_name(f"{folder.name}.restored")
     durable_files.make_folders(disk, folder.parent)
-    durable_files.remove_folder_with_files(disk, fresh)
-    durable_files.place_folder(disk, fresh, files)
-    return fresh
+    durable_files.remove_folder_with_files(disk, staged)
+    durable_files.place_folder(disk, staged, files)
+    return staged
 
 
-def _put_in_place(fresh: Path, folder: Path, *, now_ms: int) -> Path | None:
+def _install_keys(staged: Path, folder: Path, *, now_ms: int) -> Path | None:
     """Move the new key folder into place.
 
     Return the folder with the previous keys, which are irreplaceable.
     """
     replaced = None
-    if _files(folder) == _files(fresh):
-        durable_files.remove_folder_with_files(LocalFiles(), fresh)
+    if _files(folder) == _files(staged):
+        durable_files.remove_folder_with_files(LocalFiles(), staged)
         return None
     if folder.exists():
         replaced = folder.with_name(f"{folder.name}.before-{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}")
         folder.rename(replaced)
-    fresh.rename(folder)
+    staged.rename(folder)
     LocalFiles().sync_folder(folder.parent)
     return replaced
 

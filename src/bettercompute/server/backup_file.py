@@ -1,4 +1,4 @@
-"""The backup file: a tar archive with everything that cannot be created again.
+"""The backup file: a tar archive with everything that cannot be recreated.
 
 It contains `config.toml`, `operator-token` and `pki/NAME` if they exist, then `database.dump` from pg_dump, and finally
 `manifest.json` with the sizes and digests of all parts. So a truncated or altered file is detected before a restore.
@@ -57,7 +57,7 @@ class BackupWriter:
         self._file.write(bytes(2 * tarfile.BLOCKSIZE))
 
     def _put(self, name: str, chunks: Iterator[bytes]) -> None:
-        began = self._file.tell()
+        start = self._file.tell()
         self._file.write(self._header(name, 0))
         size, digest = 0, hashlib.sha256()
         for chunk in chunks:
@@ -66,7 +66,7 @@ class BackupWriter:
             size += len(chunk)
         self._file.write(bytes(-size % tarfile.BLOCKSIZE))
         end = self._file.tell()
-        self._file.seek(began)
+        self._file.seek(start)
         self._file.write(self._header(name, size))
         self._file.seek(end)
         self._parts[name] = {"bytes": size, "sha256": digest.hexdigest()}
@@ -135,13 +135,13 @@ def open_backup(path: Path) -> Iterator[Backup]:
     try:
         with tarfile.open(path, mode="r:*") as archive:
             # An archive that was unpacked and packed again has another order, and its names begin with "./".
-            members = {one.name.removeprefix("./"): one for one in archive if one.isfile()}
+            members = {member.name.removeprefix("./"): member for member in archive if member.isfile()}
             if MANIFEST not in members:
                 raise _refused(path, "it is incomplete, or is not a backup of better-compute: copy it again")
             manifest = _manifest(path, archive.extractfile(members[MANIFEST]))
             backup = Backup(manifest, archive, {name: members[name] for name in manifest["parts"] if name in members})
-            for name, said in manifest["parts"].items():
-                if name not in members or _facts_of(backup, name) != said:
+            for name, expected in manifest["parts"].items():
+                if name not in members or _size_and_digest(backup, name) != expected:
                     raise _refused(path, f"its part {name} is damaged: copy it again, or use another backup")
             yield backup
     except (tarfile.TarError, EOFError, zlib.error):
@@ -151,16 +151,16 @@ def open_backup(path: Path) -> Iterator[Backup]:
 def _manifest(path: Path, file: IO[bytes] | None) -> dict[str, Any]:
     try:
         manifest = json.loads(file.read(SMALL_BYTES_MAX) if file else b"")
-        found = int(manifest["format"])
+        version = int(manifest["format"])
         parts = dict(manifest["parts"])
     except (ValueError, TypeError, KeyError):
         raise _refused(path, f"its {MANIFEST} is damaged: copy it again, or use another backup") from None
-    if found > FORMAT:
+    if version > FORMAT:
         raise _refused(path, f"it was made by better-compute {manifest.get('release')}: restore it with that release")
     return {**manifest, "parts": parts}
 
 
-def _facts_of(backup: Backup, name: str) -> dict[str, object]:
+def _size_and_digest(backup: Backup, name: str) -> dict[str, object]:
     size, digest = 0, hashlib.sha256()
     with backup.stream(name) as part:
         while chunk := part.read(CHUNK_BYTES):

@@ -93,14 +93,14 @@ class _Section(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _quantities(cls, values: object) -> object:
-        """Accept texts such as `"24h"` for keys whose name ends in a unit."""
+        """Accept strings such as `"24h"` for keys whose name ends in a unit."""
         if not isinstance(values, dict):
             return values
-        read = {
+        parsed = {
             name: quantities.parse_for_field(name, value) if isinstance(value, str) else None
             for name, value in values.items()
         }
-        return {name: value if read[name] is None else read[name] for name, value in values.items()}
+        return {name: value if parsed[name] is None else parsed[name] for name, value in values.items()}
 
 
 class DatabaseSection(_Section):
@@ -165,7 +165,7 @@ class PkiSection(_Section):
 
 
 class TpmSection(_Section):
-    """Machines that join by their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: off."""
+    """Machines that join with their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: off."""
 
     roots: str = ""
 
@@ -178,7 +178,7 @@ class CloudSection(_Section):
 
 
 class IdentitySection(_Section):
-    """Tokens of instances. `issuer` is this API's address, as verifiers reach it. Empty: none are issued."""
+    """Workload tokens. `issuer` is this API's address, as verifiers reach it. Empty: none are issued."""
 
     issuer: Annotated[str, AfterValidator(_web_address)] = ""
     audiences: Annotated[list[Annotated[str, Field(max_length=MAX_NAME_CHARS)]], Field(max_length=100)] = []
@@ -191,7 +191,7 @@ class IdentitySection(_Section):
 
 
 class VaultSection(_Section):
-    """HashiCorp Vault, for references as `vault://MOUNT/PATH#FIELD`. Empty `address`: none."""
+    """HashiCorp Vault, for references like `vault://MOUNT/PATH#FIELD`. Empty `address`: none."""
 
     address: Annotated[str, AfterValidator(_web_address)] = ""
     namespace: str = ""
@@ -208,7 +208,7 @@ class VaultSection(_Section):
 
 
 class SecretsSection(_Section):
-    """Which secrets outside the control plane's own store commands may use."""
+    """The external secrets (environment, Vault) that commands may use."""
 
     allow: Annotated[list[Annotated[str, AfterValidator(_reference_pattern)]], Field(max_length=1_000)] = []
     vault: VaultSection = VaultSection()
@@ -288,7 +288,7 @@ def load(path: Path | None) -> ServerConfig:
 
 
 def validate(values: dict[str, Any], *, where: Path | str) -> ServerConfig:
-    """Return `values` as a `Config`, or raise `Refused` with one clause for each wrong key."""
+    """Return `values` as a `ServerConfig`, or raise `Refused` with one clause for each wrong key."""
     try:
         return ServerConfig.model_validate(values)
     except ValidationError as error:
@@ -304,15 +304,15 @@ def _clause(problem: dict[str, Any]) -> str:
     if problem["type"] in ("model_type", "model_attributes_type"):
         return f"{key} = {problem['input']!r}: it is a table; write [{key}], and its keys below"
     if problem["type"] == "string_pattern_mismatch":
-        return f"{key} = {problem['input']!r}: it {_fitting(str(problem['input']), problem['ctx']['pattern'])}"
+        return f"{key} = {problem['input']!r}: it {_name_rule(str(problem['input']), problem['ctx']['pattern'])}"
     return f"{key} = {problem['input']!r}: {str(problem['msg']).lower()}"
 
 
-def _fitting(text: str, pattern: str) -> str:
+def _name_rule(text: str, pattern: str) -> str:
     """Describe the rule for names, and suggest a valid form of `text`."""
-    small = re.sub(r"[\s_]+", "-", text.strip().lower())
-    example = f", as in {small}" if re.fullmatch(pattern, small) else ""
-    return f"must be of small letters a-z, digits and -, not be empty or too long, and begin with no -{example}"
+    suggestion = re.sub(r"[\s_]+", "-", text.strip().lower())
+    example = f", as in {suggestion}" if re.fullmatch(pattern, suggestion) else ""
+    return f"must use only lower-case a-z, digits and -, and must not be empty, too long or start with -{example}"
 
 
 def _keys(parents: tuple[str | int, ...]) -> list[str]:

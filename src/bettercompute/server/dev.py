@@ -68,11 +68,11 @@ RELEASE_TRIAL_S = 2
 Say = Callable[[str], None]
 
 # Runs between fork and exec. The kernel sends SIGTERM to bcd when this process ends, even if it is killed.
-_TIED = """
+_EXEC_WITH_DEATH_SIGNAL = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, int(signal.SIGTERM), 0, 0, 0)
 if os.getppid() != int(sys.argv[1]):
-    sys.exit("the development stack ended before its node began")
+    sys.exit("the development stack exited before its node started")
 os.execv(sys.argv[2], sys.argv[2:])
 """
 
@@ -104,7 +104,7 @@ def dev_folder(folder: Path | None) -> Iterator[Path]:
     """Lock the stack's folder and yield it. Without a name, use a temporary folder and remove it at the end."""
     temporary = None
     if folder is None:
-        _sweep(Path(tempfile.gettempdir()))
+        _remove_stale_folders(Path(tempfile.gettempdir()))
         temporary = folder = Path(tempfile.mkdtemp(prefix=TEMPORARY_PREFIX))
     folder = folder.absolute()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -114,7 +114,7 @@ def dev_folder(folder: Path | None) -> Iterator[Path]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             raise Refused(
-                f"another development stack runs in {folder}: stop it, or name another folder with --dir",
+                f"another development stack is running in {folder}: stop it, or name another folder with --dir",
                 status=Status.FAILED_PRECONDITION,
                 reason=Reason.CONFLICT,
             ) from None
@@ -125,19 +125,19 @@ def dev_folder(folder: Path | None) -> Iterator[Path]:
             shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _sweep(parent: Path) -> None:
+def _remove_stale_folders(parent: Path) -> None:
     """Remove the temporary folders of killed stacks, because they contain keys."""
-    for left in parent.glob(f"{TEMPORARY_PREFIX}*"):
+    for leftover in parent.glob(f"{TEMPORARY_PREFIX}*"):
         with contextlib.suppress(OSError):
-            if left.is_symlink() or left.stat().st_uid != os.getuid():
+            if leftover.is_symlink() or leftover.stat().st_uid != os.getuid():
                 continue
             # A folder without a lock file is new, or another process was killed while removing it.
-            halfway = os.O_CREAT if time.time() - left.stat().st_mtime > LOCKED_WITHIN_S else 0
-            lock = os.open(left / "lock", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | halfway, 0o600)
+            create = os.O_CREAT if time.time() - leftover.stat().st_mtime > LOCKED_WITHIN_S else 0
+            lock = os.open(leftover / "lock", os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | create, 0o600)
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                embedded.remove_socket_folder(left / "postgres")
-                shutil.rmtree(left, ignore_errors=True)
+                embedded.remove_socket_folder(leftover / "postgres")
+                shutil.rmtree(leftover, ignore_errors=True)
             finally:
                 os.close(lock)
 
@@ -163,13 +163,13 @@ async def dev_stack(
         pki_setup.initialise(keys, world=world)
     pki_setup.issue_gateway(keys, names=SERVING_NAMES, world=world)
     _make_release_key(folder)
-    kept = _kept_ports(folder)
-    api_port = _port_or_another(kept.get("api", 0), of="the API", say=say) or _free_port()
+    saved = _saved_ports(folder)
+    api_port = _port_if_free(saved.get("api", 0), of="the API", say=say) or _free_port()
     # The nodes need the port before the gateway listens.
-    port = _port_or_another(kept.get("gateway", 0), of="the gateway, which machines that joined dial,", say=say)
+    port = _port_if_free(saved.get("gateway", 0), of="the gateway (used by joined machines)", say=say)
     port = port or _free_port()
-    websocket_port = _port_or_another(
-        kept.get("websocket", 0), of="the gateway, which machines behind a proxy dial,", say=say
+    websocket_port = _port_if_free(
+        saved.get("websocket", 0), of="the gateway (used by machines behind a proxy)", say=say
     )
     gateway_url = f"https://127.0.0.1:{port}"
     config = ServerConfig(
@@ -194,7 +194,7 @@ async def dev_stack(
             "api": urlsplit(running.api_url or "").port,
             "gateway": port,
             "websocket": urlsplit(running.websocket_url or "").port,
-        } | kept
+        } | saved
         durable_files.replace_file(LocalFiles(), folder / PORTS_FILE, json.dumps(ports).encode())
         yield DevStack(
             running=running,
@@ -208,38 +208,38 @@ async def dev_stack(
 
 @contextlib.asynccontextmanager
 async def _nodes(folder: Path, running: RunningServer, *, count: int, say: Say) -> AsyncIterator[list[DevNode]]:
-    made = [_write_node(folder, f"node-{number}", running) for number in range(1, count + 1)]
-    keepers: list[asyncio.Task[None]] = []
+    nodes = [_write_node(folder, f"node-{number}", running) for number in range(1, count + 1)]
+    supervisors: list[asyncio.Task[None]] = []
     try:
-        await asyncio.gather(*(_join(node, running) for node in made))
-        for node in made:
+        await asyncio.gather(*(_join(node, running) for node in nodes))
+        for node in nodes:
             node.process = await _start(node, "node")
-            keepers.append(asyncio.create_task(_keep_running(node, say=say), name=f"keeper of {node.node_id}"))
-        yield made
+            supervisors.append(asyncio.create_task(_keep_running(node, say=say), name=f"supervisor of {node.node_id}"))
+        yield nodes
     finally:
-        for keeper in keepers:
-            keeper.cancel()
-        await asyncio.gather(*keepers, return_exceptions=True)
-        await asyncio.gather(*(_stop(node) for node in made))
+        for supervisor in supervisors:
+            supervisor.cancel()
+        await asyncio.gather(*supervisors, return_exceptions=True)
+        await asyncio.gather(*(_stop(node) for node in nodes))
 
 
 async def _keep_running(node: DevNode, *, say: Say) -> None:
-    """Restart a node whenever it ends, and tell the user: at the first end, and once if it does not stay up."""
+    """Restart a node whenever it exits. Report the first exit, and report once more if it keeps exiting."""
     now = asyncio.get_running_loop().time
-    ends = 0
+    exits = 0
     while node.process is not None:
-        began = now()
+        started_s = now()
         code = await node.process.wait()
-        ends = 1 if now() - began >= STEADY_S else ends + 1
-        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
-        if ends == 1:
+        exits = 1 if now() - started_s >= STEADY_S else exits + 1
+        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        if exits == 1:
             say(f"{node.node_id} {how} and is being restarted")
-        elif ends == ENDS_TOLD:
+        elif exits == ENDS_TOLD:
             say(
-                f"{node.node_id} {how}, {ends} times in a row: it is tried again, at least every "
-                f"{RESTART_PAUSE_MAX_S:.0f} s. {node.log_path} ends: {_last_line(node.log_path)}"
+                f"{node.node_id} {how}, {exits} times in a row: retrying at least every "
+                f"{RESTART_PAUSE_MAX_S:.0f} s. Last line of {node.log_path}: {_last_line(node.log_path)}"
             )
-        await asyncio.sleep(0 if ends == 1 else min(2.0 ** (ends - 2), RESTART_PAUSE_MAX_S))
+        await asyncio.sleep(0 if exits == 1 else min(2.0 ** (exits - 2), RESTART_PAUSE_MAX_S))
         node.process = await _start(node, "node")
 
 
@@ -278,7 +278,7 @@ async def _join(node: DevNode, running: RunningServer) -> None:
         process.kill()
         await process.wait()
     if process.returncode != 0:
-        raise Unavailable(f"{node.node_id} did not join; {node.log_path} says why:\n{_end_of(node.log_path)}")
+        raise Unavailable(f"{node.node_id} did not join; {node.log_path} says why:\n{_log_tail(node.log_path)}")
 
 
 async def _token_for(running: RunningServer, *, node_id: str) -> str:
@@ -294,7 +294,7 @@ async def _start(node: DevNode, *command: str, stdin: int = asyncio.subprocess.D
     bcd = [sys.executable, "-m", "bettercompute.cli.bcd", *command, "--config", str(node.config_path)]
     with node.log_path.open("ab") as log:
         return await asyncio.create_subprocess_exec(
-            *(sys.executable, "-I", "-S", "-c", _TIED, str(os.getpid())),
+            *(sys.executable, "-I", "-S", "-c", _EXEC_WITH_DEATH_SIGNAL, str(os.getpid())),
             *bcd,
             stdin=stdin,
             stdout=log,
@@ -319,18 +319,18 @@ async def _stop(node: DevNode) -> None:
         await process.wait()
 
 
-def _end_of(path: Path) -> str:
+def _log_tail(path: Path) -> str:
     with contextlib.suppress(OSError):
         return path.read_text(encoding="utf-8", errors="replace")[-2_000:]
     return ""
 
 
 def _last_line(path: Path) -> str:
-    lines = _end_of(path).split("\n")
+    lines = _log_tail(path).split("\n")
     return next((line.strip()[:500] for line in reversed(lines) if line.strip()), "(it is empty)")
 
 
-def _kept_ports(folder: Path) -> dict[str, int]:
+def _saved_ports(folder: Path) -> dict[str, int]:
     """Return the ports of the folder's previous stack by name. Empty for a new folder."""
     try:
         found = json.loads((folder / PORTS_FILE).read_bytes())
@@ -350,14 +350,14 @@ def _kept_ports(folder: Path) -> dict[str, int]:
     return {}
 
 
-def _port_or_another(port: int, *, of: str, say: Say) -> int:
+def _port_if_free(port: int, *, of: str, say: Say) -> int:
     """Return `port` if it is free. Otherwise tell the user and return 0."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError:
         say(
-            f"port {port} of {of} is taken by another program: another port serves this time; "
-            "end that program and start this again to have it back"
+            f"port {port} of {of} is taken by another program: using another port for now; "
+            "stop that program and restart this stack to get the port back"
         )
         return 0
     return port

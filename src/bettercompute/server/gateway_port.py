@@ -14,18 +14,18 @@ def with_gateway_port(config: ServerConfig) -> ServerConfig:
     """Return `config` with a real gateway port, if the port is 0 and the address for nodes is derived from it."""
     if config.gateway.port or config.gateway.advertise_url:
         return config
-    return config.model_copy(update={"gateway": config.gateway.model_copy(update={"port": _kept_port(config)})})
+    return config.model_copy(update={"gateway": config.gateway.model_copy(update={"port": _saved_port(config)})})
 
 
-def _kept_port(config: ServerConfig) -> int:
+def _saved_port(config: ServerConfig) -> int:
     disk, path = LocalFiles(), config.state_path / PORT_FILE
-    kept = disk.read(path)
-    if kept is None:
+    saved = disk.read(path)
+    if saved is None:
         with listen(config.gateway.host, 0, purpose="gateway") as probe:
-            kept = b"%d\n" % probe.getsockname()[1]
+            saved = b"%d\n" % probe.getsockname()[1]
         make_folders(disk, path.parent)
-        replace_file(disk, path, kept)
-    digits = kept.strip()
+        replace_file(disk, path, saved)
+    digits = saved.strip()
     if not (digits.isdigit() and len(digits) <= 5 and 0 < int(digits) < 1 << 16):
         raise refuse(Reason.INVALID_CONFIG, f"{path} contains no port: set gateway.port to the one that nodes dial")
     return int(digits)

@@ -41,28 +41,28 @@ def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bo
 
 def held_certificates(load: Callable[[], ServerSecrets]) -> Callable[[], HeldCertificates | None]:
     """Return a function that returns a gateway's certificate and trusted CAs. It never fails."""
-    held: tuple[ServerSecrets, HeldCertificates] | None = None
+    cached: tuple[ServerSecrets, HeldCertificates] | None = None
 
-    def now() -> HeldCertificates | None:
-        nonlocal held
+    def current() -> HeldCertificates | None:
+        nonlocal cached
         try:
             secrets = load()
-            if held is None or held[0] is not secrets:
-                held = secrets, _held(secrets)
+            if cached is None or cached[0] is not secrets:
+                cached = secrets, _describe(secrets)
         except (BetterComputeError, OSError):
             return None
-        return held[1]
+        return cached[1]
 
-    return now
+    return current
 
 
-def _held(secrets: ServerSecrets) -> HeldCertificates:
+def _describe(secrets: ServerSecrets) -> HeldCertificates:
     leaf, *issuers = map(certificates.load_certificate, certificates.chain_from_pem(secrets.certificate_chain_pem))
-    believed = map(certificates.load_certificate, certificates.chain_from_pem(secrets.client_ca_pem))
+    node_cas = map(certificates.load_certificate, certificates.chain_from_pem(secrets.client_ca_pem))
     return HeldCertificates(
         serving_not_after_ms=certificates.not_after_ms(leaf),
         serving_ca_sha256=certificates.spki_sha256(issuers[-1]) if issuers else None,
-        node_cas_sha256=tuple(map(certificates.spki_sha256, believed)),
+        node_cas_sha256=tuple(map(certificates.spki_sha256, node_cas)),
     )
 
 

@@ -106,7 +106,7 @@ def _websocket_protocol() -> type[asyncio.Protocol]:
 
 
 def listen(host: str, port: int, *, purpose: str) -> socket.socket:
-    """Return a listening socket. Refuse with the cure if the address is not available."""
+    """Return a listening socket. Raises `Refused` if the address is not available."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         listener = socket.create_server(address[:2], family=family, backlog=BACKLOG)

@@ -57,7 +57,7 @@ assert ANSWER_S < DEADLINE_S < RELAY_S, "each caller waits longer than the proce
 
 # Errors of a lost connection, after which a repeated call is safe. Timeouts of an open connection are not included,
 # because a second call would not help a slow service.
-_LOST = (httpx.NetworkError, httpx.RemoteProtocolError, httpx.ConnectTimeout)
+_CONNECTION_ERRORS = (httpx.NetworkError, httpx.RemoteProtocolError, httpx.ConnectTimeout)
 # X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 _NAME_MISMATCH = frozenset({62, 64})
 
@@ -67,7 +67,7 @@ M = TypeVar("M", bound=messages.ProtoMessage)
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
+class _Response:
     status: int
     headers: httpx.Headers
     body: bytes
@@ -109,14 +109,14 @@ class RemoteServices:
 
     async def trust_bundle(self) -> tuple[int, bytes] | None:
         """Return version and bytes of the latest trust bundle. None: there is none yet."""
-        answer = await self._ask("GET", TRUST_PATH, headers={}, content=None, deadline_s=TRUST_DEADLINE_S)
+        answer = await self._request("GET", TRUST_PATH, headers={}, content=None, deadline_s=TRUST_DEADLINE_S)
         if answer is None:
-            self._reached()
+            self._mark_reachable()
             return None
         version = answer.headers.get(TRUST_VERSION_HEADER, "")
         if not (version.isascii() and version.isdigit()):
             raise self._mark_unreachable(f"a trust bundle without a version ({version[:20]!a})")
-        self._reached()
+        self._mark_reachable()
         return int(version), answer.body
 
     async def close(self) -> None:
@@ -128,19 +128,19 @@ class RemoteServices:
     async def _relay(self, path: str, request: messages.ProtoMessage, headers: Mapping[str, str], cls: type[M]) -> M:
         content = encode_message(request, limit=MAX_JOIN_BYTES)
         headers = {"content-type": MESSAGE_TYPE, **headers}
-        answer = await self._ask("POST", path, headers=headers, content=content, deadline_s=DEADLINE_S)
+        answer = await self._request("POST", path, headers=headers, content=content, deadline_s=DEADLINE_S)
         if answer is None:
             raise self._mark_unreachable("an empty answer")
         try:
             response = decode_message(cls, answer.body, limit=ANSWER_BYTES_MAX)
         except ProtocolError as error:
             raise self._mark_unreachable(error.message) from error
-        self._reached()
+        self._mark_reachable()
         return response
 
-    async def _ask(
+    async def _request(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None, deadline_s: float
-    ) -> _Answer | None:
+    ) -> _Response | None:
         """Return the answer, or None for an empty one. Raises the service's refusal, or Unavailable."""
         try:
             async with asyncio.timeout(deadline_s):
@@ -155,17 +155,17 @@ class RemoteServices:
             text = answer.body[:300].decode("utf-8", "replace")
             raise self._mark_unreachable(f"HTTP {answer.status}, which is not an answer of the join service: {text!a}")
         if refusal is not None:
-            self._reached()
+            self._mark_reachable()
             raise refusal.as_error()
         return answer if expected else None
 
     async def _request_with_retries(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
-    ) -> _Answer:
+    ) -> _Response:
         for attempt in range(1, ATTEMPTS_MAX):
             try:
                 return await self._request_once(method, path, headers=headers, content=content)
-            except _LOST as error:
+            except _CONNECTION_ERRORS as error:
                 if _certificate_error(error) is not None:
                     raise
                 await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S) * attempt)
@@ -173,15 +173,15 @@ class RemoteServices:
 
     async def _request_once(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
-    ) -> _Answer:
+    ) -> _Response:
         client = await self._current_client()
         async with client.stream(method, path, headers=headers, content=content) as response:
             body = bytearray()
-            async for piece in response.aiter_raw():
-                body += piece
+            async for chunk in response.aiter_raw():
+                body += chunk
                 if len(body) > ANSWER_BYTES_MAX:
                     raise httpx.DecodingError(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
-            return _Answer(response.status_code, response.headers, bytes(body))
+            return _Response(response.status_code, response.headers, bytes(body))
 
     async def _current_client(self) -> httpx.AsyncClient:
         """Return the HTTP client with the current certificate."""
@@ -189,7 +189,7 @@ class RemoteServices:
         if self._client is not None and self._client[0] is context:
             return self._client[1]
         # Current calls finish on their old client. Clients that are two certificates old are closed.
-        outlived, self._replaced = self._replaced, self._client[1] if self._client is not None else None
+        obsolete, self._replaced = self._replaced, self._client[1] if self._client is not None else None
         client = httpx.AsyncClient(
             base_url=self._url,
             verify=context,
@@ -201,11 +201,11 @@ class RemoteServices:
             limits=httpx.Limits(max_connections=CONNECTIONS_MAX, keepalive_expiry=IDLE_S),
         )
         self._client = context, client
-        if outlived is not None:
-            await outlived.aclose()
+        if obsolete is not None:
+            await obsolete.aclose()
         return client
 
-    def _reached(self) -> None:
+    def _mark_reachable(self) -> None:
         if self._outage_reason:
             _log.info("join service is back", url=self._url)
             self._outage_reason = ""
@@ -218,7 +218,7 @@ class RemoteServices:
         return Unavailable("this gateway cannot reach the join service now: try again", reason=Reason.UNAVAILABLE)
 
 
-def _refusal(answer: _Answer) -> Refusal | None:
+def _refusal(answer: _Response) -> Refusal | None:
     if answer.status == httpx.codes.OK or answer.media_type != REFUSAL_TYPE:
         return None
     try:
@@ -233,7 +233,7 @@ def _explain(error: httpx.HTTPError) -> str:
         if certificate.verify_code in _NAME_MISMATCH:
             return (
                 f"its certificate is for another name ({certificate.verify_message}): issue it one with "
-                "`better-compute pki issue-gateway --san NAME`, or dial it by the name that it has"
+                "`better-compute pki issue-gateway --san NAME`, or connect to a name in its certificate"
             )
         return f"its certificate does not come from the serving CA, or is out of date ({certificate.verify_message})"
     if isinstance(error, httpx.RemoteProtocolError | httpx.ReadError | httpx.WriteError):

@@ -68,13 +68,13 @@ class Refusal(BaseModel):
             error="unavailable" if isinstance(error, Unavailable) else "refused",
             status=error.status,
             reason=str(error.reason),
-            # JSON cannot contain a single surrogate, which would turn a refusal into an internal error.
+            # JSON cannot contain a lone surrogate, which would turn a refusal into an internal error.
             message=error.message.encode("utf-8", "replace").decode(),
             pushback_ms=error.pushback_ms,
         )
 
     def as_error(self) -> BetterComputeError:
-        """Return the error to raise. An unknown reason of a newer release stays a text."""
+        """Return the error to raise. An unknown reason from a newer release stays a string."""
         reason = _KNOWN_REASONS.get(self.reason, self.reason)
         if self.error == "unavailable":
             return Unavailable(self.message, reason=reason, pushback_ms=self.pushback_ms)
@@ -94,18 +94,18 @@ def format_peer_chain(chain_der: Sequence[bytes]) -> dict[str, str]:
             f"the client's chain has {len(chain_der)} certificates of {sum(map(len, chain_der))} bytes, the limit is "
             f"{CHAIN_LENGTH_MAX} of {CERTIFICATE_BYTES_MAX} each",
         )
-    leaf, *above = (f":{base64.b64encode(der).decode()}:" for der in chain_der)
-    return {CERTIFICATE_HEADER: leaf, **({CHAIN_HEADER: ", ".join(above)} if above else {})}
+    leaf, *issuers = (f":{base64.b64encode(der).decode()}:" for der in chain_der)
+    return {CERTIFICATE_HEADER: leaf, **({CHAIN_HEADER: ", ".join(issuers)} if issuers else {})}
 
 
 def parse_peer_chain(headers: Mapping[str, str]) -> tuple[bytes, ...]:
     """Return the chain in the headers (DER, leaf first), or an empty one. Raises ValueError with the reason."""
-    leaf, above = headers.get(CERTIFICATE_HEADER), headers.get(CHAIN_HEADER)
+    leaf, issuers = headers.get(CERTIFICATE_HEADER), headers.get(CHAIN_HEADER)
     if leaf is None:
-        if above is not None:
+        if issuers is not None:
             raise ValueError(f"{CHAIN_HEADER} without {CERTIFICATE_HEADER}")
         return ()
-    items = [leaf, *(above.split(",") if above else ())]
+    items = [leaf, *(issuers.split(",") if issuers else ())]
     if len(items) > CHAIN_LENGTH_MAX:
         raise ValueError(f"a chain of {len(items)} certificates, the limit is {CHAIN_LENGTH_MAX}")
     return tuple(_byte_sequence(item.strip(" \t")) for item in items)

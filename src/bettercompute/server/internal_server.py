@@ -80,16 +80,16 @@ def create_internal_app(
         source = request.headers.get(SOURCE_HEADER, "")
         if not 0 < len(source) <= SOURCE_CHARACTERS_MAX or not source.isprintable():
             raise HTTPException(HTTPStatus.BAD_REQUEST, f"{SOURCE_HEADER} must contain the address of the joining node")
-        asked = await _message(request, messages.JoinRequest)
-        return _answer(await services.join(asked, source=source))
+        message = await _message(request, messages.JoinRequest)
+        return _answer(await services.join(message, source=source))
 
     async def renew(request: Request) -> Response:
         try:
             chain = parse_peer_chain(request.headers)
         except ValueError as error:
             raise HTTPException(HTTPStatus.BAD_REQUEST, str(error)) from error
-        asked = await _message(request, messages.RenewRequest)
-        return _answer(await services.renew(asked, peer_chain=chain))
+        message = await _message(request, messages.RenewRequest)
+        return _answer(await services.renew(message, peer_chain=chain))
 
     async def trust_bundle(_: Request) -> Response:
         published = await services.trust_bundle()
@@ -102,8 +102,8 @@ def create_internal_app(
         return _answer(await requests.secret(await _message(request, messages.SecretRequest), _node_id(request)))
 
     async def workload_token(request: Request) -> Response:
-        asked = await _message(request, messages.WorkloadTokenRequest)
-        return _answer(await requests.workload_token(asked, _node_id(request)))
+        message = await _message(request, messages.WorkloadTokenRequest)
+        return _answer(await requests.workload_token(message, _node_id(request)))
 
     def endpoint_for(work: Work) -> Work:
         async def endpoint(request: Request) -> Response:
@@ -112,7 +112,7 @@ def create_internal_app(
                 async with asyncio.timeout(ANSWER_S):
                     return await work(request)
             except TimeoutError:
-                return _refusal(Unavailable(f"the join service had no answer within {ANSWER_S:g} s: try again"))
+                return _refusal(Unavailable(f"the join service did not answer within {ANSWER_S:g} s: try again"))
             except HTTPException:
                 raise
             except Bug:
@@ -145,7 +145,7 @@ def _check_caller(names: tuple[str, ...], *, allowed: frozenset[str]) -> None:
 def _node_id(request: Request) -> str:
     node_id = request.headers.get(NODE_HEADER, "")
     if not is_node_id(node_id):
-        raise HTTPException(HTTPStatus.BAD_REQUEST, f"{NODE_HEADER} must contain the id of the node that asks")
+        raise HTTPException(HTTPStatus.BAD_REQUEST, f"{NODE_HEADER} must contain the id of the requesting node")
     return node_id
 
 
@@ -155,8 +155,8 @@ async def _message(request: Request, cls: type[M]) -> M:
         raise HTTPException(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"the body must be {MESSAGE_TYPE}")
     body = bytearray()
     try:
-        async for piece in request.stream():
-            body += piece
+        async for chunk in request.stream():
+            body += chunk
             refuse_oversize(cls.DESCRIPTOR.name, size_bytes=len(body), limit=MAX_JOIN_BYTES)
         return decode_message(cls, bytes(body), limit=MAX_JOIN_BYTES)
     except ProtocolError as error:
@@ -170,8 +170,8 @@ def _answer(message: messages.ProtoMessage) -> Response:
 
 
 def _refusal(error: BetterComputeError) -> Response:
-    passing = error.status == Status.UNAVAILABLE
-    status = HTTPStatus.SERVICE_UNAVAILABLE if passing else HTTPStatus.UNPROCESSABLE_ENTITY
+    transient = error.status == Status.UNAVAILABLE
+    status = HTTPStatus.SERVICE_UNAVAILABLE if transient else HTTPStatus.UNPROCESSABLE_ENTITY
     return Response(Refusal.of(error).model_dump_json(), status_code=status, media_type=REFUSAL_TYPE)
 
 

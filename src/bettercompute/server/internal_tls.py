@@ -48,13 +48,13 @@ def listener_tls(
     newest = following(load, build or _listener_context)
     first = newest()
 
-    def take_up(handshake: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+    def select_context(handshake: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         # OpenSSL calls this for every ClientHello, even without a name. Only here can a single connection get another
         # context.
         handshake.context = newest()
 
     first.sslobject_class = _Handshake
-    first.sni_callback = take_up
+    first.sni_callback = select_context
     return first
 
 
@@ -67,24 +67,24 @@ def following(
     load: Callable[[], ServerSecrets], build: Callable[[ServerSecrets], ssl.SSLContext]
 ) -> Callable[[], ssl.SSLContext]:
     """Return a function that returns the current context. It raises an error only if there is no earlier context."""
-    held: tuple[ServerSecrets, ssl.SSLContext] | None = None
-    complained = ""
+    cached: tuple[ServerSecrets, ssl.SSLContext] | None = None
+    logged_error = ""
 
     def newest() -> ssl.SSLContext:
-        nonlocal held, complained
+        nonlocal cached, logged_error
         try:
             secrets = load()
-            if held is None or held[0] != secrets:
-                held = secrets, build(secrets)
-            complained = ""
+            if cached is None or cached[0] != secrets:
+                cached = secrets, build(secrets)
+            logged_error = ""
         # Certificate and key are two files. While they are replaced one after the other, they do not match.
         except (BetterComputeError, OSError, ValueError) as error:
-            if held is None:
+            if cached is None:
                 raise
-            if complained != str(error):
-                complained = str(error)
-                _log.warning("new certificates not taken up, the last ones stay", error=complained)
-        return held[1]
+            if logged_error != str(error):
+                logged_error = str(error)
+                _log.warning("new certificates not taken up, the last ones stay", error=logged_error)
+        return cached[1]
 
     return newest
 

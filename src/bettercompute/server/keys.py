@@ -72,7 +72,7 @@ def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
     except OSError as error:
         raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it cannot be read: {error.strerror}") from None
     except UNREADABLE:
-        raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it is no file of certificates in PEM") from None
+        raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it is not a PEM certificate file") from None
 
 
 def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -> None:
@@ -82,8 +82,7 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
     folder, for that command, for example ` --config FILE`.
     """
     _check_readable(folder.folder, folder.folder)
-    held = folder.names()
-    if not held:
+    if not folder.names():
         check_writable(folder.folder)
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -95,7 +94,7 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
     if missing:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"{folder.folder} lacks {', '.join(missing)}: put them back from your copy of the folder; "
+            f"{folder.folder} lacks {', '.join(missing)}: restore them from your backup of the folder; "
             "new ones would lock out every node that joined",
         )
     serving = [f"{GATEWAY}.pem", f"{GATEWAY}.key"] if with_gateway else []
@@ -121,20 +120,20 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
 
 
 def check_writable(folder: Path) -> None:
-    """Refuse a folder that this user cannot write to, with the cure."""
+    """Refuse a folder that this user cannot write to, and say how to fix it."""
     nearest = next(path for path in (folder, *folder.parents) if os.access(path, os.F_OK))
     if os.access(nearest, os.W_OK | os.X_OK):
         return
     raise refuse(
         Reason.INVALID_CONFIG,
         f"{_user(os.geteuid())} may not write to {nearest}, where {folder} would be: run this as root or as the "
-        "service's user, or name a configuration with another state_dir by --config",
+        "service's user, or pass --config with a different state_dir",
     )
 
 
 def _check_readable(path: Path, folder: Path) -> None:
     """Refuse a key file or folder that this user cannot read, with its owner. Ignore a missing one."""
-    me = _user(os.geteuid())
+    user = _user(os.geteuid())
     try:
         owner = _user(path.stat().st_uid)
     except FileNotFoundError:
@@ -146,15 +145,15 @@ def _check_readable(path: Path, folder: Path) -> None:
             return
     raise refuse(
         Reason.INVALID_CONFIG,
-        f"{path} belongs to {owner}, and {me} may not read it: run this as its owner, or give the folder to {me} by "
-        f"`chown -R {me} {shlex.quote(str(folder))}` as root",
+        f"{path} belongs to {owner}, and {user} cannot read it: run this as its owner, or give the folder to {user}: run "
+        f"`chown -R {user} {shlex.quote(str(folder))}` as root",
     )
 
 
 def _has(folder: KeyFolder, file_name: str) -> bool:
     """Return whether a file exists, possibly with the suffix of a rotation."""
-    name, _, ending = file_name.rpartition(".")
-    return any(folder.has(f"{name}{suffix}.{ending}") for suffix in ("", NEXT_SUFFIX, PREVIOUS_SUFFIX))
+    name, _, extension = file_name.rpartition(".")
+    return any(folder.has(f"{name}{suffix}.{extension}") for suffix in ("", NEXT_SUFFIX, PREVIOUS_SUFFIX))
 
 
 def _serving_cas(folder: KeyFolder) -> list[x509.Certificate]:
@@ -204,9 +203,9 @@ def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str,
 
 def warn_of_needless_keys(folder: KeyFolder) -> None:
     """Log the keys in a gateway's folder that it does not need. A stolen host would reveal them."""
-    needless = sorted(set(folder.names()) - {GATEWAY})
-    if needless:
-        _log.warning("this gateway needs none of these keys: remove them", folder=str(folder.folder), keys=needless)
+    unneeded = sorted(set(folder.names()) - {GATEWAY})
+    if unneeded:
+        _log.warning("this gateway needs none of these keys: remove them", folder=str(folder.folder), keys=unneeded)
 
 
 def serving_secrets(folder: KeyFolder, *, peers_ca: str = keyfiles.NODE_CA) -> Callable[[], ServerSecrets]:
@@ -216,25 +215,25 @@ def serving_secrets(folder: KeyFolder, *, peers_ca: str = keyfiles.NODE_CA) -> C
     It is called for each connection. It checks only the files' times, and reads them again after a change.
     """
     names = (f"{GATEWAY}.pem", f"{GATEWAY}.key", f"{peers_ca}.pem")
-    held: tuple[tuple[int, ...], ServerSecrets] | None = None
+    cached: tuple[tuple[int, ...], ServerSecrets] | None = None
 
     def load() -> ServerSecrets:
-        nonlocal held
+        nonlocal cached
         # If the folder disappears for a moment, a gateway can continue with the keys in memory.
         try:
             times = tuple(folder.path(name).stat().st_mtime_ns for name in names)
         except OSError:
-            if held is None:
+            if cached is None:
                 raise
-            return held[1]
-        if held is None or held[0] != times:
+            return cached[1]
+        if cached is None or cached[0] != times:
             secrets = ServerSecrets(
                 certificate_chain_pem=folder.pem(GATEWAY),
                 private_key_pem=keyfiles.key_to_pem(folder.key(GATEWAY)),
                 client_ca_pem=folder.pem(peers_ca),
             )
-            held = times, secrets
-        return held[1]
+            cached = times, secrets
+        return cached[1]
 
     return load
 
@@ -249,32 +248,32 @@ def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
     if missing:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"this process signs what nodes accept, and {folder.folder} lacks {', '.join(missing)}: copy "
+            f"this process signs commands and specs, but {folder.folder} lacks {', '.join(missing)}: copy "
             f"{', '.join(SIGNING_FILES)} there from the key folder of an api process",
         )
-    held = _worker_signers(folder, now_ms=world.clock.now_ms())
+    cached = _worker_signers(folder, now_ms=world.clock.now_ms())
 
-    def under(root_sha256: str) -> IntentSigner | None:
-        if root_sha256 not in held:
-            held.update(_worker_signers(folder, now_ms=world.clock.now_ms()))
-        return held.get(root_sha256)
+    def signer_for(root_sha256: str) -> IntentSigner | None:
+        if root_sha256 not in cached:
+            cached.update(_worker_signers(folder, now_ms=world.clock.now_ms()))
+        return cached.get(root_sha256)
 
-    return Signing(under)
+    return Signing(signer_for)
 
 
 def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, IntentSigner]:
     signers: dict[str, IntentSigner] = {}
-    why: Refused | None = None
+    last_error: Refused | None = None
     for worker in authorities(folder, keyfiles.WORKER):
         for root in held_certificates(folder, keyfiles.COMMAND_ROOT):
             try:
                 signer = make_signer(key=worker.key, leaf=worker.certificate, root=root, now_ms=now_ms)
             except Refused as refused:
-                why = refused
+                last_error = refused
             else:
                 signers[signer.root_sha256] = signer
-    if not signers and why is not None:
-        raise why
+    if not signers and last_error is not None:
+        raise last_error
     return signers
 
 
@@ -292,8 +291,8 @@ def advertised_url(config: ServerConfig, folder: KeyFolder, *, gateway_is_here: 
     if config.internal.host and not gateway_is_here:
         raise refuse(
             Reason.INVALID_CONFIG,
-            "gateway.advertise_url is empty, and the gateways run elsewhere ([internal] host is set): set it to what "
-            "nodes shall dial",
+            "gateway.advertise_url is empty, and the gateways run elsewhere ([internal] host is set): set it to the "
+            "URL that nodes should dial",
         )
     names = names_of(folder.certificate(GATEWAY))
     name = next((name for name in names if is_host(name)), None)
@@ -301,13 +300,13 @@ def advertised_url(config: ServerConfig, folder: KeyFolder, *, gateway_is_here: 
         raise refuse(
             Reason.INVALID_CONFIG,
             f"the serving certificate is for {', '.join(names)}, and nodes cannot dial that: set "
-            "gateway.advertise_url to what nodes shall dial, as in https://gw1.example.com:8443",
+            "gateway.advertise_url to the URL that nodes should dial, as in https://gw1.example.com:8443",
         )
     if name is None or config.gateway.port == 0:
         raise refuse(
             Reason.INVALID_CONFIG,
             "gateway.advertise_url is empty, and gateway.port is 0 or the serving certificate has no name: "
-            "set advertise_url to what nodes shall dial",
+            "set advertise_url to the URL that nodes should dial",
         )
     return check_gateway_url(f"https://{f'[{name}]' if ':' in name else name}:{config.gateway.port}")
 
@@ -319,25 +318,25 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
     """
     path = state_dir / OPERATOR_TOKEN_FILE
     disk = LocalFiles()
-    kept = disk.read(path)
-    if kept is not None:
-        token = kept.decode().strip()
+    saved = disk.read(path)
+    if saved is not None:
+        token = saved.decode().strip()
         if await api_tokens.find(database, sha256=api_tokens.sha256_of(token)) is not None:
             return token
-    if kept is None and await api_tokens.list_all(database):
+    if saved is None and await api_tokens.list_all(database):
         return None
     token = api_tokens.TOKEN_PREFIX + world.ids.random_bytes(24).hex()
     token_id = world.ids.uuid7()
-    made = await api_tokens.create(
+    created = await api_tokens.create(
         database,
         token_id=token_id,
-        name=OPERATOR_NAME if kept is None else f"{OPERATOR_NAME}-{token_id}",
+        name=OPERATOR_NAME if saved is None else f"{OPERATOR_NAME}-{token_id}",
         sha256=api_tokens.sha256_of(token),
         role="admin",
         created_by="serve",
         login=Login.ROOT,
     )
-    if not made:
+    if not created:
         return None
     durable_files.replace_file(disk, path, f"{token}\n".encode())
     _log.info("created the first administrator's token", file=str(path))

@@ -30,25 +30,25 @@ class NodeProtocol(H11Protocol):
     """uvicorn's HTTP/1.1 protocol, extended to disconnect a client that does not finish its request."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in its superclass
-        """Start to wait for the request."""
+        """Start the request timeout."""
         super().connection_made(transport)
-        self._waiting = self.loop.call_later(REQUEST_S, transport.abort)
+        self._timeout = self.loop.call_later(REQUEST_S, transport.abort)
 
     def handle_events(self) -> None:
         """Process received data, and cancel the timeout after an upgrade or a complete body."""
         super().handle_events()
         if self.transport.get_protocol() is not self or self.conn.their_state in (h11.DONE, h11.MUST_CLOSE):
-            self._waiting.cancel()
+            self._timeout.cancel()
 
     def on_response_complete(self) -> None:
-        """Start to wait for the next request."""
-        self._waiting.cancel()
-        self._waiting = self.loop.call_later(REQUEST_S, self.transport.abort)
+        """Restart the timeout for the next request."""
+        self._timeout.cancel()
+        self._timeout = self.loop.call_later(REQUEST_S, self.transport.abort)
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop waiting."""
-        self._waiting.cancel()
+        """Cancel the timeout."""
+        self._timeout.cancel()
         super().connection_lost(exc)
 
 
@@ -84,7 +84,7 @@ def _tls(section: WebSocketSection, *, secrets: Callable[[], ServerSecrets]) -> 
         raise refuse(
             Reason.INVALID_CONFIG,
             f"websocket: {where} cannot be used: {error.strerror or error}; name a certificate and its key, both "
-            "in PEM, by certificate and key under [websocket]",
+            "in PEM, as certificate and key under [websocket]",
         ) from None
 
 

@@ -34,7 +34,7 @@ class GatewayRelay:
     def __init__(
         self, database: Database, *, gateway: Gateway | None, tls: Callable[[], ssl.SSLContext], world: World
     ) -> None:
-        """`gateway` is that of this process, if it has one. `tls` returns the context for dialing the others."""
+        """`gateway` is this process's gateway, if any. `tls` returns the context for dialing the others."""
         self._database = database
         self._gateway = gateway
         self._tls = tls
@@ -42,20 +42,20 @@ class GatewayRelay:
 
     async def open(self, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
         """Return the call on which the node has opened the tunnel."""
-        refused = refuse_tunnel(TunnelReason.NOT_CONNECTED, f"{node_id} is not connected: `nodes show {node_id}`")
-        asked = set()
+        refusal = refuse_tunnel(TunnelReason.NOT_CONNECTED, f"{node_id} is not connected: `nodes show {node_id}`")
+        tried = set()
         while True:
             holder = await leases.session_holder(self._database, node_id=node_id)
-            if holder is None or holder.gateway_id in asked:
-                raise refused
-            asked.add(holder.gateway_id)
+            if holder is None or holder.gateway_id in tried:
+                raise refusal
+            tried.add(holder.gateway_id)
             try:
                 return await self._open_at(holder, node_id, opening)
             except Refused as error:
                 # The node may have moved since its row was read. Its ticket is not used up.
-                if error.reason != TunnelReason.NOT_CONNECTED or len(asked) > 1:
+                if error.reason != TunnelReason.NOT_CONNECTED or len(tried) > 1:
                     raise
-                refused = error
+                refusal = error
 
     async def _open_at(self, holder: SessionHolder, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
         if self._gateway is not None and holder.gateway_id == self._gateway.gateway_id:
@@ -78,12 +78,13 @@ class GatewayRelay:
         except (Unavailable, OSError, Refused) as error:
             why = error.message if isinstance(error, BetterComputeError) else str(error)
             raise refuse_tunnel(
-                TunnelReason.NOT_CONNECTED, f"this API does not reach {holder.gateway_id} of {node_id}: {why}"
+                TunnelReason.NOT_CONNECTED,
+                f"this API cannot reach {holder.gateway_id}, the gateway of {node_id}: {why}",
             ) from error
-        return await _ask(connection, node_id, opening)
+        return await _request_tunnel(connection, node_id, opening)
 
 
-async def _ask(connection: Connection, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
+async def _request_tunnel(connection: Connection, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
     """Open the tunnel on a connection of its own, which closes with it."""
     try:
         call = await connection.call(RELAY, {NODE_METADATA: node_id})

@@ -57,7 +57,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         """Send a message. An accepted client may pause reading, as under `less`, while its TCP stack still responds."""
         await super().send(message)
         if message["type"] == "websocket.accept":
-            _let_pause(self.transport)
+            _disable_user_timeout(self.transport)
         elif message["type"] == "websocket.http.response.body" and not message.get("more_body"):
             self.handshake_complete = True  # else uvicorn logs every refusal as an error of the application
         elif self.close_timer is not None:
@@ -79,7 +79,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         self.close_timer = self.loop.call_later(CLOSE_SILENCE_S, self.transport.abort)
 
 
-def _let_pause(transport: BaseTransport) -> None:
+def _disable_user_timeout(transport: BaseTransport) -> None:
     connection = transport.get_extra_info("socket")
     if connection is not None and not transport.is_closing():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
@@ -92,13 +92,13 @@ def _refusal(head: bytes) -> bytes:
     name = longest.partition(b":")[0].decode("ascii", "replace")[:100]
     if len(request) >= MAX_LINE_LENGTH:
         status, reason = HTTPStatus.REQUEST_URI_TOO_LONG, "uri-too-long"
-        detail = f"the request line has {len(request)} bytes: a WebSocket takes less than {MAX_LINE_LENGTH}; shorten it"
+        detail = f"the request line has {len(request)} bytes: a WebSocket needs less than {MAX_LINE_LENGTH}; shorten it"
     elif len(longest) >= MAX_LINE_LENGTH:
         status, reason = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, "headers-too-large"
-        detail = f"header {name!a} has {len(longest)} bytes: a WebSocket takes less than {MAX_LINE_LENGTH}; send less"
+        detail = f"header {name!a} has {len(longest)} bytes: a WebSocket needs less than {MAX_LINE_LENGTH}; send less"
     else:
         status, reason = HTTPStatus.BAD_REQUEST, "invalid-request"
-        detail = "a WebSocket is asked for by a GET of HTTP/1.1 without a body, with at most 128 headers"
+        detail = "a WebSocket request must be an HTTP/1.1 GET without a body, with at most 128 headers"
     problem = {"type": "about:blank", "title": status.phrase, "status": status, "detail": detail, "reason": reason}
     body = json.dumps(problem).encode()
     return (

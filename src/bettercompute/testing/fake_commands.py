@@ -60,12 +60,12 @@ class FakeCommands:
         """Called when a command's effect begins."""
         self.profile = profile
         self.levers = levers
-        self._tell = tell
+        self._send = tell
         self._time_ms = time_ms
 
     def entries(self) -> Mapping[str, JournalEntry]:
         """Return the held commands as journal entries, for the rules of Hello and Welcome."""
-        return {command_id: self._entry(command_id, held) for command_id, held in self.held.items()}
+        return {command_id: self._entry(command_id, command) for command_id, command in self.held.items()}
 
     def deliver(self, frame: messages.Command) -> None:
         """Handle a command frame."""
@@ -74,86 +74,86 @@ class FakeCommands:
         lane = self.lanes.get(body.lane)
         if lane is not None:
             lane = self.lanes[body.lane] = lanes.received(lane)
-        held = self.held.get(body.command_id)
-        if held is not None:
-            held.attempt = frame.attempt
-            again = held.update or self._update(body.command_id, frame.attempt, CommandState.RUNNING)
-            self._tell((again,))
+        command = self.held.get(body.command_id)
+        if command is not None:
+            command.attempt = frame.attempt
+            update = command.update or self._update(body.command_id, frame.attempt, CommandState.RUNNING)
+            self._send((update,))
             return
         if body.command_id in self.settled:
-            self._tell((self.settled[body.command_id],))
+            self._send((self.settled[body.command_id],))
             return
         answer = self.levers.answer_to(body.kind)
         reject = self._reject(body, lane, answer)
         if reject is not None:
-            self._tell((self._update(body.command_id, frame.attempt, CommandState.REJECTED, reject=reject),))
+            self._send((self._update(body.command_id, frame.attempt, CommandState.REJECTED, reject=reject),))
             return
         self._begin(TakenCommand(body=body, attempt=frame.attempt, process_id=self.process_id, answer=answer))
 
     def cancel(self, frame: messages.Cancel) -> None:
         """Handle a cancel frame: stop a running command, report a finished one, or remember an unknown id."""
-        held = self.held.get(frame.command_id)
-        if held is None:
+        command = self.held.get(frame.command_id)
+        if command is None:
             update = self._update(frame.command_id, 0, CommandState.CANCELLED, reason=CANCELLED)
             self._settle(frame.command_id, self.settled.get(frame.command_id, update))
-            self._tell((self.settled[frame.command_id],))
-        elif held.update is not None:
-            self._tell((held.update,))
+            self._send((self.settled[frame.command_id],))
+        elif command.update is not None:
+            self._send((command.update,))
         elif self.levers.obeys_cancel:
-            self._end(held, Answer(state=CommandState.CANCELLED, reason=CANCELLED))
+            self._end(command, Answer(state=CommandState.CANCELLED, reason=CANCELLED))
 
     def acked(self, command_ids: Iterable[str]) -> None:
         """Forget what the gateway has committed."""
         for command_id in command_ids:
-            held = self.held.get(command_id)
-            if held is not None and held.update is not None:
+            command = self.held.get(command_id)
+            if command is not None and command.update is not None:
                 del self.held[command_id]
-                self._settle(command_id, held.update)
+                self._settle(command_id, command.update)
 
     def finish(self, command_id: str, answer: Answer | None = None) -> None:
         """Finish a running command with its configured answer, or with the given one."""
-        held = self.held[command_id]
-        if held.update is None:
-            self._end(held, answer or held.answer)
+        command = self.held[command_id]
+        if command.update is None:
+            self._end(command, answer or command.answer)
 
     def forget(self, *, unfinished_only: bool) -> None:
         """Forget the running commands, as in a restart, or all commands, as with a lost journal."""
-        for command_id, held in list(self.held.items()):
-            if held.update is not None and unfinished_only:
+        for command_id, command in list(self.held.items()):
+            if command.update is not None and unfinished_only:
                 continue
-            if held.timer is not None:
-                held.timer.cancel()
+            if command.timer is not None:
+                command.timer.cancel()
             del self.held[command_id]
         if not unfinished_only:
             self.settled.clear()
 
-    def _begin(self, held: TakenCommand) -> None:
-        body, answer = held.body, held.answer
+    def _begin(self, command: TakenCommand) -> None:
+        body, answer = command.body, command.answer
         self.on_begin(body)
-        self.held[body.command_id] = held
+        self.held[body.command_id] = command
         if body.lane in self.lanes:
             self.lanes[body.lane] = lanes.held(self.lanes[body.lane], body.command_id)
         if answer.says_running:
-            self._tell((self._update(body.command_id, held.attempt, CommandState.RUNNING, started=True),))
+            self._send((self._update(body.command_id, command.attempt, CommandState.RUNNING, started=True),))
         if not answer.ends:
             return
         if answer.delay_ms:
             loop = asyncio.get_running_loop()
-            held.timer = loop.call_later(answer.delay_ms / 1000, self.finish, body.command_id)
+            command.timer = loop.call_later(answer.delay_ms / 1000, self.finish, body.command_id)
         else:
-            self._end(held, answer)
+            self._end(command, answer)
 
-    def _end(self, held: TakenCommand, answer: Answer) -> None:
-        if held.timer is not None:
-            held.timer.cancel()
-            held.timer = None
-        command_id, lane = held.body.command_id, held.body.lane
-        held.update = self._update(command_id, held.attempt, answer.state, reason=answer.reason, started=True)
-        held.update.result = answer.result
-        held.update.message = answer.message
+    def _end(self, command: TakenCommand, answer: Answer) -> None:
+        if command.timer is not None:
+            command.timer.cancel()
+            command.timer = None
+        command_id, lane = command.body.command_id, command.body.lane
+        command.update = self._update(command_id, command.attempt, answer.state, reason=answer.reason, started=True)
+        command.update.result = answer.result
+        command.update.message = answer.message
         if lane in self.lanes:
             self.lanes[lane] = lanes.let_go(self.lanes[lane], command_id)
-        self._tell((held.update,))
+        self._send((command.update,))
 
     def _reject(
         self, body: messages.CommandBody, lane: DaemonLane | None, answer: Answer
@@ -194,15 +194,15 @@ class FakeCommands:
         if len(self.settled) > SETTLED_MAX:
             del self.settled[next(iter(self.settled))]
 
-    def _entry(self, command_id: str, held: TakenCommand) -> JournalEntry:
+    def _entry(self, command_id: str, command: TakenCommand) -> JournalEntry:
         return JournalEntry(
             command_id=command_id,
-            kind=held.body.kind,
-            lane=held.body.lane,
-            attempt=held.attempt,
-            state=CommandState.RUNNING if held.update is None else CommandState(held.update.state),
-            not_after_ms=held.body.not_after_ms,
-            process_id=held.process_id,
+            kind=command.body.kind,
+            lane=command.body.lane,
+            attempt=command.attempt,
+            state=CommandState.RUNNING if command.update is None else CommandState(command.update.state),
+            not_after_ms=command.body.not_after_ms,
+            process_id=command.process_id,
             started=True,
-            update=b"" if held.update is None else held.update.SerializeToString(),
+            update=b"" if command.update is None else command.update.SerializeToString(),
         )

@@ -9,8 +9,8 @@ and memory. This table lists all differences from bcd.
 | matter | bcd | FakeDaemon |
 | --- | --- | --- |
 | journal | SQLite, fsynced before anything is sent | memory; gone with the object |
-| commands | handlers; kind, lane, deadline, signature judged | `Levers.answers` by kind; only lanes and profile count |
-| after `reboot` | the resume rules judge what was unfinished | it is forgotten, and runs again if it is resent |
+| commands | handlers; kind, lane, deadline, signature checked | `Levers.answers` by kind; only lanes and profile count |
+| after `reboot` | the resume rules apply to unfinished work | it is forgotten, and runs again if it is resent |
 | RUNNING and the end | two frames, a handler runs in between | one, if no `delay_ms` and the gateway takes batches |
 | remembered ids | until acked, 24 h and `not_after` + 5 min | the last 10,000 |
 | desired state | verified, converged, kept | read; sections that the profile knows count as converged |
@@ -123,13 +123,13 @@ class FakeDaemon:
         self._role = role
         self._outgoing = FakeOutgoing(profile=profile, levers=self.levers)
         self._connection: Connection | None = None
-        self._left: node_effects.EndSession | None = None
+        self._local_end: node_effects.EndSession | None = None
         self._welcomed = False
         self._reading = asyncio.Event()
         self._reading.set()
         self._timer: asyncio.TimerHandle | None = None
         self.events = FakeEvents()
-        self._watchers: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
+        self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self.commands = FakeCommands(
             profile=profile, levers=self.levers, tell=self._send_updates, time_ms=self._session_time_ms
         )
@@ -145,7 +145,7 @@ class FakeDaemon:
             )
         self.state = self._initial_state(boot_id or world.ids.uuid7(), journal_id or world.ids.uuid7())
 
-    # What tests look at and wait for
+    # State that tests inspect and wait for
 
     @property
     def live(self) -> bool:
@@ -156,14 +156,14 @@ class FakeDaemon:
         """Wait until a condition on this daemon holds. The caller bounds the wait."""
         if not holds():
             waiter = asyncio.get_running_loop().create_future()
-            self._watchers.append((holds, waiter))
+            self._waiters.append((holds, waiter))
             await waiter
 
     async def connected(self) -> None:
         """Wait for a Welcome."""
         await self.until(lambda: self.live)
 
-    # What tests do to it
+    # Actions for tests
 
     def send(self, frame: messages.AgentFrame) -> None:
         """Send a frame, bypassing the levers; without a stream it is dropped."""
@@ -226,7 +226,7 @@ class FakeDaemon:
 
     async def _stream(self, wait: WaitThenDial) -> StreamResult:
         """Hold one stream from dial to end."""
-        self._left, self._welcomed = None, False
+        self._local_end, self._welcomed = None, False
         try:
             call = await self._open(wait)
             while (message := await call.receive()) is not None:
@@ -241,28 +241,28 @@ class FakeDaemon:
                 welcomed=self._welcomed,
             )
         except BetterComputeError as error:
-            return self._cut(error)
+            return self._result_of_error(error)
         finally:
             self._stop_timer()
             self._outgoing.end()
 
-    def _cut(self, error: BetterComputeError) -> StreamResult:
+    def _result_of_error(self, error: BetterComputeError) -> StreamResult:
         reason, message = error.reason, error.message
-        if self._left is not None:
-            reason, message = self._left.reason, self._left.message
+        if self._local_end is not None:
+            reason, message = self._local_end.reason, self._local_end.message
         return StreamResult(status=None, reason=reason, message=message, pushback_ms=None, welcomed=self._welcomed)
 
     async def _open(self, wait: WaitThenDial) -> ClientCall:
-        kept = self._connection
-        if kept is None or kept.closed.is_set() or wait.redial is Redial.NEW_CONNECTION:
+        connection = self._connection
+        if connection is None or connection.closed.is_set() or wait.redial is Redial.NEW_CONNECTION:
             if self.tunnels is None:
                 self.hang_up()
-            elif kept is not None:
-                kept.close_when_unused()
-            kept = self._connection = await self.dial()
+            elif connection is not None:
+                connection.close_when_unused()
+            connection = self._connection = await self.dial()
         metadata = {ATTEMPT_METADATA: str(wait.attempt)} if self.levers.says_attempt else {}
-        self._outgoing.call = call = await kept.call(service.SESSION, metadata)
-        leaf = kept.server_certificate
+        self._outgoing.call = call = await connection.call(service.SESSION, metadata)
+        leaf = connection.server_certificate
         self.state = changed(
             self.state, entries=self.commands.entries(), advertised=self._advertised(self.state.advertised)
         )
@@ -330,9 +330,9 @@ class FakeDaemon:
             self._schedule()  # leave at the requested time, not at the next regular tick
         self._wake_waiters()
 
-    def _step(self, given: DaemonInput) -> tuple[DaemonEffect, ...]:
+    def _step(self, event: DaemonInput) -> tuple[DaemonEffect, ...]:
         was_live = self.live
-        self.state, outcome = node_state_machine.step(self.state, given, self._world.clock.monotonic_ms())
+        self.state, outcome = node_state_machine.step(self.state, event, self._world.clock.monotonic_ms())
         if self.live and not was_live:
             self._welcomed = True
             self.welcomes += 1
@@ -377,7 +377,7 @@ class FakeDaemon:
             case node_effects.Warn():
                 self.warnings.append(effect)
             case node_effects.EndSession():
-                self._left = effect
+                self._local_end = effect
                 self._outgoing.end()
             case _:
                 pass  # ignore journal writes and unsolicited answers
@@ -386,11 +386,11 @@ class FakeDaemon:
         if self.live:
             self._outgoing.tell(updates)
 
-    def _send_events(self, asked: node_effects.SendEvents) -> None:
-        batch, last_seq = self.events.batch(asked)
+    def _send_events(self, request: node_effects.SendEvents) -> None:
+        batch, last_seq = self.events.batch(request)
         if batch.events:
             self._outgoing.send(messages.AgentFrame(events=batch))
-        self._step(EventsSent(session_id=asked.session_id, last_seq=last_seq))
+        self._step(EventsSent(session_id=request.session_id, last_seq=last_seq))
 
     # State
 
@@ -418,11 +418,11 @@ class FakeDaemon:
 
     def _wake_waiters(self) -> None:
         """Wake the waiters whose condition now holds."""
-        if not self._watchers:
+        if not self._waiters:
             return
-        waiting, self._watchers = self._watchers, []
+        waiting, self._waiters = self._waiters, []
         for holds, waiter in waiting:
             if not waiter.done() and not holds():
-                self._watchers.append((holds, waiter))
+                self._waiters.append((holds, waiter))
             elif not waiter.done():
                 waiter.set_result(None)

@@ -1,4 +1,4 @@
-"""The tunnels of a FakeDaemon. It verifies tickets and encrypts frames as bcd does; a test says what runs in them.
+"""The tunnels of a FakeDaemon. It verifies tickets and encrypts frames as bcd does; the test supplies the handler.
 
 A FakeDaemon that knows its node key advertises `tunnel` and opens what valid tickets ask for:
 
@@ -13,7 +13,7 @@ opens nothing. A test can write its own. It returns the tunnel's last frame, or 
 
     daemon.levers.tunnel = greet
 
-Tickets are verified by the section `access` of the daemon's spec, so the node needs one. `FakeTunnels.refused` says why
+Tickets are verified by the `access` section of the daemon's spec, so the node needs one. `FakeTunnels.refused` says why
 tickets were refused. `testing.tunnel_caller` is the other end, for tests without an API.
 """
 
@@ -108,14 +108,14 @@ class FakeTunnels:
         self.open: set[FakeTunnel] = set()
         self._node_id = node_id
         self._node_key = node_key
-        self._play = play
+        self._handler = play
         self._time_ms = time_ms
         self._world = world
         self._used: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def take_spec(self, desired: messages.DesiredState) -> None:
-        """Follow the section `access` of a spec."""
+        """Apply the `access` section of a spec."""
         body = messages.DesiredStateBody.FromString(desired.body)
         if body.HasField("full"):
             self.access = body.full.access
@@ -149,7 +149,7 @@ class FakeTunnels:
             self.refused.append(TICKET_USED)
             return
         self._used.add(ticket.tunnel_id)
-        play = self._play()
+        play = self._handler()
         if play is None:
             return
         if len(self.open) >= TUNNELS_PER_NODE_MAX:

@@ -105,9 +105,9 @@ def scratch(fallback: Path) -> Iterator[Path]:
     if not MEMORY.is_dir() or not os.access(MEMORY, os.W_OK) or shutil.disk_usage(MEMORY).free < MEMORY_BYTES_MIN:
         yield fallback
         return
-    for left in MEMORY.glob(f"{MEMORY_PREFIX}*"):
-        if (left / "lock").exists() and embedded.is_free(left):
-            shutil.rmtree(left, ignore_errors=True)
+    for leftover in MEMORY.glob(f"{MEMORY_PREFIX}*"):
+        if (leftover / "lock").exists() and embedded.is_free(leftover):
+            shutil.rmtree(leftover, ignore_errors=True)
     folder = Path(tempfile.mkdtemp(prefix=MEMORY_PREFIX, dir=MEMORY))
     try:
         yield folder
@@ -117,14 +117,14 @@ def scratch(fallback: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def serve(data_dir: Path) -> Iterator[TestServer]:
-    """Run a server with cheap settings for the time of the block. Main thread only."""
+    """Run a server with cheap settings until the block ends. Main thread only."""
     server = embedded.start(data_dir, settings=CHEAP_SETTINGS, initdb_options=("--no-sync",))
     try:
-        handed_out = TestServer(server)
+        test_server = TestServer(server)
         try:
-            yield handed_out
+            yield test_server
         finally:
-            handed_out.close()
+            test_server.close()
     finally:
         server.stop()
 
@@ -135,7 +135,7 @@ async def move_clock(queries: Queries, *, offset_ms: int) -> None:
 
 
 async def freeze_clock(queries: Queries, *, now_ms: int) -> None:
-    """Hold `compute_now()` at a moment, for every session of this database at once."""
+    """Freeze `compute_now()` at a fixed time, for every session of this database at once."""
     await _replace_clock(queries, f"timestamptz 'epoch' + {now_ms:d} * interval '1 millisecond'")
 
 

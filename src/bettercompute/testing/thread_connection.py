@@ -23,8 +23,8 @@ class _DrivenLoop(asyncio.SelectorEventLoop):
         steps = work.__await__()
         try:
             while True:
-                waited = next(steps)
-                while not waited.done():
+                future = next(steps)
+                while not future.done():
                     self._turn()
         except StopIteration as ended:
             while self._ready:  # type: ignore[attr-defined]  # notifications that came with the answer
@@ -34,7 +34,7 @@ class _DrivenLoop(asyncio.SelectorEventLoop):
             _set_running_loop(None)
 
     def _turn(self) -> None:
-        self._run_once()  # type: ignore[attr-defined]  # `run_forever` makes five turns of each answer
+        self._run_once()  # type: ignore[attr-defined]  # `run_forever` needs five loop iterations per response
 
 
 class ThreadConnection:
@@ -60,7 +60,7 @@ class ThreadConnection:
         self._loop.run_until_complete(self._connection.script(sql))
 
     def query(self, sql: str, *arguments: Any) -> list[Row]:
-        """Run SQL that has no name."""
+        """Run ad-hoc SQL."""
         return self._loop.run_until_complete(self._connection.query(sql, *arguments))
 
     def run(self, work: Callable[[DedicatedConnection], Awaitable[T]]) -> T:

@@ -128,9 +128,9 @@ class BcdNode:
     def idle(self) -> bool:
         """Return whether all its results and events are acked."""
         state = self._state
-        return state is not None and not self._owed_commands() and state.acked_event_seq == state.last_event_seq
+        return state is not None and not self._unacked_commands() and state.acked_event_seq == state.last_event_seq
 
-    def _owed_commands(self) -> list[str]:
+    def _unacked_commands(self) -> list[str]:
         """Return the commands that run or whose end is not acked, without unfinished ones of an earlier process."""
         state = self._state
         return sorted(
@@ -145,7 +145,7 @@ class BcdNode:
         state = self._state
         if state is None:
             return "nothing: it does not run"
-        return f"commands {self._owed_commands()}, events {state.acked_event_seq} to {state.last_event_seq}"
+        return f"commands {self._unacked_commands()}, events {state.acked_event_seq} to {state.last_event_seq}"
 
     @property
     def why(self) -> str:
@@ -232,11 +232,11 @@ class BcdNode:
         return self.disk
 
     async def _dial(self, clock: Clock, target: DialTarget) -> Connection:
-        process, shown = self.process, target.identity
+        process, identity = self.process, target.identity
         assert process is not None
         chain: tuple[bytes, ...] = ()  # a joining node has none yet
-        if shown is not None:
-            found = x509.load_pem_x509_certificates(shown.certificate_chain_pem)
+        if identity is not None:
+            found = x509.load_pem_x509_certificates(identity.certificate_chain_pem)
             chain = tuple(certificate.public_bytes(Encoding.DER) for certificate in found)
         gateway = target.url.removeprefix("https://").partition(":")[0]
         return await self.parts.dial(
@@ -244,7 +244,7 @@ class BcdNode:
         )
 
     def end(self) -> None:
-        """Kill it for good, also a second daemon on its disk, so that the disk can be changed."""
+        """Kill the daemon and any second daemon on its disk, without a restart, so that the disk can be changed."""
         if self.rival is not None:
             self.rival.end()
             self.rival = None

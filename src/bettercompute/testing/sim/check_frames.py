@@ -29,7 +29,7 @@ class _Durable:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The end of a command in a frame of its node."""
+    """A command's outcome, as its node reported it."""
 
     machine: str
     state: int
@@ -44,14 +44,14 @@ class DurabilityRules:
 
     def __init__(self, ledger: Ledger, violations: Violations, *, monotonic_ms: Callable[[], int]) -> None:
         self._ends: dict[str, list[End]] = {}
-        """The ends that nodes have reported, by command."""
+        """The outcomes that nodes have reported, by command."""
         self._ledger = ledger
         self._violations = violations
         self._monotonic_ms = monotonic_ms
         self._disks: dict[str, _Durable] = {}
         self._disk_of: dict[str, str] = {}
         """The disk of each machine."""
-        self._memory_gone: dict[str, int] = {}
+        self._journal_lost_ms: dict[str, int] = {}
         """When a node last lost its journal, or last ran from a copy of it."""
         self._generations: dict[str, tuple[int, int]] = {}
         """The observed and applied generation that each machine has reported last."""
@@ -82,7 +82,7 @@ class DurabilityRules:
 
     def memory_gone(self, node_id: str) -> None:
         """Record that a node may have forgotten what it did and read."""
-        self._memory_gone[node_id] = self._monotonic_ms()
+        self._journal_lost_ms[node_id] = self._monotonic_ms()
         for machine in [key for key in self._generations if key == node_id or key not in self._disk_of]:
             self._generations.pop(machine)
 
@@ -114,10 +114,10 @@ class DurabilityRules:
                     self._update(node_id, update, machine=machine)
             case "events":
                 durable = self._durable(machine)
-                said = {event.event_id for event in frame.events.events}
-                if durable is not None and not said <= durable.event_ids:
-                    text = f"{machine} sent {sorted(said - durable.event_ids)}"
-                    self._violations.add("nothing is said before it is durable", text)
+                reported = {event.event_id for event in frame.events.events}
+                if durable is not None and not reported <= durable.event_ids:
+                    text = f"{machine} sent {sorted(reported - durable.event_ids)}"
+                    self._violations.add("nothing is sent before it is durable", text)
 
     def _durable(self, machine: str) -> _Durable | None:
         disk = self._disk_of.get(machine)
@@ -131,36 +131,38 @@ class DurabilityRules:
                 state == messages.COMMAND_STATE_SUCCEEDED and command_id not in durable.ended
             )
             if early:
-                text = f"{machine} said of {command_id} {messages.CommandState.Name(state)}"
-                self._violations.add("nothing is said before it is durable", text)
+                text = f"{machine} reported {command_id} as {messages.CommandState.Name(state)}"
+                self._violations.add("nothing is sent before it is durable", text)
         if state not in ENDS:
             return
-        said = self._ends.setdefault(command_id, [])
+        reported = self._ends.setdefault(command_id, [])
         row = self._ledger.row("commands", command_id)
         late = row is None or row["state"] >= TERMINAL_FROM
         end = End(machine, state, self._monotonic_ms(), late, update.reason)
-        for before in said:
-            remembered = before.machine == machine and self._memory_gone.get(node_id, -1) < before.at_ms
+        for before in reported:
+            remembered = before.machine == machine and self._journal_lost_ms.get(node_id, -1) < before.at_ms
             if remembered and before.state != state:
-                self._violations.add("a command has one end at its node", f"{command_id}: {before}, and then {end}")
-        said.append(end)
+                self._violations.add(
+                    "a node reports one outcome per command", f"{command_id}: {before}, and then {end}"
+                )
+        reported.append(end)
 
     def _generation(self, machine: str, *, observed: int, applied: int) -> None:
         before = self._generations.get(machine, (0, 0))
         if observed < before[0] or applied < before[1]:
-            text = f"{machine} said {before} (observed, applied), and then {(observed, applied)}"
-            self._violations.add("a node takes no older spec", text)
+            text = f"{machine} reported {before} (observed, applied), and then {(observed, applied)}"
+            self._violations.add("a node never accepts an older spec", text)
         self._generations[machine] = (observed, applied)
 
-    # Stored ends
+    # Stored outcomes
 
     def lost_end(self, command_id: str, node_id: str, *, state: int, since_ms: int) -> End | None:
-        """Return the end that a node has reported of a command, if the command is stored with another one.
+        """Return the outcome that a node reported for a command, if the stored outcome differs.
 
         Reports before `since_ms`, before the node lost its journal, or after the command's end do not count.
         """
         ends = self._ends.get(command_id, [])
         if any(end.state == state for end in ends):
             return None
-        since_ms = max(since_ms, self._memory_gone.get(node_id, -1))
+        since_ms = max(since_ms, self._journal_lost_ms.get(node_id, -1))
         return next((end for end in ends if not end.late and end.at_ms > since_ms), None)

@@ -19,14 +19,14 @@ def watch_log(violations: Violations) -> Iterator[None]:
     """Read the log during the block, and record tracebacks as violations."""
     before = structlog.get_config()
 
-    def hear(_logger: object, _method: str, entry: MutableMapping[str, Any]) -> NoReturn:
+    def check_entry(_logger: object, _method: str, entry: MutableMapping[str, Any]) -> NoReturn:
         if entry.get("exc_info"):
             error = structlog.processors.format_exc_info(_logger, _method, dict(entry))
             violations.add(RULE, str(error.get("event")) + "\n" + str(error.get("exception")))
         raise structlog.DropEvent
 
     structlog.configure(
-        processors=[hear],
+        processors=[check_entry],
         wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
         logger_factory=structlog.ReturnLoggerFactory(),
         cache_logger_on_first_use=False,

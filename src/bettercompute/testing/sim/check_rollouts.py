@@ -31,10 +31,12 @@ class RolloutRules:
             if change.table == "commands" and change.old is None:
                 rollout = self._ledger.row("rollouts", change.new["batch_id"])
                 if rollout is not None:
-                    for rule, text in self._asked(rollout, change.new):
-                        self._violations.add(rule, f"{client} asked {change.new['node_id']} for {rollout}: {text}")
+                    for rule, text in self._check_dispatch(rollout, change.new):
+                        self._violations.add(
+                            rule, f"{client} dispatched to {change.new['node_id']} for {rollout}: {text}"
+                        )
             elif change.table == "rollouts" and change.became("ended_at"):
-                for rule, text in self._ended(change.new):
+                for rule, text in self._check_end(change.new):
                     self._violations.add(rule, f"{client} ended {change.new}: {text}")
 
     def unsettled(self) -> Iterator[tuple[str, str]]:
@@ -43,31 +45,31 @@ class RolloutRules:
             if rollout["ended_at"] is None:
                 yield "every rollout ends", f"{rollout}: {Counter(node['state'] for node in self._nodes(rollout))}"
 
-    def _asked(self, rollout: Values, command: Values) -> Iterator[tuple[str, str]]:
+    def _check_dispatch(self, rollout: Values, command: Values) -> Iterator[tuple[str, str]]:
         if rollout["state"] != "running":
-            yield "only a running rollout asks", f"it is {rollout['state']}"
+            yield "only a running rollout dispatches", f"it is {rollout['state']}"
         failed = [node["subject"] for node in self._nodes(rollout) if _counts_as_failure(node)]
         if len(failed) > rollout["failures_max"]:
             yield "one failure too many halts a rollout", f"{failed} have failed"
-        at_work = [row["node_id"] for row in self._commands(rollout) if _is_at_work(row)]
-        if len(at_work) > rollout["at_once"]:
-            yield "never more nodes at work than allowed", f"{at_work} are at work"
-        if len(turns := self._turns(rollout, command["node_id"])) > 1:
-            yield "no node is asked twice", str(turns)
+        active = [row["node_id"] for row in self._commands(rollout) if _is_active(row)]
+        if len(active) > rollout["at_once"]:
+            yield "the concurrency limit is never exceeded", f"{active} are active"
+        if len(attempts := self._attempts(rollout, command["node_id"])) > 1:
+            yield "no node gets the command twice", str(attempts)
 
-    def _ended(self, rollout: Values) -> Iterator[tuple[str, str]]:
+    def _check_end(self, rollout: Values) -> Iterator[tuple[str, str]]:
         self._frames.met[f"rollout-{rollout['state']}"] += 1
         self._frames.met.update("rollout-turn-missed" for row in self._commands(rollout) if self._is_void(row))
         for node in self._nodes(rollout):
-            turns = self._turns(rollout, node["subject"])
-            if len(turns) > 1:  # a command that was considered void has begun after all
-                yield "no node is asked twice", str(turns)
-            elif not turns and node["reason"] != "node-forgotten":
-                yield "every node is asked", str(node)
-            elif node["state"] == "succeeded" and turns[0]["state"] != CommandState.SUCCEEDED:
-                yield "a node has succeeded only if its command has", f"{node}: {turns}"
+            attempts = self._attempts(rollout, node["subject"])
+            if len(attempts) > 1:  # a command that was considered void has begun after all
+                yield "no node gets the command twice", str(attempts)
+            elif not attempts and node["reason"] != "node-forgotten":
+                yield "every node gets the command", str(node)
+            elif node["state"] == "succeeded" and attempts[0]["state"] != CommandState.SUCCEEDED:
+                yield "a node has succeeded only if its command has", f"{node}: {attempts}"
 
-    def _turns(self, rollout: Values, node_id: str) -> list[Values]:
+    def _attempts(self, rollout: Values, node_id: str) -> list[Values]:
         return [row for row in self._commands(rollout) if row["node_id"] == node_id and not self._is_void(row)]
 
     def _is_void(self, command: Values) -> bool:
@@ -82,7 +84,7 @@ class RolloutRules:
         return [row for row in self._ledger.rows["workflows"].values() if row["rollout_id"] == rollout["rollout_id"]]
 
 
-def _is_at_work(command: Values) -> bool:
+def _is_active(command: Values) -> bool:
     """Return whether a command occupies a concurrency slot. The cancelled command of an abandoned node does not."""
     return command["state"] < TERMINAL_FROM and command["cancel_requested_at"] is None
 

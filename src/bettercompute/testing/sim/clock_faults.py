@@ -25,7 +25,7 @@ async def host_clock_leap(context: SimulationContext, for_s: float) -> None:
     """Step both clocks of a host forward, as a suspended VM does. Later the wall clock is corrected."""
     host = context.rng.choice(_hosts(context))
     leap_ms = int(context.rng.uniform(0, DAY_MS))
-    context.log(f"both clocks of {_name(host)} leap by {leap_ms} ms; the wall's is set right after {for_s:.1f} s")
+    context.log(f"both clocks of {_name(host)} leap by {leap_ms} ms; the wall clock is corrected after {for_s:.1f} s")
     host.clock.leapt_ms += leap_ms
     host.clock.wall_offset_ms += leap_ms
     await asyncio.sleep(for_s)
@@ -33,7 +33,7 @@ async def host_clock_leap(context: SimulationContext, for_s: float) -> None:
 
 
 async def monotonic_leap(context: SimulationContext, for_s: float) -> None:
-    """Step the monotonic clock of a host forward by up to a day, for good."""
+    """Step the monotonic clock of a host forward by up to a day, permanently."""
     del for_s
     host = context.rng.choice(_hosts(context))
     leap_ms = int(context.rng.uniform(0, DAY_MS))
@@ -42,7 +42,7 @@ async def monotonic_leap(context: SimulationContext, for_s: float) -> None:
 
 
 async def monotonic_back(context: SimulationContext, for_s: float) -> None:
-    """Step the monotonic clock of a host back by up to a day, for good, as after a live migration."""
+    """Step the monotonic clock of a host back by up to a day, permanently, as after a live migration."""
     del for_s
     host = context.rng.choice(_hosts(context))
     back_ms = int(context.rng.uniform(0, DAY_MS))

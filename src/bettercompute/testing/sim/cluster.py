@@ -36,21 +36,21 @@ class ServicesThatMayBeAway:
         self._away = away
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
-        """Join, or refuse if the services are away."""
-        self._reach()
+        """Join, or refuse if the services are down."""
+        self._check_available()
         return await self._services.join(request, source=source)
 
     async def renew(self, request: messages.RenewRequest, *, peer_chain: Sequence[bytes]) -> messages.RenewResponse:
-        """Renew, or refuse if the services are away."""
-        self._reach()
+        """Renew, or refuse if the services are down."""
+        self._check_available()
         return await self._services.renew(request, peer_chain=peer_chain)
 
     async def trust_bundle(self) -> tuple[int, bytes] | None:
         """Return the newest published trust bundle."""
-        self._reach()
+        self._check_available()
         return await self._services.trust_bundle()
 
-    def _reach(self) -> None:
+    def _check_available(self) -> None:
         if self._away():
             raise refuse(Reason.UNAVAILABLE, "the services behind the gateway cannot be reached")
 
@@ -118,9 +118,9 @@ class Cluster:
     async def _gateway(self, host: GatewayHost, process: SimulatedProcess) -> None:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=GATEWAY_LIMITS)
-        behind = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
+        services_database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
         services = ServicesThatMayBeAway(
-            self._registrar.services(behind, world=world), away=lambda: self._registrar.away
+            self._registrar.services(services_database, world=world), away=lambda: self._registrar.away
         )
         gateway = Gateway(host.config, database=database, services=services, world=world, tls=None)
         server = MemoryServer(gateway.handler, world=world)
@@ -132,7 +132,7 @@ class Cluster:
         await gateway.stop()
         await server.close()
         await database.close()
-        await behind.close()
+        await services_database.close()
         self._end(host)
 
     async def stop_gateway(self, host: GatewayHost) -> None:
@@ -143,7 +143,7 @@ class Cluster:
             await asyncio.sleep(0.1)
 
     def kill_gateway(self, host: GatewayHost) -> None:
-        """Kill -9."""
+        """Kill the process, as SIGKILL does."""
         if host.process is not None:
             self.kill(host.process)
             self._end(host)
@@ -178,7 +178,7 @@ class Cluster:
                 await asyncio.sleep(RESTART_S)
 
     def kill_worker(self, host: WorkerHost) -> None:
-        """Kill -9."""
+        """Kill the process, as SIGKILL does."""
         if host.process is not None:
             self.kill(host.process)
             host.process = None

@@ -108,20 +108,20 @@ class SimulationContext:
                 return
 
     def _lost_identity(self, node: SimulatedNode) -> str:
-        """Return why a node needs a new identity, or an empty text."""
-        standing = self.ledger.row("nodes", node.node_id)
+        """Return why a node needs a new identity, or an empty string."""
+        node_row = self.ledger.row("nodes", node.node_id)
         if node.joining:
             # "make another token" is the refusal of a token whose node has been replaced since.
-            void = "make another token" in node.why or not self.registrar.knows_token(node.node_id)
-            return "was to be had for a token that is gone" if void else ""
-        if standing is None:
-            return "is of a node that was forgotten"
-        if standing["revoked_at"] is not None:
+            token_invalid = "make another token" in node.why or not self.registrar.knows_token(node.node_id)
+            return "could not be issued, because its join token is gone" if token_invalid else ""
+        if node_row is None:
+            return "belongs to a forgotten node"
+        if node_row["revoked_at"] is not None:
             return "was revoked"
         # Only a copied disk may lead to a quarantine.
         copied = node.node_id in self.frames.copied
-        if copied and standing["quarantined_at"] is not None:
-            return "was quarantined beside its copy"
+        if copied and node_row["quarantined_at"] is not None:
+            return "was quarantined because of its clone"
         row = self.ledger.row("node_certs", node.serial)
         if row is None:  # the restored database does not know it, and so does not accept it for a renewal
             return "has expired" if self.certificate_ends.get(node.serial, FOR_EVER) <= self.server.now_ms() else ""
@@ -133,7 +133,7 @@ class SimulationContext:
         return "was superseded by that of its copy" if copied and row["superseded_at"] is not None else ""
 
     def database_restored(self) -> None:
-        """Judge by the rows of the restored database from now on."""
+        """Check against the rows of the restored database from now on."""
         before = self.ledger.rows
         self.ledger.rows = {}
         ledger.reload(self.ledger, self.server)

@@ -22,15 +22,15 @@ async def settle(context: SimulationContext, *, after: str) -> float | None:
     """
     loop = asyncio.get_running_loop()
     began_s = loop.time()
-    left: list[tuple[str, str]] = []
+    pending: list[tuple[str, str]] = []
     while loop.time() - began_s < context.scenario.phases.settle_s:
         await asyncio.sleep(LOOK_EVERY_S)
         if context.violations.found:
             return None
-        left = unsettled(context)
-        if not left:
+        pending = unsettled(context)
+        if not pending:
             return loop.time() - began_s
-    for rule, text in left:
+    for rule, text in pending:
         context.violations.add(rule, f"{text}, {context.scenario.phases.settle_s:g} s after {after}")
     return None
 
@@ -55,9 +55,9 @@ def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:
         elif state is None or state["state"] != "connected":
             yield "every reachable node is connected", f"{node.node_id} has a session, and its state is {state}"
         elif state["applied_generation"] < state["spec_generation"]:
-            yield "every node comes to what is desired", f"{node.node_id}: {state}"
+            yield "every node reaches its desired state", f"{node.node_id}: {state}"
         if not node.idle:
-            yield "nothing is owed", f"{node.node_id} waits for acks: {node.owed}"
+            yield "everything is acked", f"{node.node_id} waits for acks: {node.owed}"
 
 
 def _commands(context: SimulationContext) -> Iterator[tuple[str, str]]:
@@ -65,9 +65,9 @@ def _commands(context: SimulationContext) -> Iterator[tuple[str, str]]:
         if row["state"] < TERMINAL_FROM:
             yield "every command ends", f"{command_id}: {row}"
         elif row["reason"] != ABANDONED_REASON:
-            said = context.frames.lost_end(command_id, row["node_id"], state=row["state"])
-            if said is not None:
-                yield "what a node said of an end is stored", f"{command_id}: {said}, the row says {row}"
+            outcome = context.frames.lost_end(command_id, row["node_id"], state=row["state"])
+            if outcome is not None:
+                yield "every reported outcome is stored", f"{command_id}: {outcome}, the row says {row}"
 
 
 def _events(context: SimulationContext) -> Iterator[tuple[str, str]]:
@@ -88,13 +88,13 @@ def _events(context: SimulationContext) -> Iterator[tuple[str, str]]:
             if (node.node_id, sent.get(seq)) not in ids
         ]
         if missing:
-            yield "the server's events are the journal's", f"{node.node_id} {journal_id}: {missing} of {last}"
+            yield "every journaled event is stored", f"{node.node_id} {journal_id}: {missing} of {last}"
 
 
 def _sessions(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for host in context.gateways:
-        life = None if host.gateway is None else host.gateway.incarnation
-        for session in () if life is None else life.registry:
+        incarnation = None if host.gateway is None else host.gateway.incarnation
+        for session in () if incarnation is None else incarnation.registry:
             row = context.ledger.row("node_sessions", session.node_id)
             if row is None or row["session_id"] != session.state.session_id:
                 yield "no stream without a row", f"{host.name} holds {session.state.session_id}, the row says {row}"

@@ -1,7 +1,7 @@
 """Copies of the simulated database, for failovers to a lagging standby and for restored backups.
 
 A copy is a schema in the same database. Taking and restoring one takes no virtual time. Sequences are restored, too.
-Triggers do not fire, because a restore is no transaction of the product.
+Triggers do not fire, because a restore is not a transaction of the product.
 """
 
 from __future__ import annotations

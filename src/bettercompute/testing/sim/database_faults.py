@@ -96,13 +96,13 @@ async def database_standby(context: SimulationContext, for_s: float) -> None:
 async def database_failover(context: SimulationContext, for_s: float) -> None:
     """Promote a standby that lacks the newest commits. Sessions may survive this."""
     lag_s = context.rng.uniform(0, LAG_S)
-    await _revert_to_copy(context, lag_s, away_s=for_s, what="a standby is promoted that lacks the commits of the last")
+    await _revert_to_copy(context, lag_s, away_s=for_s, what="a standby is promoted")
 
 
 async def database_restored(context: SimulationContext, for_s: float) -> None:
     """Restore the database from a backup that was taken a while ago."""
     away_s = context.rng.uniform(*RESTORE_S)
-    await _revert_to_copy(context, for_s, away_s=away_s, what="the database is restored from a backup of")
+    await _revert_to_copy(context, for_s, away_s=away_s, what="the database is restored from a backup")
 
 
 async def _revert_to_copy(context: SimulationContext, lag_s: float, *, away_s: float, what: str) -> None:
@@ -113,7 +113,7 @@ async def _revert_to_copy(context: SimulationContext, lag_s: float, *, away_s: f
     await asyncio.sleep(lag_s)
     while context.server.state.down or context.server.state.read_only:  # noqa: ASYNC110 - other faults' state
         await asyncio.sleep(1)
-    context.log(f"{what} {lag_s:.1f} s, {away_s:.1f} s after its end")
+    context.log(f"{what} after {away_s:.1f} s of downtime, losing {lag_s:.1f} s of commits")
     context.server.state.down = True
     context.server.restart()
     context.transactions.outages.begins(context.world.clock.monotonic_ms())

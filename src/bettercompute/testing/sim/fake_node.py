@@ -36,7 +36,7 @@ class FakeNode:
 
     @property
     def node_id(self) -> str:
-        """Return the node."""
+        """Return the node's id."""
         return self.joined.node_id
 
     @property
@@ -100,7 +100,7 @@ class FakeNode:
         process.spawn(daemon.run())
 
     def end(self) -> None:
-        """Kill it for good."""
+        """Kill the daemon without a restart."""
         assert self.process is not None
         self.process.kill()
         self.parts.network.cut(process=self.process)
@@ -112,14 +112,14 @@ class FakeNode:
         assert process is not None
         boot_id = "" if reboot else daemon.state.facts.boot_id
 
-        def begin_anew() -> None:
+        def restart_daemon() -> None:
             for command_id, held in list(daemon.commands.held.items()):
                 if held.update is None and not KINDS[held.body.kind].retry_safe:
                     daemon.commands.finish(command_id, Answer(state=CommandState.FAILED, reason=INTERRUPTED))
             daemon.reboot(boot_id)
 
         self.parts.network.cut(process=process)
-        process.run(begin_anew)
+        process.run(restart_daemon)
 
     def lose_journal(self) -> None:
         """Restart it with an empty journal."""
@@ -129,27 +129,27 @@ class FakeNode:
         self.process.run(self.daemon.lose_journal)
 
     def remember(self) -> None:
-        """Refuse: it has no disk."""
+        """Not supported: it has no disk."""
         raise NotImplementedError
 
     def roll_back(self) -> None:
-        """Refuse."""
+        """Not supported: it has no disk."""
         raise NotImplementedError
 
     def fill_disk(self, full: bool) -> None:
-        """Refuse."""
+        """Not supported: it has no disk."""
         raise NotImplementedError
 
     def clone(self, name: str) -> FakeNode:
-        """Refuse: it has no disk."""
+        """Not supported: it has no disk."""
         raise NotImplementedError
 
     def second_daemon(self, name: str) -> Callable[[], None]:
-        """Refuse: it has no disk."""
+        """Not supported: it has no disk."""
         raise NotImplementedError
 
     def damage_journal(self) -> None:
-        """Refuse."""
+        """Not supported: it has no disk."""
         raise NotImplementedError
 
     def rejoin(self, token: str) -> None:

@@ -51,7 +51,7 @@ async def gateway_restart(context: SimulationContext, for_s: float) -> None:
 
 
 async def gateway_pause(context: SimulationContext, for_s: float) -> None:
-    """Pause a gateway by SIGSTOP, and continue it."""
+    """Pause a gateway with SIGSTOP, then resume it."""
     host = _gateway(context)
     if host is None or host.process is None:
         return
@@ -70,7 +70,7 @@ async def gateway_drain(context: SimulationContext, for_s: float) -> None:
     if host is None or host.gateway is None:
         return
     name = host.gateway.gateway_id
-    context.log(f"{name} is to drain, for {for_s:.1f} s")
+    context.log(f"{name} is draining, for {for_s:.1f} s")
     with contextlib.suppress(BetterComputeError):  # the drain may be committed although the answer was lost
         await gateways.drain(context.services, gateway_id=name, requested_by=OPERATOR)
     await asyncio.sleep(for_s)
@@ -89,7 +89,7 @@ async def worker_crash(context: SimulationContext, for_s: float) -> None:
 
 
 async def worker_pause(context: SimulationContext, for_s: float) -> None:
-    """Pause a worker by SIGSTOP, and continue it with outdated data. Another worker may have taken over."""
+    """Pause a worker with SIGSTOP, then resume it with outdated data. Another worker may have taken over."""
     host = context.rng.choice(context.workers)
     process = host.process
     if process is None or process.paused:
@@ -116,15 +116,15 @@ async def gateway_partition(context: SimulationContext, for_s: float) -> None:
     )
 
 
-async def _blocked(context: SimulationContext, ways: list[Direction], for_s: float) -> None:
-    context.log(f"nothing passes {ways[0]} and {len(ways) - 1} more, for {for_s:.1f} s")
-    context.network.block(ways)
+async def _blocked(context: SimulationContext, directions: list[Direction], for_s: float) -> None:
+    context.log(f"the network blocks {directions[0]} and {len(directions) - 1} more, for {for_s:.1f} s")
+    context.network.block(directions)
     await asyncio.sleep(for_s)
-    context.network.unblock(ways)
+    context.network.unblock(directions)
 
 
 async def connection_loss(context: SimulationContext, for_s: float) -> None:
-    """Reset a node's connection, as a firewall does that has lost its state."""
+    """Reset a node's connection, like a firewall that has lost its state."""
     del for_s
     node = context.rng.choice(context.nodes)
     context.log(f"{node.node_id} loses its connection")

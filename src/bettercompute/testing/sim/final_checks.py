@@ -56,12 +56,12 @@ async def prove(context: SimulationContext) -> None:
         await context.restore_identity(node)  # the duplicate of a copied disk may have been noticed only now
     await operator_faults.undo_drains(context)  # a restarted gateway may have an old drain
     await _settle(context)
-    for part in (_is_quiet, _works, _gateway_drains, _gateway_stands_still, _nodes_lose_sessions):
+    for check in (_check_idle, _check_work, _check_drain, _check_paused_gateway, _check_disconnects):
         if not context.violations.found:
-            await part(context)
+            await check(context)
 
 
-async def _is_quiet(context: SimulationContext) -> None:
+async def _check_idle(context: SimulationContext) -> None:
     """Wait, and check that no session ends without a reason.
 
     A renewed certificate is a reason, and so are those in `ends_with_a_reason`. Each allows one end.
@@ -79,73 +79,75 @@ async def _is_quiet(context: SimulationContext) -> None:
             context.violations.add("no session ends without a reason", f"{node_id}: {old} -> {new}")
 
 
-async def _works(context: SimulationContext) -> None:
+async def _check_work(context: SimulationContext) -> None:
     """Give every node commands, a cancel, a spec and an event, and check that all of it is done."""
-    asked = _SentCommands()
+    sent = _SentCommands()
     for node in context.nodes:
         for _ in range(BURST if node is context.nodes[0] else 1):
-            asked.done.append(await work.enqueue(context, node.node_id, kind=DONE, within_ms=DEADLINE_MS))
-        asked.cancelled[await work.enqueue(context, node.node_id, kind=CANCELLED, within_ms=DEADLINE_MS)] = False
+            sent.done.append(await work.enqueue(context, node.node_id, kind=DONE, within_ms=DEADLINE_MS))
+        sent.cancelled[await work.enqueue(context, node.node_id, kind=CANCELLED, within_ms=DEADLINE_MS)] = False
         await work.set_spec(context, node_id=node.node_id)
         node.record_event("{}")
-    left = await _until(context, lambda: _unfinished_work(context, asked), within_s=DONE_WITHIN_S, asked=asked)
-    for rule, text in left:
-        context.violations.add(rule, f"{text}, {DONE_WITHIN_S:g} s after it was asked of a fleet that nothing befell")
+    pending = await _until(context, lambda: _unfinished_work(context, sent), within_s=DONE_WITHIN_S, sent=sent)
+    for rule, text in pending:
+        context.violations.add(rule, f"{text}, {DONE_WITHIN_S:g} s after the request, with no faults")
 
 
-def _unfinished_work(context: SimulationContext, asked: _SentCommands) -> list[tuple[str, str]]:
-    wanted = {
-        **dict.fromkeys(asked.done, CommandState.SUCCEEDED),
-        **dict.fromkeys(asked.cancelled, CommandState.CANCELLED),
+def _unfinished_work(context: SimulationContext, sent: _SentCommands) -> list[tuple[str, str]]:
+    expected = {
+        **dict.fromkeys(sent.done, CommandState.SUCCEEDED),
+        **dict.fromkeys(sent.cancelled, CommandState.CANCELLED),
     }
-    rows = {command_id: context.ledger.row("commands", command_id) for command_id in wanted}
+    rows = {command_id: context.ledger.row("commands", command_id) for command_id in expected}
     missing = [
-        ("who is asked answers", f"{command_id} is not {wanted[command_id].name}: {row}")
+        ("a healthy node completes its commands", f"{command_id} is not {expected[command_id].name}: {row}")
         for command_id, row in rows.items()
-        if row is None or row["state"] != wanted[command_id]
+        if row is None or row["state"] != expected[command_id]
     ]
     return [*missing, *convergence.unsettled(context)]
 
 
 async def _until(
     context: SimulationContext,
-    left: Callable[[], list[tuple[str, str]]],
+    pending: Callable[[], list[tuple[str, str]]],
     *,
     within_s: float,
-    asked: _SentCommands | None = None,
+    sent: _SentCommands | None = None,
 ) -> list[tuple[str, str]]:
-    """Wait until `left` returns nothing or the time is over, and return what it returned last."""
+    """Wait until `pending` returns nothing or the time is over, and return what it returned last."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + within_s
-    while found := left():
+    while found := pending():
         if loop.time() >= until_s or context.violations.found:
             return found
-        for command_id, said in ({} if asked is None else asked.cancelled).items():
+        for command_id, cancel_sent in ({} if sent is None else sent.cancelled).items():
             row = context.ledger.row("commands", command_id)
-            if asked is not None and not said and row is not None and row["state"] == CommandState.RUNNING:
-                asked.cancelled[command_id] = True
+            if sent is not None and not cancel_sent and row is not None and row["state"] == CommandState.RUNNING:
+                sent.cancelled[command_id] = True
                 await cancel(context.services, command_id=command_id, cancelled_by=OPERATOR)
         await asyncio.sleep(LOOK_EVERY_S)
     return []
 
 
-async def _nodes_lose_sessions(context: SimulationContext) -> None:
+async def _check_disconnects(context: SimulationContext) -> None:
     """Lock a node, revoke another one, pause a third. Check that their sessions end, and that all three reconnect.
 
     The node is revoked, not its certificate, because a restored database may not know the certificate.
     """
     locked, revoked = context.nodes[0], context.nodes[-1]
     silent = context.nodes[1].process if len(context.nodes) > 2 else None
-    context.log(f"{locked.node_id} is locked and {revoked.node_id} revoked, for the proof")
-    going = {revoked.node_id: "a revocation ends the session"}
+    context.log(f"{locked.node_id} is locked and {revoked.node_id} revoked, for the final checks")
+    rule_by_node = {revoked.node_id: "a revocation ends the session"}
     await operator_faults.revoke(context, revoked)
     if locked is not revoked:
-        going[locked.node_id] = "a lock ends the session"
+        rule_by_node[locked.node_id] = "a lock ends the session"
         await operator_faults.lock(context, locked, ttl_ms=None)
-    await _gone(context, going, within_s=GONE_WITHIN_S)
+    await _expect_disconnects(context, rule_by_node, within_s=GONE_WITHIN_S)
     if silent is not None and not context.violations.found:
-        _stop(context, silent)
-        await _gone(context, {context.nodes[1].node_id: "a silent session ends"}, within_s=SILENT_WITHIN_S)
+        _pause(context, silent)
+        await _expect_disconnects(
+            context, {context.nodes[1].node_id: "a silent session ends"}, within_s=SILENT_WITHIN_S
+        )
         silent.resume()
         context.network.refresh()
     await operator_faults.unlock_all(context)
@@ -155,66 +157,66 @@ async def _nodes_lose_sessions(context: SimulationContext) -> None:
 
 async def _settle(context: SimulationContext) -> None:
     if not context.violations.found:
-        await convergence.settle(context, after="the proof")
+        await convergence.settle(context, after="the final checks")
 
 
-def _stop(context: SimulationContext, process: SimulatedProcess) -> None:
-    context.log(f"{process.name} is paused, for the proof")
+def _pause(context: SimulationContext, process: SimulatedProcess) -> None:
+    context.log(f"{process.name} is paused, for the final checks")
     process.pause()
     context.network.refresh()
 
 
-async def _gone(context: SimulationContext, going: dict[str, str], *, within_s: float) -> None:
+async def _expect_disconnects(context: SimulationContext, rule_by_node: dict[str, str], *, within_s: float) -> None:
     """Check that these nodes lose their sessions in time. Each comes with its rule."""
-    for rule, text in await _until(context, lambda: _still_here(context, going), within_s=within_s):
-        context.violations.add(rule, f"{text}, {within_s:g} s after it was said")
+    for rule, text in await _until(context, lambda: _still_connected(context, rule_by_node), within_s=within_s):
+        context.violations.add(rule, f"{text}, {within_s:g} s after the request")
 
 
-def _still_here(context: SimulationContext, going: dict[str, str]) -> list[tuple[str, str]]:
-    rows = {node_id: context.ledger.row("node_sessions", node_id) for node_id in going}
+def _still_connected(context: SimulationContext, rule_by_node: dict[str, str]) -> list[tuple[str, str]]:
+    rows = {node_id: context.ledger.row("node_sessions", node_id) for node_id in rule_by_node}
     return [
-        (going[node_id], f"{node_id}: {row}")
+        (rule_by_node[node_id], f"{node_id}: {row}")
         for node_id, row in rows.items()
         if row is not None and row["gateway_id"] is not None
     ]
 
 
-async def _gateway_drains(context: SimulationContext) -> None:
+async def _check_drain(context: SimulationContext) -> None:
     """Drain the gateway with the most sessions, and check that it loses all of them."""
     if len(context.gateways) == 1:
         return
-    gateway_id = _gateway_id(_fullest(context))
-    context.log(f"{gateway_id} is to drain, for the proof")
+    gateway_id = _gateway_id(_busiest_gateway(context))
+    context.log(f"{gateway_id} is draining, for the final checks")
     await gateways.drain(context.services, gateway_id=gateway_id, requested_by=OPERATOR)
-    await _emptied(context, gateway_id, rule="a drain gives every session away", within_s=DRAINED_WITHIN_S)
+    await _expect_no_sessions(context, gateway_id, rule="a drain moves every session", within_s=DRAINED_WITHIN_S)
     await gateways.undo_drain(context.services, gateway_id=gateway_id, requested_by=OPERATOR)
     await _settle(context)
 
 
-async def _gateway_stands_still(context: SimulationContext) -> None:
+async def _check_paused_gateway(context: SimulationContext) -> None:
     """Pause the gateway with the most sessions, and check that its nodes connect to another one."""
     if len(context.gateways) == 1:
         return
-    host = _fullest(context)
+    host = _busiest_gateway(context)
     assert host.process is not None, "everything has settled"
-    _stop(context, host.process)
-    rule = "who hears nothing goes elsewhere"
-    await _emptied(context, _gateway_id(host), rule=rule, within_s=ELSEWHERE_WITHIN_S)
+    _pause(context, host.process)
+    rule = "nodes leave a silent gateway"
+    await _expect_no_sessions(context, _gateway_id(host), rule=rule, within_s=ELSEWHERE_WITHIN_S)
     host.process.resume()
     context.network.refresh()
     await _settle(context)
 
 
-async def _emptied(context: SimulationContext, gateway_id: str, *, rule: str, within_s: float) -> None:
-    def left() -> list[tuple[str, str]]:
-        there = [node for node in context.nodes if _is_at(context, node.node_id, gateway_id)]
-        return [(rule, f"{node.node_id} has a session at {gateway_id} ({node.why})") for node in there]
+async def _expect_no_sessions(context: SimulationContext, gateway_id: str, *, rule: str, within_s: float) -> None:
+    def pending() -> list[tuple[str, str]]:
+        connected = [node for node in context.nodes if _is_connected_to(context, node.node_id, gateway_id)]
+        return [(rule, f"{node.node_id} has a session at {gateway_id} ({node.why})") for node in connected]
 
-    for broken, text in await _until(context, left, within_s=within_s):
-        context.violations.add(broken, f"{text}, {within_s:g} s after it was said")
+    for broken, text in await _until(context, pending, within_s=within_s):
+        context.violations.add(broken, f"{text}, {within_s:g} s after the request")
 
 
-def _fullest(context: SimulationContext) -> GatewayHost:
+def _busiest_gateway(context: SimulationContext) -> GatewayHost:
     return max(context.gateways, key=lambda host: _sessions_of(context, _gateway_id(host)))
 
 
@@ -222,10 +224,10 @@ def _gateway_id(host: GatewayHost) -> str:
     return "" if host.gateway is None else host.gateway.gateway_id
 
 
-def _is_at(context: SimulationContext, node_id: str, gateway_id: str) -> bool:
+def _is_connected_to(context: SimulationContext, node_id: str, gateway_id: str) -> bool:
     row = context.ledger.row("node_sessions", node_id)
     return row is not None and row["gateway_id"] == gateway_id
 
 
 def _sessions_of(context: SimulationContext, gateway_id: str) -> int:
-    return sum(_is_at(context, node.node_id, gateway_id) for node in context.nodes)
+    return sum(_is_connected_to(context, node.node_id, gateway_id) for node in context.nodes)

@@ -45,7 +45,7 @@ class Joined:
 
 
 class Registrar:
-    """Has the control plane's keys and issues first identities.
+    """Holds the control plane's keys and issues first identities.
 
     All nodes without a disk share one key, because making thousands takes longer than a run.
     """
@@ -152,7 +152,7 @@ class Registrar:
     def join_many(self, node_ids: Sequence[str]) -> list[Joined]:
         """Issue first identities for many nodes and store them in one go."""
         joined = [self._issue(node_id, public_key=None, life_ms=DAYS_365_MS) for node_id in node_ids]
-        columns = ([one.node_id for one in joined], [one.serial for one in joined])
+        columns = ([node.node_id for node in joined], [node.serial for node in joined])
         query = self._server.write
         query(
             "INSERT INTO nodes (node_id, site, role, attestor)"

@@ -289,7 +289,7 @@ async def _until_connected(fleet: _Fleet) -> float | None:
 
 
 def _sample(fleet: _Fleet) -> Sample:
-    lives = [host.gateway.incarnation for host in fleet.cluster.gateways.values() if host.gateway is not None]
+    incarnations = [host.gateway.incarnation for host in fleet.cluster.gateways.values() if host.gateway is not None]
     refused = [ended for daemon in fleet.daemons for ended in daemon.endings if not ended.welcomed]
     refusals = sum(ended.status is not None for ended in refused)
     return Sample(
@@ -298,15 +298,17 @@ def _sample(fleet: _Fleet) -> Sample:
         attempts=fleet.network.dials - fleet.dials_before,
         refusals=refusals,
         failed_dials=len(refused) - refusals,
-        pending_hellos=max((life.hellos.pending for life in lives if life is not None), default=0),
+        pending_hellos=max(
+            (incarnation.hellos.pending for incarnation in incarnations if incarnation is not None), default=0
+        ),
         statements=fleet.server.statements - fleet.statements_before,
     )
 
 
-def _fullest_second(samples: Sequence[Sample]) -> float:
+def _peak_statement_rate(samples: Sequence[Sample]) -> float:
     """Return the highest rate of statements over one second."""
-    apart = round(1 / SAMPLE_S)
-    pairs = zip(samples, samples[apart:], strict=False)
+    stride = round(1 / SAMPLE_S)
+    pairs = zip(samples, samples[stride:], strict=False)
     return max(
         ((later.statements - sample.statements) / (later.at_s - sample.at_s) for sample, later in pairs), default=0
     )
@@ -331,7 +333,7 @@ def _outcome(fleet: _Fleet, all_connected_s: float | None, *, bugs: tuple[str, .
         reasons=dict(sorted(reasons.items())),
         pending_hellos_max=max(sample.pending_hellos for sample in fleet.samples),
         statements_per_s=last.statements / max(last.at_s, SAMPLE_S),
-        statements_per_s_max=_fullest_second(fleet.samples),
+        statements_per_s_max=_peak_statement_rate(fleet.samples),
         dropped=fleet.herd.nodes - min(sample.connected for sample in fleet.samples),
         samples=tuple(fleet.samples),
         bugs=bugs,

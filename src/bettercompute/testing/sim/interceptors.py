@@ -123,7 +123,7 @@ class FrameRules:
 
     def opened_twice(self, node_id: str) -> None:
         """Record that two daemons have opened one state folder."""
-        self._violations.add("one daemon a state folder", f"two daemons run on the folder of {node_id}")
+        self._violations.add("one daemon per state folder", f"two daemons run on the folder of {node_id}")
 
     def copied_disk(self, node_id: str) -> None:
         """Record that a node runs from a copy of its disk from now on."""
@@ -148,7 +148,7 @@ class FrameRules:
         self._dispatch_lost = waiting & self._unseen.keys()
 
     def lost_end(self, command_id: str, node_id: str, *, state: int) -> End | None:
-        """Return the end that a node has reported of a command, if the command is stored with another one.
+        """Return the outcome that a node reported for a command, if the stored outcome differs.
 
         A restored database may record a command as unsent and let it expire before the node reports its end.
         """
@@ -157,12 +157,12 @@ class FrameRules:
         back_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
         return self.durability.lost_end(command_id, node_id, state=state, since_ms=back_ms)
 
-    def _nobody_remembers(self, node_id: str, *, since_ms: int) -> bool:
+    def _lost_on_both_sides(self, node_id: str, *, since_ms: int) -> bool:
         """Return whether both the database and the node's journal have lost what happened at this time."""
         back_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
         return min(back_ms, self._journal_gone.get(node_id, -1)) >= since_ms
 
-    def _waited_beside_its_copy(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
+    def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
         """Return whether a disk copy ran the command first, and the machine that ran it last has had no Welcome since.
 
         A healthy node is in the same state if the Welcome was lost.
@@ -188,10 +188,10 @@ class FrameRules:
         if unseen and self.copied.get(node_id, -1) >= runs[-2][1]:
             self.met["second-run-excused"] += 1
             return
-        if unseen and self._nobody_remembers(node_id, since_ms=runs[-2][1]):
+        if unseen and self._lost_on_both_sides(node_id, since_ms=runs[-2][1]):
             self.met["second-run-excused"] += 1
             return
-        if unseen and self._waited_beside_its_copy(node_id, runs):
+        if unseen and self._copy_ran_it_first(node_id, runs):
             self.met["second-run-excused"] += 1
             return
         text = f"{command_id} ({kind}) began {len(runs)} times at {node_id}: {runs}"
@@ -202,7 +202,7 @@ class FrameRules:
         self._server_ahead_ms[stream] = welcome.server_time_ms - self._monotonic_ms()
         last, last_ms = self._epochs.get(machine, (0, 0))
         refused = self._hello_epoch.pop(stream, last) < last and self._restored_ms >= last_ms
-        if welcome.epoch <= last and not refused and not self._nobody_remembers(node_id, since_ms=last_ms):
+        if welcome.epoch <= last and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
             self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last}")
         self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
         self._welcomed_before_ms[machine] = last_ms
@@ -232,8 +232,8 @@ class FrameRules:
             del self._busy_streams[command_id]
             self.met["sent-again-after-a-copy-was-busy"] += 1
         elif command_id in settled:
-            text = f"{command_id} was sent to {node_id}, which had said on this stream that it has it"
-            self._violations.add("a command is sent once a stream", text)
+            text = f"{command_id} was sent to {node_id}, which had already reported it on this stream"
+            self._violations.add("a command is sent once per stream", text)
         settled.add(command_id)
 
     def _ack(self, node_id: str, ack: messages.Ack) -> None:
@@ -289,13 +289,13 @@ class TappedCall:
         return self._call.queued_bytes
 
     def send(self, message: bytes) -> None:
-        """Send."""
+        """Send a frame and check it."""
         self._call.send(message)
         frame = messages.AgentFrame.FromString(message)
         self._rules.sent(self._node_id, frame, stream=self._stream, machine=self._machine)
 
     async def receive(self) -> bytes | None:
-        """Receive."""
+        """Receive a frame and check it."""
         message = await self._call.receive()
         if message is None:
             self.status, self.trailers = self._call.status, self._call.trailers
@@ -319,7 +319,7 @@ class TappedCall:
         self._call.half_close()
 
     def cancel(self) -> None:
-        """End it."""
+        """Cancel the call."""
         self._call.cancel()
 
 
@@ -336,7 +336,7 @@ class TappedConnection:
 
     @property
     def closed(self) -> Signal:
-        """Return the signal of its end."""
+        """Return the signal that is set when the connection closes."""
         return self._connection.closed
 
     @property

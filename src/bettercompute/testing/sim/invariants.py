@@ -124,7 +124,9 @@ class TransactionRules:
                     self._gap(change.key, change.new["last_seq"])
                 case "node_certs" if change.old is not None and change.old["revoked_at"] is not None:
                     if change.new is not None and change.moved("revoked_at"):
-                        self._violations.add("revocations last", f"{change.key[0]}: {change.old} -> {change.new}")
+                        self._violations.add(
+                            "revocations are permanent", f"{change.key[0]}: {change.old} -> {change.new}"
+                        )
         if disconnected:
             touched = [change for change in changes if change.table == "commands"]
             if touched:
@@ -142,7 +144,7 @@ class TransactionRules:
             self._violations.add("epochs rise", f"{node_id}: {old} -> {new} by {client}")
         taken = change.became("session_id") or change.became("gateway_id")
         if taken and new["session_epoch"] <= old["session_epoch"]:
-            self._violations.add("one live session a node", f"{node_id}: {old} -> {new} in one epoch, by {client}")
+            self._violations.add("one live session per node", f"{node_id}: {old} -> {new} in one epoch, by {client}")
         if taken:
             self._check_node_admitted(str(node_id), f"{node_id}: {old} -> {new} by {client}")
             self._check_certificate(new["cert_serial"], f"{node_id}: {old} -> {new} by {client}")
@@ -153,41 +155,41 @@ class TransactionRules:
             text = f"{node_id}: {old} -> {new} was written by {client}, the holder is {holder}"
             self._violations.add("routing writes only by the holder", text)
         else:
-            self._leased(holder, f"{node_id}: {old} -> {new}")
+            self._check_lease(holder, f"{node_id}: {old} -> {new}")
 
-    def _check_node_admitted(self, node_id: str, wrote: str) -> None:
+    def _check_node_admitted(self, node_id: str, detail: str) -> None:
         """Check that the node of a new session is not locked, revoked or forgotten."""
         node = self._ledger.row("nodes", node_id)
         if node is None:
-            self._violations.add("a node that was forgotten gets no session", wrote)
+            self._violations.add("a node that was forgotten gets no session", detail)
         elif node["revoked_at"] is not None:
-            self._violations.add("a revoked node gets no session", wrote)
+            self._violations.add("a revoked node gets no session", detail)
         elif node["locked_at"] is not None and (
             node["locked_until"] is None or node["locked_until"] > self._violations.now_ms()
         ):
-            self._violations.add("a locked node gets no session", wrote)
+            self._violations.add("a locked node gets no session", detail)
 
-    def _check_certificate(self, serial: str | None, wrote: str) -> None:
+    def _check_certificate(self, serial: str | None, detail: str) -> None:
         """Check the certificate of a new session. It has no row if a restore has lost it."""
         row = None if serial is None else self._ledger.row("node_certs", serial)
         for fault in ("revoked", "superseded"):
             if row is not None and row[f"{fault}_at"] is not None:
-                self._violations.add(f"a {fault} certificate gets no session", f"{row}: {wrote}")
+                self._violations.add(f"a {fault} certificate gets no session", f"{row}: {detail}")
 
     def _forgotten(self, node_id: str) -> None:
-        left = [
+        unfinished = [
             key
             for key, row in self._ledger.rows["commands"].items()
             if row["node_id"] == node_id and row["state"] < TERMINAL_FROM
         ]
-        if left:
-            self._violations.add("the commands of a forgotten node end with it", f"{node_id}: {left}")
+        if unfinished:
+            self._violations.add("the commands of a forgotten node end with it", f"{node_id}: {unfinished}")
 
-    def _leased(self, gateway_id: str, wrote: str) -> None:
+    def _check_lease(self, gateway_id: str, detail: str) -> None:
         lease = self._ledger.row("leases", gateway_id)
         now_ms = self._violations.now_ms()
         if lease is None or lease["retired_at"] is not None or lease["expires_at"] < now_ms:
-            self._violations.add("a gateway without a lease routes nothing", f"{gateway_id} ({lease}) wrote {wrote}")
+            self._violations.add("a gateway without a lease routes nothing", f"{gateway_id} ({lease}) wrote {detail}")
 
     def _node(self, client: str, change: RowChange) -> None:
         old, new = change.old, change.new
@@ -196,12 +198,12 @@ class TransactionRules:
         for name in GENERATIONS:
             if new[name] < old[name]:
                 self._violations.add("generations only rise", f"{change.key[0]}: {old} -> {new} by {client}")
-        judged = (
+        marked_offline = (
             change.moved("state") and new["state"] in ("disconnected", "unreachable") and client.startswith("worker")
         )
-        if judged and self.outages.in_grace(self._monotonic_ms()):
-            text = f"{client} judged {change.key[0]} {new['state']} ({new['state_reason']})"
-            self._violations.add("no judgement within the grace after an outage", text)
+        if marked_offline and self.outages.in_grace(self._monotonic_ms()):
+            text = f"{client} marked {change.key[0]} {new['state']} ({new['state_reason']})"
+            self._violations.add("no node is marked offline in the grace period after an outage", text)
 
     # A command ends once
 
@@ -216,12 +218,12 @@ class TransactionRules:
                 self._violations.add("nothing is sent after its deadline", text)
             if (new["asked_not_before"] or 0) > now_ms:
                 text = f"{change.key[0]}: {old} -> {new} by {client}, at {now_ms}"
-                self._violations.add("a command for later leaves when it is due", text)
+                self._violations.add("a scheduled command is not sent early", text)
         if old is not None:
             if old["state"] >= TERMINAL_FROM and (change.moved("state") or change.moved("reason")):
                 self._violations.add("a command ends once", f"{change.key[0]}: {old} -> {new} by {client}")
-            back = new["state"] < old["state"] and (old["state"], new["state"]) != (DISPATCHED, PENDING)
-            if back:
+            went_back = new["state"] < old["state"] and (old["state"], new["state"]) != (DISPATCHED, PENDING)
+            if went_back:
                 self._violations.add("commands go forward", f"{change.key[0]}: {old} -> {new} by {client}")
         sent = new["session_epoch"] is not None and (change.moved("session_epoch") or change.moved("attempt"))
         if sent and client.startswith("gw"):
@@ -234,7 +236,7 @@ class TransactionRules:
                 text = f"{change.key[0]}: {old} -> {new} by {client} while the row says {session}"
                 self._violations.add("routing writes only by the holder", text)
             else:
-                self._leased(session["gateway_id"], f"{change.key[0]}: {old} -> {new}")
+                self._check_lease(session["gateway_id"], f"{change.key[0]}: {old} -> {new}")
 
     # Events: once, in order
 
@@ -257,11 +259,11 @@ class TransactionRules:
         """Check that every event in a gap was stored once. Daemons delete only acked events; a restore loses some."""
         node_id, journal_id, first = key
         sent = self.sent_events.get((node_id, journal_id), {})
-        never = {
+        missing = {
             seq
             for seq in set(range(first, last + 1)) - self._stored_once.get((node_id, journal_id), set())
             if (node_id, sent.get(seq)) not in self._ids_stored_once  # else it was recovered from an earlier journal
         }
-        if never:
-            text = f"{node_id} {journal_id}: {sorted(never)} of the gap {first} to {last} were never stored"
+        if missing:
+            text = f"{node_id} {journal_id}: {sorted(missing)} of the gap {first} to {last} were never stored"
             self._violations.add("no event is lost", text)

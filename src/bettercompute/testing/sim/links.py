@@ -28,7 +28,7 @@ class SimulatedConnection:
         self.lost = False
         self._server = server
         self._timeout_s = timeout_s
-        self._terminated: list[Callable[[Any], None]] = []
+        self._termination_listeners: list[Callable[[Any], None]] = []
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         self.process = PROCESS.get()
@@ -38,7 +38,7 @@ class SimulatedConnection:
 
     def add_termination_listener(self, listener: Callable[[Any], None]) -> None:
         """Call `listener` once the connection is lost."""
-        self._terminated.append(listener)
+        self._termination_listeners.append(listener)
 
     async def add_listener(self, channel: str, listener: Callable[..., None]) -> None:
         """LISTEN."""
@@ -88,7 +88,7 @@ class SimulatedConnection:
             await asyncio.sleep(self._timeout_s if self._timeout_s is not None else SILENCE_S)
             raise TimeoutError("the server does not answer")
         if self.lost or state.down:
-            raise self.break_off("on the way")
+            raise self.break_off("in transit")
 
     def break_off(self, where: str) -> OSError:
         """Close the connection and return the error for its user."""
@@ -99,16 +99,16 @@ class SimulatedConnection:
         """Close the connection. Its user gets an error at the next use; termination listeners are called now."""
         if not self.lost:
             self.terminate()
-            for listener in self._terminated:
+            for listener in self._termination_listeners:
                 self._loop.call_soon(listener, self, context=self._context)
 
     def hear(self, listener: Callable[[str], None], payload: str) -> None:
         """Deliver a notification after the latency, unless the connection is closed by then."""
         if not self._server.state.silent:
             latency_s = self._server.state.latency_s()
-            self._loop.call_later(latency_s, self._heard, listener, payload, context=self._context)
+            self._loop.call_later(latency_s, self._deliver, listener, payload, context=self._context)
 
-    def _heard(self, listener: Callable[[str], None], payload: str) -> None:
+    def _deliver(self, listener: Callable[[str], None], payload: str) -> None:
         if not self.lost:
             listener(payload)
 

@@ -35,7 +35,7 @@ class OnwardClock:
 
     def __init__(self, host: SimulatedClock) -> None:
         self._host = host
-        self._onward = MonotonicClock()
+        self._monotonic = MonotonicClock()
 
     def now_ms(self) -> int:
         """Return Unix milliseconds by the host's wall clock."""
@@ -43,7 +43,7 @@ class OnwardClock:
 
     def monotonic_ms(self) -> int:
         """Return milliseconds that do not step back while this process lives."""
-        return self._onward.read(self._host.monotonic_ms())
+        return self._monotonic.read(self._host.monotonic_ms())
 
 
 class SeededDice:

@@ -73,24 +73,24 @@ class Network:
             raise DialFailed(DialKind.TIMEOUT, f"{gateway} did not answer within {DIAL_TIMEOUT_S:g} s")
         found = self.listening.get(gateway)
         if found is None or not found.server.accepting:
-            raise DialFailed(DialKind.CONNECT, f"nobody listens at {gateway}")
-        await _shakes_hands(found.process, gateway)
+            raise DialFailed(DialKind.CONNECT, f"nothing is listening at {gateway}")
+        await _wait_for_handshake(found.process, gateway)
         connection = found.server.connect(certificate_chain=chain, address=host, latency_s=self.latency_s, clock=clock)
         self._open[connection] = OpenConnection(host, gateway, connection, (process, found.process))
-        self._carry(connection)
+        self._update_lines(connection)
         await asyncio.sleep(self.latency_s())
         return connection
 
     def block(self, ways: Iterable[Direction]) -> None:
         """Add a partition that blocks these directions."""
-        for way in ways:
-            self.blocked[way] = self.blocked.get(way, 0) + 1
+        for direction in ways:
+            self.blocked[direction] = self.blocked.get(direction, 0) + 1
         self.refresh()
 
     def unblock(self, ways: Iterable[Direction]) -> None:
         """Remove that partition."""
-        for way in ways:
-            self.blocked[way] -= 1
+        for direction in ways:
+            self.blocked[direction] -= 1
         self.refresh()
 
     def cut(
@@ -98,31 +98,31 @@ class Network:
     ) -> None:
         """Reset the connections of a host, of a gateway, between the two, or of one process."""
         for found in list(self._open.values()):
-            meant = host in (None, found.host) and gateway in (None, found.gateway)
-            if meant and (process is None or process in found.ends):
+            matches = host in (None, found.host) and gateway in (None, found.gateway)
+            if matches and (process is None or process in found.ends):
                 found.connection.cut()
         self.refresh()
 
     def refresh(self) -> None:
         """Hold or release the messages of every connection, by partitions and paused processes."""
         for connection in list(self._open):
-            self._carry(connection)
+            self._update_lines(connection)
 
-    def _carry(self, connection: MemoryConnection) -> None:
+    def _update_lines(self, connection: MemoryConnection) -> None:
         found = self._open[connection]
         if connection.end is not None:
             del self._open[connection]
             return
-        still = any(process.paused for process in found.ends)
+        paused = any(process.paused for process in found.ends)
         for line, up in ((connection.to_server, True), (connection.to_client, False)):
-            held = still or bool(self.blocked.get(Direction(found.host, found.gateway, up)))
+            held = paused or bool(self.blocked.get(Direction(found.host, found.gateway, up)))
             if held and not line.held:
                 line.hold()
             elif line.held and not held:
                 line.release()
 
 
-async def _shakes_hands(process: SimulatedProcess, gateway: str) -> None:
+async def _wait_for_handshake(process: SimulatedProcess, gateway: str) -> None:
     """Wait while the gateway's process is paused: its kernel accepts the connection, but TLS needs the process."""
     waited_s = 0.0
     while process.paused:

@@ -118,7 +118,7 @@ async def services_away(context: SimulationContext, for_s: float) -> None:
     """Refuse joins and renewals. Nodes whose certificate expires meanwhile need a new identity."""
     if context.registrar.away:
         return
-    context.log(f"the services behind the gateways are away, for {for_s:.1f} s")
+    context.log(f"the services behind the gateways are down, for {for_s:.1f} s")
     context.registrar.away = True
     await asyncio.sleep(for_s)
     context.registrar.away = False
@@ -137,5 +137,5 @@ async def second_daemon(context: SimulationContext, for_s: float) -> None:
 
 def _with_disk(context: SimulationContext) -> SimulatedNode | None:
     """Choose a node whose journal is on a disk."""
-    having = [node for node in context.nodes if node.has_disk]
-    return context.rng.choice(having) if having else None
+    candidates = [node for node in context.nodes if node.has_disk]
+    return context.rng.choice(candidates) if candidates else None

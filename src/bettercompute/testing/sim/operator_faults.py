@@ -25,7 +25,7 @@ async def node_locked(context: SimulationContext, for_s: float) -> None:
     ttl_ms = int(for_s * 1000) if context.rng.random() < 0.5 else None
     await lock(context, node, ttl_ms=ttl_ms)  # the lock may be committed although the answer was lost
     context.log(
-        f"{node.node_id} is locked, {'until it is unlocked' if ttl_ms is None else 'with an end'}: {for_s:.1f} s"
+        f"{node.node_id} is locked, {'until it is unlocked' if ttl_ms is None else 'with a TTL'}: {for_s:.1f} s"
     )
     await asyncio.sleep(for_s)
     if ttl_ms is None and await _unlock(context, node):
@@ -34,21 +34,21 @@ async def node_locked(context: SimulationContext, for_s: float) -> None:
 
 async def lock(context: SimulationContext, node: SimulatedNode, *, ttl_ms: int | None) -> bool:
     """Lock a node, and return whether that was confirmed."""
-    return await _done(
+    return await _request(
         partial(
             nodes.lock, context.services, node_id=node.node_id, ttl_ms=ttl_ms, locked_by=OPERATOR, reason="a simulation"
         ),
-        again=False,
+        retry=False,
     )
 
 
 async def _unlock(context: SimulationContext, node: SimulatedNode) -> bool:
-    return await _done(partial(nodes.unlock, context.services, node_id=node.node_id, unlocked_by=OPERATOR))
+    return await _request(partial(nodes.unlock, context.services, node_id=node.node_id, unlocked_by=OPERATOR))
 
 
 async def undo_drain(context: SimulationContext, name: str) -> None:
     """Undo the drain of a gateway. Repeat the request until it is answered."""
-    await _done(partial(gateways.undo_drain, context.services, gateway_id=name, requested_by=OPERATOR))
+    await _request(partial(gateways.undo_drain, context.services, gateway_id=name, requested_by=OPERATOR))
 
 
 async def undo_drains(context: SimulationContext) -> None:
@@ -89,7 +89,7 @@ async def node_forgotten(context: SimulationContext, for_s: float) -> None:
         if row is None or row["revoked_at"] is None:
             return  # it has joined again meanwhile
         # If the first request was committed without an answer, the second is refused: the node is gone.
-        if await _done(forget) or context.ledger.row("nodes", node.node_id) is None:
+        if await _request(forget) or context.ledger.row("nodes", node.node_id) is None:
             context.frames.met["forgotten"] += 1
             context.frames.forgotten(node.node_id)
             context.log(f"{node.node_id} is forgotten, and joins as a new node after {for_s:.1f} s")
@@ -110,24 +110,24 @@ async def unsigned_intent(context: SimulationContext, for_s: float) -> None:
         )
     except BetterComputeError:
         return
-    context.log(f"{command_id} for {node.node_id} is signed by nobody")
+    context.log(f"{command_id} for {node.node_id} is unsigned")
 
 
 async def revoke(context: SimulationContext, node: SimulatedNode) -> bool:
     """Revoke a node, and return whether that was confirmed."""
-    return await _done(
+    return await _request(
         partial(nodes.revoke, context.services, node_id=node.node_id, revoked_by=OPERATOR, reason="a simulation"),
-        again=False,
+        retry=False,
     )
 
 
-async def _done(act: Callable[[], Awaitable[object]], *, again: bool = True) -> bool:
-    """Make a request, with `again` until it is answered. False: it was refused, or its outcome is unknown."""
+async def _request(action: Callable[[], Awaitable[object]], *, retry: bool = True) -> bool:
+    """Send a request; with `retry`, until it is answered. False: it was refused, or its outcome is unknown."""
     while True:
         try:
-            await act()
+            await action()
         except BetterComputeError as error:
-            if not again or error.reason in {Reason.NOT_FOUND, Reason.CONFLICT}:
+            if not retry or error.reason in {Reason.NOT_FOUND, Reason.CONFLICT}:
                 return False
             await asyncio.sleep(AGAIN_S)
         else:

@@ -35,7 +35,7 @@ CREATE OR REPLACE FUNCTION database_timeline() RETURNS text LANGUAGE sql STABLE
 """
 
 # Planning costs more than running where tables are this small.
-_CHEAP = "SET plan_cache_mode = force_generic_plan; SET jit = off; SET synchronous_commit = off;"
+_FAST_SETTINGS = "SET plan_cache_mode = force_generic_plan; SET jit = off; SET synchronous_commit = off;"
 
 # The client name of queries that do not belong to the simulated system.
 SIMULATOR = "simulator"
@@ -59,7 +59,7 @@ class ServerConnection:
     def __init__(self, dsn: str, *, channels: Sequence[str], on_written: Callable[[str], None]) -> None:
         self._channels = channels
         self._on_written = on_written
-        self._heard: list[Notification] = []
+        self._notifications: list[Notification] = []
         with _outside_the_simulation():
             self._connection = ThreadConnection(dsn, application_name="simulator")
             self._connection.run(self._listen)
@@ -71,7 +71,7 @@ class ServerConnection:
 
     def heard(self) -> list[Notification]:
         """Return the notifications that were committed since the last call."""
-        heard, self._heard = self._heard, []
+        heard, self._notifications = self._notifications, []
         return heard
 
     def close(self) -> None:
@@ -80,14 +80,14 @@ class ServerConnection:
             self._connection.close()
 
     async def _listen(self, connection: DedicatedConnection) -> None:
-        await connection.script(_CHEAP)
+        await connection.script(_FAST_SETTINGS)
         for channel in self._channels:
-            await connection.listen(channel, self._hear(channel))
+            await connection.listen(channel, self._listener_for(channel))
         await connection.listen(unchanged.CHANNEL, self._on_written)
 
-    def _hear(self, channel: str) -> Callable[[str], None]:
+    def _listener_for(self, channel: str) -> Callable[[str], None]:
         # PostgreSQL sends a session's own notifications before the answer to its COMMIT, so none comes late.
-        return lambda payload: self._heard.append(Notification(channel, payload))
+        return lambda payload: self._notifications.append(Notification(channel, payload))
 
 
 @contextlib.contextmanager
@@ -134,16 +134,16 @@ class SimulatedServer:
         """Rises with each promotion and each restore."""
         self.statements = 0
         self.transactions = 0
-        self.on_commit: Callable[[str, list[Notification]], None] = lambda _client, _heard: None
+        self.on_commit: Callable[[str, list[Notification]], None] = lambda _client, _notifications: None
         """Called after every transaction with its client and its notifications."""
         self._clock = clock
         self._open: ClientConnection | None = None
         self._begun = False
         """Whether BEGIN was sent for the open transaction. It is sent with the first statement that is not cached."""
         self._changes_before = 0
-        self._asked: list[tuple[str, Sequence[Any], list[Row]]] = []
+        self._results: list[tuple[str, Sequence[Any], list[Row]]] = []
         """The statements of the open transaction with their results, to be cached at its end."""
-        self._set: tuple[int, int] | None = None
+        self._settings: tuple[int, int] | None = None
         self._read_only: bool | None = None
         self._links: dict[int, ClientConnection] = {}
         self._listeners: dict[str, dict[int, tuple[ClientConnection, Callable[[str], None]]]] = {}
@@ -229,23 +229,23 @@ class SimulatedServer:
         """Begin the one open transaction."""
         if self._open is not None:
             raise Bug(
-                f"{link.client} begins a transaction inside one of {self._open.client}: something else than the "
+                f"{link.client} begins a transaction inside one of {self._open.client}: something other than the "
                 "connection was awaited between BEGIN and COMMIT"
             )
         self._open, self._begun = link, False
         self._listen_for_changes()
 
     def end(self, link: ClientConnection, *, commit: bool) -> None:
-        """End it."""
+        """Commit or roll back the open transaction."""
         if self._open is not link:
             raise Bug(f"{link.client} ends a transaction that is not open")
         self._open = None
         if self._begun:
             if not commit:
-                self._set = self._read_only = None  # SET is undone with the rest
+                self._settings = self._read_only = None  # SET is undone with the rest
             self._connection.call(lambda connection: connection.script("COMMIT" if commit else "ROLLBACK"))
         if commit:
-            self._keep_answers()
+            self._cache_results()
         self._committed(link.client)
 
     def run(self, link: ClientConnection, sql: str, arguments: Sequence[Any]) -> list[Row]:
@@ -255,43 +255,43 @@ class SimulatedServer:
             raise Bug(f"{link.client} runs a statement inside a transaction of {self._open.client}")
         self.statements += 1
         # Before BEGIN was sent, cached results are valid inside a transaction, too.
-        known = None if (inside and self._begun) or self.state.read_only else self._cache.answer(sql, arguments)
-        if known is not None:
-            rows = known
+        cached = None if (inside and self._begun) or self.state.read_only else self._cache.answer(sql, arguments)
+        if cached is not None:
+            rows = cached
         elif inside:
             if not self._begun:
                 self._prepare(link.client, begin=True)
                 self._begun = True
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
-            self._asked.append((sql, arguments, rows))
+            self._results.append((sql, arguments, rows))
         else:
             self._listen_for_changes()
             self._prepare(link.client)
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
-            self._asked.append((sql, arguments, rows))
-            self._keep_answers()
+            self._results.append((sql, arguments, rows))
+            self._cache_results()
         if not inside:
             self._committed(link.client)
         return rows
 
     def _listen_for_changes(self) -> None:
         self._changes_before = self._cache.changes
-        self._asked.clear()
+        self._results.clear()
 
-    def _keep_answers(self) -> None:
+    def _cache_results(self) -> None:
         """Cache the results of a transaction that has changed nothing."""
         if self._cache.changes == self._changes_before:
-            for asked in self._asked:
-                self._cache.keep(*asked)
+            for result in self._results:
+                self._cache.keep(*result)
 
     def _prepare(self, client: str, *, begin: bool = False) -> None:
         wanted = (self.now_ms(), self.timeline)
         sql = self._write_mode(client) + ("BEGIN;" if begin else "")
-        if self._set != wanted:
+        if self._settings != wanted:
             sql += f"SET sim.now_ms = '{wanted[0]}'; SET sim.timeline = '{wanted[1]}';"
         if sql:
             self._connection.call(lambda connection: connection.script(sql))
-            self._set = wanted
+            self._settings = wanted
 
     def _write_mode(self, client: str) -> str:
         """Return the SQL that makes the session read-only or writable, if it must change."""

@@ -37,7 +37,7 @@ _Key: TypeAlias = tuple[str, Hashable]
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
+class _CachedResult:
     """The result of a statement, and the write counts of its tables at that time."""
 
     rows: Sequence[Row]
@@ -54,7 +54,7 @@ class QueryCache:
     """The number of writes to all tables."""
     _writes: Counter[str] = field(default_factory=Counter)
     _named: dict[str, tuple[str, ...] | None] = field(default_factory=dict)
-    _kept: dict[_Key, _Answer] = field(default_factory=dict)
+    _kept: dict[_Key, _CachedResult] = field(default_factory=dict)
 
     def written(self, table: str) -> None:
         """Record a write to a table."""
@@ -69,35 +69,35 @@ class QueryCache:
 
     def answer(self, sql: str, arguments: Sequence[Any]) -> list[Row] | None:
         """Return the cached result, or None."""
-        named = self._names(sql)
-        found = None if named is None else self._kept.get((sql, _frozen(arguments)))
-        if named is None or found is None or found.stamp != self._stamp(named):
+        tables = self._tables_in(sql)
+        found = None if tables is None else self._kept.get((sql, _frozen(arguments)))
+        if tables is None or found is None or found.stamp != self._stamp(tables):
             return None
         return list(found.rows)
 
     def keep(self, sql: str, arguments: Sequence[Any], rows: Iterable[Row]) -> None:
         """Cache the result of a statement. Neither it nor its transaction may have changed anything."""
-        named = self._names(sql)
-        if named is None:
+        tables = self._tables_in(sql)
+        if tables is None:
             return
         key = (sql, _frozen(arguments))
         self._kept.pop(key, None)
         while len(self._kept) >= KEPT_MAX:
             del self._kept[next(iter(self._kept))]
-        self._kept[key] = _Answer(tuple(rows), self._stamp(named))
+        self._kept[key] = _CachedResult(tuple(rows), self._stamp(tables))
 
-    def _stamp(self, named: tuple[str, ...]) -> tuple[int, ...]:
-        return tuple(self._writes[table] for table in named)
+    def _stamp(self, tables: tuple[str, ...]) -> tuple[int, ...]:
+        return tuple(self._writes[table] for table in tables)
 
-    def _names(self, sql: str) -> tuple[str, ...] | None:
+    def _tables_in(self, sql: str) -> tuple[str, ...] | None:
         """Return the tables that a statement names, or None if it calls a volatile function."""
         try:
             return self._named[sql]
         except KeyError:
             words = set(WORD.findall(sql.lower()))
             volatile = words & (self.volatile | CLOCK_WORDS)
-            named = self._named[sql] = None if volatile else tuple(sorted(words & self.tables))
-            return named
+            tables = self._named[sql] = None if volatile else tuple(sorted(words & self.tables))
+            return tables
 
 
 def triggers(tables: Iterable[str]) -> str:

@@ -94,8 +94,8 @@ def load(name: str) -> Scenario:
     if path.suffix != ".toml":
         shipped = resources.files(__package__) / "scenarios" / f"{name}.toml"
         if not shipped.is_file():
-            likely = spelling.hint(name, shipped_names(), what="shipped ones")
-            raise refuse(Reason.BAD_REQUEST, f"no scenario {name!r}: name a .toml file, or a shipped one; {likely}")
+            hint = spelling.hint(name, shipped_names(), what="shipped ones")
+            raise refuse(Reason.BAD_REQUEST, f"no scenario {name!r}: name a .toml file, or a shipped one; {hint}")
         return parse(shipped.read_text(), name=name)
     try:
         text = text_files.read(path)
@@ -114,11 +114,11 @@ def shipped_names() -> list[str]:
 def parse(text: str, *, name: str) -> Scenario:
     """Parse a scenario. Raises `Refused` with the name of a wrong key or value."""
     try:
-        read = text_files.parse_toml(text)
+        document = text_files.parse_toml(text)
     except ValueError as error:
         raise refuse(Reason.BAD_REQUEST, f"scenario {name}: {error}") from None
     tables: dict[str, Any] = {}
-    for table, values in read.items():
+    for table, values in document.items():
         if table == "fault":
             if not isinstance(values, list):
                 raise refuse(Reason.BAD_REQUEST, f"scenario {name}: faults are [[fault]] tables, one for each kind")
@@ -129,7 +129,7 @@ def parse(text: str, *, name: str) -> Scenario:
             raise refuse(Reason.BAD_REQUEST, f"scenario {name} has no table [{table}]: {', '.join(_TABLES)}, [[fault]]")
     scenario = Scenario(name=name, **tables)
     if not scenario.fleet.nodes + scenario.fleet.daemons:
-        raise refuse(Reason.BAD_REQUEST, f"scenario {name} has neither nodes nor daemons: nothing would be judged")
+        raise refuse(Reason.BAD_REQUEST, f"scenario {name} has neither nodes nor daemons: there is nothing to check")
     return scenario
 
 
@@ -138,18 +138,18 @@ _TABLES: Mapping[str, type[Any]] = {"fleet": Fleet, "phases": Phases, "times": T
 
 def _table(kind: type[Any], values: Mapping[str, Any], where: str) -> Any:
     if not isinstance(values, dict):
-        raise refuse(Reason.BAD_REQUEST, f"{where} is {values!r}: a table is wanted")
+        raise refuse(Reason.BAD_REQUEST, f"{where} is {values!r}: it must be a table")
     known = {entry.name: entry for entry in fields(kind)}
-    taken: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}
     for key, value in values.items():
         if key not in known:
             raise refuse(Reason.BAD_REQUEST, f"{where} has no key {key!r}: {', '.join(known)}")
-        wrong = _fault(key, value, str(known[key].type))
-        if wrong:
-            raise refuse(Reason.BAD_REQUEST, f"{where}: {key} = {value!r} {wrong}")
-        taken[key] = tuple(value) if isinstance(value, list) else value
+        problem = _value_problem(key, value, str(known[key].type))
+        if problem:
+            raise refuse(Reason.BAD_REQUEST, f"{where}: {key} = {value!r} {problem}")
+        arguments[key] = tuple(value) if isinstance(value, list) else value
     try:
-        return kind(**taken)
+        return kind(**arguments)
     except TypeError as error:
         raise refuse(Reason.BAD_REQUEST, f"{where}: {error}") from error
 
@@ -161,7 +161,7 @@ _ABOVE_ZERO = frozenset({"gateways", "workers", "every_s", "streams_max", "hands
 YEAR_S = 365 * 86_400
 # With shorter intervals, virtual time would hardly advance.
 EVERY_MIN_S = 0.001
-_AT_MOST: Mapping[str, float] = {
+_MAXIMUMS: Mapping[str, float] = {
     "nodes": 100_000,
     "daemons": 1_000,
     "gateways": 64,
@@ -173,21 +173,21 @@ _AT_MOST: Mapping[str, float] = {
 }
 
 
-def _fault(key: str, value: object, kind: str) -> str:
-    """Return what is wrong with a value, or an empty text. `kind` is the field's annotation."""
+def _value_problem(key: str, value: object, kind: str) -> str:
+    """Return what is wrong with a value, or an empty string. `kind` is the field's annotation."""
     match kind:
         case "bool":
             return "" if isinstance(value, bool) else "is neither true nor false"
         case "str":
-            return "" if isinstance(value, str) else "is no text"
+            return "" if isinstance(value, str) else "is not a string"
         case "Range":
-            return _range_fault(key, value)
+            return _range_problem(key, value)
         case "int":
             number = isinstance(value, int) and not isinstance(value, bool)
         case _:
             number = _is_number(value)
     if not number:
-        return "is no whole number" if kind == "int" else "is no number"
+        return "is not a whole number" if kind == "int" else "is not a number"
     assert isinstance(value, int | float), "checked above"
     if value < 0:
         return "is below 0"
@@ -195,19 +195,19 @@ def _fault(key: str, value: object, kind: str) -> str:
         return "must be above 0"
     if key.endswith("every_s") and 0 < value < EVERY_MIN_S:
         return f"is more often than every {EVERY_MIN_S:g} s"
-    return _above(key, value)
+    return _maximum_problem(key, value)
 
 
-def _range_fault(key: str, value: object) -> str:
+def _range_problem(key: str, value: object) -> str:
     if not _is_range(value):
-        return "is no range [from, to]"
+        return "is not a range [from, to]"
     assert isinstance(value, list), "checked above"
-    return _above(key, value[1])
+    return _maximum_problem(key, value[1])
 
 
-def _above(key: str, value: float) -> str:
-    most = _AT_MOST.get(key, YEAR_S if key.endswith("_s") else math.inf)
-    return f"is above {most:,}" if value > most else ""
+def _maximum_problem(key: str, value: float) -> str:
+    maximum = _MAXIMUMS.get(key, YEAR_S if key.endswith("_s") else math.inf)
+    return f"is above {maximum:,}" if value > maximum else ""
 
 
 def _is_number(value: object) -> bool:

@@ -84,7 +84,8 @@ def run(scenario: Scenario, *, seed: int, dsn: str) -> Outcome:
     for plan in scenario.faults:
         if plan.kind not in FAULTS:
             raise refuse(
-                Reason.BAD_REQUEST, f"scenario {scenario.name} has a fault {plan.kind!r}: there are {', '.join(FAULTS)}"
+                Reason.BAD_REQUEST,
+                f"scenario {scenario.name} has an unknown fault {plan.kind!r}: use one of {', '.join(FAULTS)}",
             )
     loop = VirtualLoop()
     try:
@@ -153,9 +154,9 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
     )
     cluster = Cluster(server, network, registrar=registrar, seed=str(seed))
     operator_process = cluster.new_process("operator")
-    kept = ledger.Ledger()
+    tables = ledger.Ledger()
     violations = Violations(server.now_ms)
-    frames = FrameRules(kept, violations, monotonic_ms=world.clock.monotonic_ms)
+    frames = FrameRules(tables, violations, monotonic_ms=world.clock.monotonic_ms)
     context = SimulationContext(
         scenario=scenario,
         rng=rng,
@@ -164,11 +165,11 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
         network=network,
         cluster=cluster,
         registrar=registrar,
-        ledger=kept,
+        ledger=tables,
         violations=violations,
-        transactions=TransactionRules(kept, violations, monotonic_ms=world.clock.monotonic_ms),
+        transactions=TransactionRules(tables, violations, monotonic_ms=world.clock.monotonic_ms),
         frames=frames,
-        rollouts=RolloutRules(kept, violations, frames),
+        rollouts=RolloutRules(tables, violations, frames),
         operator=SimulatedDatabase(server, dice=world.dice, client=operator_process.name, limits=SERVER_LIMITS),
         operator_process=operator_process,
         world=world,
@@ -223,7 +224,7 @@ def _populate(context: SimulationContext) -> None:
 async def _phases(context: SimulationContext) -> float | None:
     phases = context.scenario.phases
     context.operator_process.spawn(rollout_work.resume_for_ever(context))  # also after the last fault
-    working = [
+    workloads = [
         context.operator_process.spawn(work.enqueue_for_ever(context)),
         context.operator_process.spawn(work.events_for_ever(context)),
         context.operator_process.spawn(work.abandon_for_ever(context)),
@@ -232,13 +233,13 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(work.attend_for_ever(context)),
     ]
     await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))
-    injecting = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]
+    injectors = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]
     await _wait_unless_violated(context, asyncio.sleep(phases.faults_s))
-    for task in (*injecting, *working):
+    for task in (*injectors, *workloads):
         task.cancel()
-    for came in await asyncio.gather(*injecting, *working, return_exceptions=True):
-        if isinstance(came, Exception):
-            raise Bug("a task that injects faults or work has failed") from came
+    for result in await asyncio.gather(*injectors, *workloads, return_exceptions=True):
+        if isinstance(result, Exception):
+            raise Bug("a task that injects faults or work has failed") from result
     if context.violations.found:
         return None
     context.log("no more faults")
@@ -248,9 +249,9 @@ async def _phases(context: SimulationContext) -> float | None:
     return settled_s
 
 
-async def _wait_unless_violated(context: SimulationContext, lasting: Coroutine[Any, Any, None]) -> None:
+async def _wait_unless_violated(context: SimulationContext, phase: Coroutine[Any, Any, None]) -> None:
     """Wait, but stop at the first violation."""
-    waiting = asyncio.ensure_future(lasting)
+    waiting = asyncio.ensure_future(phase)
     while not waiting.done() and not context.violations.found:
         await asyncio.wait({waiting}, timeout=1)
     waiting.cancel()

@@ -34,9 +34,9 @@ _Coroutine: TypeAlias = Coroutine[Any, Any, T] | Generator[Any, None, T]
 
 
 class _Interruption:
-    """Whether the simulations of this process are to end."""
+    """Whether the simulations of this process should stop."""
 
-    wanted = False
+    requested = False
 
 
 @contextlib.contextmanager
@@ -46,15 +46,15 @@ def interruptible() -> Iterator[None]:
     By default Python raises `KeyboardInterrupt` anywhere, also inside a simulated task, which then looks faulty.
     """
 
-    def want(*_: object) -> None:
-        _Interruption.wanted = True
+    def request_stop(*_: object) -> None:
+        _Interruption.requested = True
 
-    _Interruption.wanted = False
-    before = {number: signal.signal(number, want) for number in (signal.SIGINT, signal.SIGTERM)}
+    _Interruption.requested = False
+    before = {number: signal.signal(number, request_stop) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield
     finally:
-        _Interruption.wanted = False
+        _Interruption.requested = False
         for number, handler in before.items():
             signal.signal(number, handler)
 
@@ -105,14 +105,14 @@ class _JumpingSelector(selectors.BaseSelector):
         return self._files.get_map()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if _Interruption.wanted:
+        if _Interruption.requested:
             raise KeyboardInterrupt
         self._turns += 1
         if timeout != 0:
             self._turns = 0
             self.jump(timeout)
         elif self._turns > TURNS_MAX:
-            raise Bug(f"the simulation's clock stands still: {self._turns} turns of the loop in one moment")
+            raise Bug(f"the simulation's clock is stuck: {self._turns} loop iterations at the same virtual time")
         return []
 
     def close(self) -> None:

@@ -90,10 +90,10 @@ async def abandon_for_ever(context: SimulationContext) -> None:
     every_s = context.scenario.work.abandon_every_s
     while every_s:
         await asyncio.sleep(context.rng.expovariate(1 / every_s))
-        flying = [key for key, row in sorted(context.ledger.rows["commands"].items()) if row["state"] in IN_FLIGHT]
-        if not flying:
+        in_flight = [key for key, row in sorted(context.ledger.rows["commands"].items()) if row["state"] in IN_FLIGHT]
+        if not in_flight:
             continue
-        [command_id] = context.rng.choice(flying)
+        [command_id] = context.rng.choice(in_flight)
         try:
             await abandon(context.services, command_id=command_id, abandoned_by=OPERATOR, reason="a simulation")
         except BetterComputeError as error:
@@ -109,7 +109,7 @@ async def attend_for_ever(context: SimulationContext) -> None:
 
 
 async def specs_for_ever(context: SimulationContext) -> None:
-    """Change the specs of nodes again and again."""
+    """Change the specs of nodes repeatedly."""
     every_s = context.scenario.work.spec_every_s
     while every_s:
         await asyncio.sleep(context.rng.expovariate(1 / every_s))
@@ -123,10 +123,10 @@ async def specs_for_ever(context: SimulationContext) -> None:
 async def set_spec(context: SimulationContext, *, node_id: str) -> None:
     """Change the spec of a node."""
 
-    def edit(held: messages.NodeSpec) -> messages.NodeSpec:
+    def edit(current: messages.NodeSpec) -> messages.NodeSpec:
         spec = messages.NodeSpec()
         if context.rng.random() < PATCH_SHARE:
-            spec.CopyFrom(held)
+            spec.CopyFrom(current)
         if context.rng.random() < PATCH_SHARE:
             spec.daemon.status_interval_ms = context.rng.randrange(60_000, 600_000)
         else:
@@ -137,7 +137,7 @@ async def set_spec(context: SimulationContext, *, node_id: str) -> None:
 
 
 async def events_for_ever(context: SimulationContext) -> None:
-    """Record events on nodes again and again."""
+    """Record events on nodes repeatedly."""
     every_s = context.scenario.work.event_every_s
     number = 0
     while every_s:

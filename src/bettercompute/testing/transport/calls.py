@@ -30,7 +30,7 @@ class Line:
         self._latency_s = latency_s
         self._changed = changed
         self._loop = asyncio.get_running_loop()
-        self._on_its_way: deque[tuple[float, Callable[[], None]]] = deque()
+        self._in_transit: deque[tuple[float, Callable[[], None]]] = deque()
         self._handle: asyncio.Handle | None = None
         self._last_arrival_ms = clock.monotonic_ms()
         self._closed = False
@@ -40,9 +40,9 @@ class Line:
         if self._closed:
             return
         at = self._loop.time() + self._latency_s() if self._latency_s is not None else 0.0
-        if self._on_its_way:
-            at = max(at, self._on_its_way[-1][0])
-        self._on_its_way.append((at, arrive))
+        if self._in_transit:
+            at = max(at, self._in_transit[-1][0])
+        self._in_transit.append((at, arrive))
         self._schedule()
 
     def hold(self) -> None:
@@ -62,7 +62,7 @@ class Line:
     def close(self) -> None:
         """Close the line and drop everything in transit."""
         self._closed = True
-        self._on_its_way.clear()
+        self._in_transit.clear()
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -77,9 +77,9 @@ class Line:
         return self._last_arrival_ms
 
     def _schedule(self) -> None:
-        if self._handle is not None or self.held or not self._on_its_way:
+        if self._handle is not None or self.held or not self._in_transit:
             return
-        at = self._on_its_way[0][0]
+        at = self._in_transit[0][0]
         if at <= self._loop.time():
             self._handle = self._loop.call_soon(self._arrive, context=NETWORK)
         else:
@@ -89,8 +89,8 @@ class Line:
         self._handle = None
         now = self._loop.time()
         self._last_arrival_ms = self._clock.monotonic_ms()
-        while self._on_its_way and self._on_its_way[0][0] <= now and not self.held:
-            self._on_its_way.popleft()[1]()
+        while self._in_transit and self._in_transit[0][0] <= now and not self.held:
+            self._in_transit.popleft()[1]()
         self._schedule()
 
 
@@ -150,7 +150,7 @@ class _Pipe:
         self._pump_soon()
 
     def close(self) -> None:
-        """Carry nothing more."""
+        """Close the pipe and drop its queue."""
         self._closed = True
         self._queue.clear()
         self.queued_bytes = 0
@@ -356,7 +356,7 @@ class MemoryClientCall(_End):
         self._queue(message)
 
     def half_close(self) -> None:
-        """Say that nothing more will be sent."""
+        """Signal that nothing more will be sent."""
         if not self._out.ending:
             self._out.finish(_Ending())
 

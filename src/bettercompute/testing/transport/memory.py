@@ -77,7 +77,7 @@ class MemoryServer:
         return connection
 
     def announce_close(self) -> None:
-        """Take no new connections or calls; open calls go on."""
+        """Refuse new connections and calls. Open calls continue."""
         self.accepting = False
         for connection in list(self._connections):
             connection.going_away()
@@ -107,7 +107,7 @@ class MemoryServer:
 
     @property
     def world(self) -> World:
-        """Return the world that the server lives in."""
+        """Return the server's `World`."""
         return self._world
 
     @property
