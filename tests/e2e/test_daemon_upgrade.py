@@ -200,7 +200,7 @@ async def test_formats_of_a_newer_bcd_end_the_daemon_and_stay_as_they_are(host: 
     async def is_refused(path: Path) -> None:
         before = files_of(state)
         code, _, said = await host.bcd.run("node")
-        assert (code, f"{path.name} is of format 2" in said) == (2, True), said
+        assert (code, path.name in said and "format 2" in said) == (2, True), said
         after = files_of(state)
         assert after[path] == before[path]
         assert after.keys() <= before.keys()

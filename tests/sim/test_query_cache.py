@@ -10,7 +10,7 @@ import pytest
 from bettercompute.store.database import Row
 from bettercompute.store.statements import statements
 from bettercompute.testing import postgres
-from bettercompute.testing.sim import query_cache as unchanged
+from bettercompute.testing.sim import query_cache
 from bettercompute.testing.sim.machine import SimulatedClock
 from bettercompute.testing.sim.postgres import SimulatedServer
 from bettercompute.testing.sim.query_cache import QueryCache
@@ -56,7 +56,7 @@ def test_arrays_are_arguments_too_and_what_is_kept_is_bounded():
     kept.keep(NODES, [["a", "b"]], ROWS)
     assert kept.answer(NODES, [["a", "b"]]) == ROWS
     assert kept.answer(NODES, [["a"]]) is None
-    for number in range(unchanged.KEPT_MAX):
+    for number in range(query_cache.KEPT_MAX):
         kept.keep(NODES, [number], [])
     assert kept.answer(NODES, [["a", "b"]]) is None
     assert kept.answer(NODES, [0]) == []
@@ -149,4 +149,4 @@ def test_on_the_real_server(postgres_server: postgres.TestServer):
     }
     # What a poll asks in vain most often is among what is kept.
     known = QueryCache(tables, frozenset({"compute_now", "holds_lease"}))
-    assert known._names(statements()["outbox.assign"].sql) == ("outbox",)
+    assert known._tables_in(statements()["outbox.assign"].sql) == ("outbox",)

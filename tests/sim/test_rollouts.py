@@ -57,9 +57,9 @@ def ends_overlooked(patch):
 @pytest.mark.parametrize(
     ("breaking", "rule"),
     [
-        (nodes_at_work_not_counted, "never more nodes at work than allowed"),
-        (waiting_nodes_overlooked, "every node is asked"),
-        long(lost_journal_taken_for_unsent, "no node is asked twice"),
+        (nodes_at_work_not_counted, "the concurrency limit is never exceeded"),
+        (waiting_nodes_overlooked, "every node gets the command"),
+        long(lost_journal_taken_for_unsent, "no node gets the command twice"),
         long(failures_overlooked, "one failure too many halts a rollout"),
         long(ends_overlooked, "every rollout ends"),
     ],

@@ -94,7 +94,7 @@ def test_who_is_busy_without_end_in_one_moment_is_told(monkeypatch: pytest.Monke
             await asyncio.sleep(0)
 
     monkeypatch.setattr(virtual_loop, "TURNS_MAX", 1_000)
-    with pytest.raises(Bug, match="stands still"):
+    with pytest.raises(Bug, match="is stuck"):
         run(live())
 
 

@@ -154,11 +154,11 @@ class _Reader:
         self._fields: Mapping[str, Any] = dict(value)
         self._unread = dict(value)
 
-    def take(self, name: str, default: Any, limit: str, holds: Callable[[Any], bool]) -> Any:
+    def take(self, name: str, default: Any, limit: str, is_valid: Callable[[Any], bool]) -> Any:
         value = self._unread.pop(name, default)
         if value is None:
             return default
-        if type(value) is not type(default) or not holds(value):
+        if type(value) is not type(default) or not is_valid(value):
             raise self.wrong(name, limit)
         return value
 

@@ -113,8 +113,8 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             if facts.users:
                 raise refuse(
                     Reason.CONFLICT,
-                    f"the control plane is still running ({', '.join(facts.users)}): stop every `better-compute serve` of "
-                    "this database, and then restore the backup",
+                    f"the control plane is still running ({', '.join(facts.users)}): stop every "
+                    "`better-compute serve` of this database, and then restore the backup",
                 )
             if facts.relations and not facts.is_ours:
                 raise refuse(

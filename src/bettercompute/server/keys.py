@@ -145,8 +145,8 @@ def _check_readable(path: Path, folder: Path) -> None:
             return
     raise refuse(
         Reason.INVALID_CONFIG,
-        f"{path} belongs to {owner}, and {user} cannot read it: run this as its owner, or give the folder to {user}: run "
-        f"`chown -R {user} {shlex.quote(str(folder))}` as root",
+        f"{path} belongs to {owner}, and {user} cannot read it: run this as its owner, or give the folder to {user}: "
+        f"run `chown -R {user} {shlex.quote(str(folder))}` as root",
     )
 
 

@@ -9,7 +9,7 @@ and memory. This table lists all differences from bcd.
 | matter | bcd | FakeDaemon |
 | --- | --- | --- |
 | journal | SQLite, fsynced before anything is sent | memory; gone with the object |
-| commands | handlers; kind, lane, deadline, signature checked | `Levers.answers` by kind; only lanes and profile count |
+| commands | handlers; checks kind, lane, deadline, signature | `Levers.answers` by kind; only lanes and profile count |
 | after `reboot` | the resume rules apply to unfinished work | it is forgotten, and runs again if it is resent |
 | RUNNING and the end | two frames, a handler runs in between | one, if no `delay_ms` and the gateway takes batches |
 | remembered ids | until acked, 24 h and `not_after` + 5 min | the last 10,000 |

@@ -183,13 +183,13 @@ async def test_a_statement_counts_when_the_node_signed_it_and_no_newer_one_is_kn
     altered = statement(key, at_ms=now_ms)
     altered.attested.body += b"\x28\x09"
     steps = [
-        (messages.StatusReport(), "unsigned", "no statement"),
+        (messages.StatusReport(), "unsigned", "no signed statement"),
         (statement(key, at_ms=now_ms), "verified", ""),
         (altered, "forged", "does not verify"),
         (statement(key, at_ms=now_ms + 1, node_id="node-b"), "forged", "node-b"),
         (statement(bench.keys["other"], at_ms=now_ms + 1), "forged", "not pinned"),
-        (statement(key, at_ms=now_ms - 1), "verified", "is known"),  # an honest node that was started anew
-        (statement(key, at_ms=now_ms + 3 * 3_600_000), "verified", "and it is"),  # would be the newest for hours
+        (statement(key, at_ms=now_ms - 1), "verified", "before the latest"),  # an honest node that was restarted
+        (statement(key, at_ms=now_ms + 3 * 3_600_000), "verified", "in the future"),  # would be the newest for hours
         (statement(bench.keys["renewed"], at_ms=now_ms + 2), "verified", ""),
     ]
     for report, verdict, why in steps:

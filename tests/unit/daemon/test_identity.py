@@ -371,9 +371,9 @@ OTHER_CHAIN = certificates.chain_to_pem(
         ("identity.d/*/trust-bundle.bin", b"\xff", "trust-bundle.bin cannot be used"),
         ("identity.d/*/trust-bundle.bin", make_trust(domain="other").signed, "of another trust domain"),
         ("identity.json", b"", "it is not JSON"),
-        ("identity.json", b"[]", "not of format 1"),
+        ("identity.json", b"[]", "not in format 1"),
         ("identity.json", b"[" * 60_000, "it is not JSON"),
-        ("identity.json", b" " * 70_000, "not of format 1"),
+        ("identity.json", b" " * 70_000, "not in format 1"),
         ("identity.json", b'{"format": 1}', "certificate_serial is missing"),
     ],
 )
@@ -390,7 +390,7 @@ def test_the_identity_of_a_newer_bcd_is_not_replaced(tmp_path):
     obtain(IdentityStore(tmp_path), ControlPlane())
     (tmp_path / "identity.json").write_bytes(b'{"format": 2}')
     for use in (lambda store: store.load(), lambda store: obtain(store, ControlPlane(), label="new token")):
-        with pytest.raises(Refused, match="is of format 2, and this bcd reads 1: run the newer bcd"):
+        with pytest.raises(Refused, match="has format 2, but this bcd reads 1: run the newer bcd"):
             use(IdentityStore(tmp_path))
     assert (tmp_path / "identity.json").read_bytes() == b'{"format": 2}'
 
@@ -400,7 +400,7 @@ def test_the_identity_of_a_newer_bcd_is_not_replaced(tmp_path):
     [
         ("certificate_serial", "../../etc", "not a serial number"),
         ("certificate_serial", "", "certificate_serial is missing"),
-        ("node_id", 5, "node_id is missing or not a text"),
+        ("node_id", 5, "node_id is missing or not a string"),
         ("node_id", "other", "not the certificate that identity.json describes"),
         ("role", "site", "not the certificate that identity.json describes"),
         ("gateway_urls", [], "gateway_urls is not a list of URLs"),
@@ -409,7 +409,7 @@ def test_the_identity_of_a_newer_bcd_is_not_replaced(tmp_path):
         ("applied_generation", -1, "applied_generation is missing or not a whole number"),
         ("applied_generation", True, "applied_generation is missing or not a whole number"),
         ("server_time_mark_ms", None, "server_time_mark_ms is missing or not a whole number"),
-        ("machine_id", 5, "machine_id is missing or not a text"),
+        ("machine_id", 5, "machine_id is missing or not a string"),
     ],
 )
 def test_a_wrong_field_is_named(tmp_path, field_name, value, why):

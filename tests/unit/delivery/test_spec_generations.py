@@ -74,5 +74,5 @@ def test_a_section_may_be_there_and_empty():
 
 def test_the_bound_of_a_spec():
     spec = messages.NodeSpec(access=messages.AccessSection(ticket_jwks="x" * 2**22))
-    with pytest.raises(ProtocolError, match="over its bound of 4194304"):
+    with pytest.raises(ProtocolError, match="exceeds the limit of 4194304"):
         compose(spec, before=None, of=made(1))

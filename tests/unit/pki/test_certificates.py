@@ -85,7 +85,7 @@ def test_a_serving_leaf_names_hosts_and_addresses(serving_ca):
     assert [str(address) for address in names.get_values_for_type(x509.IPAddress)] == ["127.0.0.1", "::1"]
     assert certificates.not_after_ms(leaf) - NOW_MS == 90 * 24 * 60 * 60 * 1000
     assert verify_chain(der(leaf), roots=[serving_ca.certificate], use=Use.SERVER, now_ms=NOW_MS) == leaf
-    refused(der(leaf), serving_ca, why="not that of a client certificate")
+    refused(der(leaf), serving_ca, why="not exactly that of a client certificate")
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_a_bad_serving_name_is_refused(serving_ca, name):
     ],
 )
 def test_a_serving_name_with_more_than_the_host_is_refused_with_the_host(serving_ca, name, host):
-    with pytest.raises(Refused, match=f"names the host alone, so write {re.escape(host)}$"):
+    with pytest.raises(Refused, match=f"contains only the host, so write {re.escape(host)}$"):
         certificates.make_serving_leaf(
             serving_ca, public_key=serving_ca.key.public_key(), names=[name], serial=SERIAL, now_ms=NOW_MS
         )
@@ -136,7 +136,7 @@ def test_a_worker_leaf_is_for_no_tls(serving_ca):
         root, public_key=certificates.generate_key().public_key(), serial=SERIAL, now_ms=NOW_MS
     )
     assert verify_chain(der(leaf), roots=[root.certificate], use=Use.INTENT, now_ms=NOW_MS) == leaf
-    refused(der(leaf), root, use=Use.SERVER, why="not that of a server certificate")
+    refused(der(leaf), root, use=Use.SERVER, why="not exactly that of a server certificate")
     refused(der(leaf), serving_ca, use=Use.INTENT, why="does not verify")
 
 

@@ -61,9 +61,9 @@ def test_messages_without_an_end(data):
     [
         (Cloud.GCP, {"iss": "https://example.com"}, "was not issued by"),
         (Cloud.GCP, {"aud": [AUDIENCE, "another"]}, "for another certificate request"),
-        (Cloud.GCP, {"google": {}}, "is not of an instance of gcp"),
-        (Cloud.GCP, {"exp": None}, "is not of an instance of gcp"),
-        (Cloud.AWS, {"pendingTime": "today"}, "is not of an instance of aws"),
+        (Cloud.GCP, {"google": {}}, "does not describe an instance on gcp"),
+        (Cloud.GCP, {"exp": None}, "does not describe an instance on gcp"),
+        (Cloud.AWS, {"pendingTime": "today"}, "does not describe an instance on aws"),
         (Cloud.AWS, {"instanceId": "a/b"}, "node id"),
     ],
 )

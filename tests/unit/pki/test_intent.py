@@ -105,15 +105,15 @@ def test_a_root_may_be_narrowed_to_a_time():
     window = (replace(ROOTS[0], not_before_ms=NOW_MS, not_after_ms=NOW_MS + 10),)
     check(command(), roots=window)
     late = "a leaked key could date what it signs back: the end counts by the node's time"
-    assert "outside the time" in refusal(command(), roots=window, now_ms=NOW_MS + 10).message, late
+    assert "outside its root" in refusal(command(), roots=window, now_ms=NOW_MS + 10).message, late
     spec = messages.DesiredStateBody(node_id="n", generation=1, issued_at_ms=NOW_MS)
     desired = messages.DesiredState(body=spec.SerializeToString())
     desired.signature.MergeFromString(SIGNER.sign_desired_state(desired.body))
     intent.check_desired_state(desired, spec, roots=window, now_ms=NOW_MS + 9)
-    with pytest.raises(Refused, match="outside the time"):
+    with pytest.raises(Refused, match="outside its root"):
         intent.check_desired_state(desired, spec, roots=window, now_ms=NOW_MS + 10)
-    assert "outside the time" in refusal(command(at_ms=NOW_MS - 1), roots=window).message
-    assert "outside the time" in refusal(command(at_ms=NOW_MS + 10), roots=window).message
+    assert "outside its root" in refusal(command(at_ms=NOW_MS - 1), roots=window).message
+    assert "outside its root" in refusal(command(at_ms=NOW_MS + 10), roots=window).message
 
 
 def test_a_command_needs_a_chain_that_is_valid_now_and_a_spec_one_that_was_when_it_was_made():

@@ -114,7 +114,7 @@ def test_a_token_with_other_fields_is_refused(fields, why):
 
 @pytest.mark.parametrize("end", [b"\1", b"\1\5abcd", b"\1\1"])
 def test_a_field_that_is_cut_is_refused(end):
-    refused(by_hand(SECRET, URL, PIN, *KEYS, end=end), "last field is cut")
+    refused(by_hand(SECRET, URL, PIN, *KEYS, end=end), "last field is truncated")
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_a_host_whose_clock_is_before_1970_can_seal():
 def test_a_proof_is_for_one_request_and_role():
     with pytest.raises(Refused, match="sealed for another certificate request"):
         open_proof(seal(), csr_der=certificates.make_csr(certificates.generate_key()))
-    with pytest.raises(Refused, match="sealed for role 'node', and the request asks for 'site'"):
+    with pytest.raises(Refused, match="sealed for role 'node', but the request asks for 'site'"):
         open_proof(seal(), role="site")
 
 

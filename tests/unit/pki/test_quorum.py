@@ -239,7 +239,7 @@ def test_without_a_set_or_outside_its_tiers_nothing_needs_an_approval():
     bare = messages.Command(body=messages.CommandBody(kind="node.reboot").SerializeToString())
     assert approve(bare, held=NO_APPROVERS) is Approval.NOT_NEEDED
     assert approve(bare, held=replace(SET, tiers=(int(messages.DESTRUCTIVE_TIER_DISK),))) is Approval.NOT_NEEDED
-    with pytest.raises(Refused, match="without a batch approval"):
+    with pytest.raises(Refused, match="has no batch approval"):
         approve(bare, held=replace(SET, tiers=(0, NODE_TIER)))
     harmless = messages.Command(body=messages.CommandBody(kind="inventory.refresh").SerializeToString())
     assert approve(harmless) is Approval.NOT_NEEDED
@@ -248,7 +248,7 @@ def test_without_a_set_or_outside_its_tiers_nothing_needs_an_approval():
 def test_what_was_not_approved_is_refused():
     with pytest.raises(Refused, match="signed by 1 approvers"):
         approve(command(by=1))
-    with pytest.raises(Refused, match="ended at"):
+    with pytest.raises(Refused, match="expired at"):
         approve(command(), server_time_ms=NOT_AFTER_MS)
     with pytest.raises(Refused, match="signed by 0 approvers"):
         approve(command(), domain="other")
@@ -258,11 +258,11 @@ def test_what_was_not_approved_is_refused():
     altered.body = messages.CommandBody(
         command_id="c0", node_id="n0", kind="node.reboot", not_after_ms=9
     ).SerializeToString()
-    with pytest.raises(Refused, match="not one of those"):
+    with pytest.raises(Refused, match="not part of the approved batch"):
         approve(altered)
     widened = command()
     widened.batch_approval.scope_size = 4
-    with pytest.raises(Refused, match=r"not one of those|signed by 0"):
+    with pytest.raises(Refused, match=r"not part of the approved batch|signed by 0"):
         approve(widened)
 
 

@@ -68,7 +68,7 @@ def test_another_that_is_prepared_makes_way() -> None:
             lambda keys: rotation.switch(
                 rotation.prepare(keys, NEW), ROOT, key_sha256=THIRD.key_sha256, dependents=Dependents()
             ),
-            "is the key folder the one",
+            "was it prepared in this key folder",
         ),
         (lambda keys: rotation.retire(rotation.prepare(keys, NEW), ROOT, dependents=LATER), "run the stage switch"),
         (lambda keys: rotation.prepare(keys, key("z", KeyStage.NEXT, Purpose.NODE_CA)), "no node-ca in use yet"),
@@ -93,7 +93,7 @@ def test_a_switch_waits_for_nodes_and_names_them() -> None:
     ("dependents", "says"),
     [
         (Dependents(now_ms=rotation.SETTLE_MS - 1), "try again in 1 ms"),
-        (replace(LATER, open_commands=2), "2 commands"),
+        (replace(LATER, open_commands=2), "2 unfinished commands"),
         (replace(LATER, specs=5), "specs of 5 nodes"),
         (replace(LATER, behind=NodesBehind(count=1, names=("n9",))), "1 nodes still depend .*: n9.*--except NODE"),
         (replace(LATER, gateways=NodesBehind(count=1, names=("gw-1",))), "1 gateways use a certificate .*: gw-1"),
@@ -119,7 +119,7 @@ def test_a_start_adds_and_never_takes_away() -> None:
     # The same, once the old key was retired: what is in use lies there as well.
     assert rotation.adopt(retired, [OLD, NEW]) == retired
     # A copy of the folder from before the rotation.
-    with pytest.raises(Refused, match=r"was retired.*copy the present key folder") as caught:
+    with pytest.raises(Refused, match=r"was retired.*copy the current key folder") as caught:
         rotation.adopt(retired, [OLD])
     assert caught.value.reason == Reason.INVALID_CONFIG
 

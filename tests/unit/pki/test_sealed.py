@@ -274,7 +274,7 @@ def test_a_secret_is_good_for_its_time(now_ms, good):
     if good:
         unseal(compact, SECRET, now_ms=NOW_MS + now_ms)
     else:
-        refused(compact, "not good at this time", SECRET, now_ms=NOW_MS + now_ms)
+        refused(compact, "expired or is not valid yet", SECRET, now_ms=NOW_MS + now_ms)
 
 
 def test_a_node_without_a_clock_may_join():

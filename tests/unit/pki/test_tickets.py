@@ -60,7 +60,7 @@ def test_another_library_verifies_it_by_the_key_set():
 
 @pytest.mark.parametrize("seconds", [-SKEW_S - 1, LIFETIME_S, LIFETIME_S + 1])
 def test_a_ticket_is_good_for_a_minute(seconds):
-    with pytest.raises(Refused, match=r"good for 60 s|ask for a new one"):
+    with pytest.raises(Refused, match=r"valid for 60 s|request a new one"):
         verify_ticket(sign_ticket(TICKET, WORKER), now_ms=(NOW_S + seconds) * 1000, **HERE)
 
 
@@ -110,7 +110,7 @@ def test_an_altered_ticket_opens_nothing():
 
 def test_a_request_that_does_not_fit_a_ticket_is_refused_with_the_cure():
     long = replace(TICKET, request=ExecRequest(argv=("echo", "x" * tickets.TICKET_CHARS_MAX)))
-    with pytest.raises(Refused, match="by standard input"):
+    with pytest.raises(Refused, match="on standard input"):
         sign_ticket(long, WORKER)
 
 

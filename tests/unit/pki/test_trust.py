@@ -83,7 +83,7 @@ def refused(data: bytes, why: str, *, domain: str = "bc.local") -> None:
 
 def test_a_bundle_of_another_hand_or_domain_is_refused():
     refused(signed(bundle_of(publish()), key=OTHER), "not pinned")
-    refused(publish().signed, "this node is of other.example", domain="other.example")
+    refused(publish().signed, "this node is in other.example", domain="other.example")
 
 
 def test_a_bundle_is_of_its_purpose():

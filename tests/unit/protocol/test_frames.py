@@ -94,7 +94,7 @@ def test_damaged_frames_are_refused_or_are_messages(data):
 
 @pytest.mark.parametrize("data", [b"\x0a\x05", b"\xff" * 20, b"\x0a\x04\x0a\x02\xff\xff", b"\x0a"])
 def test_what_is_no_message_is_an_invalid_frame(data):
-    with pytest.raises(ProtocolError, match=f"{len(data)} bytes are no AgentFrame") as caught:
+    with pytest.raises(ProtocolError, match=f"{len(data)} bytes are not a valid AgentFrame") as caught:
         decode_message(messages.AgentFrame, data)
     assert caught.value.code is ProtocolCode.INVALID_FRAME
     assert (caught.value.status, caught.value.reason) == (Status.INVALID_ARGUMENT, Reason.INVALID_FRAME)
@@ -103,18 +103,18 @@ def test_what_is_no_message_is_an_invalid_frame(data):
 def test_deep_nesting_is_refused():
     # Group in group: protobuf's own recursion limit, as an error of ours.
     nested = b"\x0b" * 5_000
-    with pytest.raises(ProtocolError, match="no AgentFrame"):
+    with pytest.raises(ProtocolError, match="not a valid AgentFrame"):
         decode_message(messages.AgentFrame, nested)
 
 
 def test_invalid_utf8_is_refused():
-    with pytest.raises(ProtocolError, match="no Hello"):
+    with pytest.raises(ProtocolError, match="not a valid Hello"):
         decode_message(messages.Hello, b"\x0a\x02\xff\xfe")
 
 
 def test_size_is_refused_before_parsing():
     garbage = b"\xff" * (MAX_FRAME_BYTES + 1)
-    with pytest.raises(ProtocolError, match=rf"{len(garbage)} bytes is over its bound of {MAX_FRAME_BYTES}") as caught:
+    with pytest.raises(ProtocolError, match=rf"{len(garbage)} bytes exceeds the limit of {MAX_FRAME_BYTES}") as caught:
         decode_message(messages.AgentFrame, garbage)
     assert caught.value.code is ProtocolCode.FRAME_TOO_LARGE
     assert (caught.value.status, caught.value.reason) == (Status.INVALID_ARGUMENT, Reason.FRAME_TOO_LARGE)
@@ -122,7 +122,7 @@ def test_size_is_refused_before_parsing():
 
 def test_size_is_refused_before_serializing():
     frame = messages.AgentFrame(inventory=messages.InventorySection(body=bytes(MAX_FRAME_BYTES)))
-    with pytest.raises(ProtocolError, match="over its bound") as caught:
+    with pytest.raises(ProtocolError, match="exceeds the limit") as caught:
         encode_message(frame)
     assert caught.value.code is ProtocolCode.FRAME_TOO_LARGE
 

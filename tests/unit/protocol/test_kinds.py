@@ -93,7 +93,7 @@ def test_another_payload_is_refused(type_url):
 def test_a_payload_that_does_not_decode_is_refused():
     body = messages.CommandBody(payload=pack_payload(messages.NodeRebootPayload(force=True)))
     body.payload.value = b"\xff"
-    with pytest.raises(ProtocolError, match="1 bytes are no NodeRebootPayload"):
+    with pytest.raises(ProtocolError, match="1 bytes are not a valid NodeRebootPayload"):
         unpack_payload(KINDS["node.reboot"], body)
 
 

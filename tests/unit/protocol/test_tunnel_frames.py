@@ -66,5 +66,5 @@ def test_other_bytes_are_refused_or_skipped(data):
     "data", [b"\x12", b"\x12\x05ab", b"\xff" * 11, b"\x0b", b"\x0a\x03\x0a\x01\xff", b"\x12\x02\x10\x01"]
 )
 def test_a_broken_frame_is_refused(data):
-    with pytest.raises(Refused, match="no frame of a tunnel"):
+    with pytest.raises(Refused, match="invalid tunnel frame"):
         tunnel_frames.decode_frame(data)

@@ -59,7 +59,7 @@ def test_anything_else_is_refused(value):
     ("fields", "said"),
     [
         ({"op": "shell"}, "must be exec, tcp or ssh"),
-        ({"op": "exec", "argv": "df -h"}, "must be a list of texts"),
+        ({"op": "exec", "argv": "df -h"}, "must be a list of strings"),
         ({"op": "exec", "argv": [""]}, "the program first"),
         ({"op": "exec", "command": "df"}, "'command' is 'df': it is not a field"),
         ({"op": "exec", "environment": {"A=B": "c"}}, "must hold at most 64 variables"),

@@ -169,7 +169,7 @@ def test_a_bad_frame_is_refused_with_the_field_and_the_bound(name):
 )
 def test_a_frame_that_is_too_large_for_its_kind_says_so(frame):
     encode_message(frame)
-    with pytest.raises(ProtocolError, match=r"over its bound|at most") as caught:
+    with pytest.raises(ProtocolError, match=r"exceeds the limit|at most") as caught:
         validate_for_store(frame)
     assert caught.value.code is ProtocolCode.FRAME_TOO_LARGE
 

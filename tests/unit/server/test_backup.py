@@ -114,7 +114,7 @@ def test_what_is_not_ours_is_neither_saved_nor_replaced(tmp_path, installation, 
     save(installation, tmp_path / "backup")
     with ThreadConnection(empty_dsn, application_name="tests") as connection:
         connection.script("CREATE TABLE invoices (x int)")
-    with pytest.raises(Refused, match="tables of something else"):
+    with pytest.raises(Refused, match="another application's tables"):
         restore(stranger, tmp_path / "backup", replace=True)
     assert ask(empty_dsn, "SELECT count(*) FROM invoices") == [(0,)]
 
@@ -146,7 +146,7 @@ def test_a_control_plane_that_runs_is_not_restored_under(tmp_path, installation)
     save(installation, tmp_path / "backup")
     with (
         ThreadConnection(installation.database.dsn, application_name="better-compute gateway"),
-        pytest.raises(Refused, match=r"still runs .better-compute gateway"),
+        pytest.raises(Refused, match=r"still running .better-compute gateway"),
     ):
         restore(installation, tmp_path / "backup", replace=True)
 

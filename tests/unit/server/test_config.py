@@ -26,8 +26,8 @@ def test_the_example_is_complete_and_equals_the_defaults() -> None:
         ({"identity": {"issuer": "https://api.test"}}, "an issuer needs audiences"),
         ({"databse": {}}, "databse is not a known key; did you mean database?"),
         ({"gateway": {"port": 70_000}}, "gateway.port = 70000: input should be less than or equal to 65535"),
-        ({"gateway": {"name": "Not Good"}}, "gateway.name = 'Not Good': it must be of small letters"),
-        ({"pki": {"site": " AMS_1"}}, "begin with no -, as in ams-1"),
+        ({"gateway": {"name": "Not Good"}}, "gateway.name = 'Not Good': it must use only lower-case"),
+        ({"pki": {"site": " AMS_1"}}, "start with -, as in ams-1"),
         ({"worker": {"command_retention_days": 0}}, "worker.command_retention_days = 0"),
         (
             {"gateway": {"services_url": "http://api:1"}},

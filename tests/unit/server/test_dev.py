@@ -16,10 +16,10 @@ def test_a_port_that_is_taken_is_said_and_another_one_serves() -> None:
     said: list[str] = []
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        assert dev._port_or_another(port, of="the API", say=said.append) == 0
+        assert dev._port_if_free(port, of="the API", say=said.append) == 0
     assert len(said) == 1
     assert said[0].startswith(f"port {port} of the API is taken by another program")
-    assert dev._port_or_another(port, of="the API", say=said.append) == port
+    assert dev._port_if_free(port, of="the API", say=said.append) == port
     assert len(said) == 1
 
 
@@ -35,16 +35,16 @@ def test_a_port_that_is_taken_is_said_and_another_one_serves() -> None:
 )
 def test_ports_are_read_from_the_folder(tmp_path, file, ports) -> None:
     (tmp_path / dev.PORTS_FILE).write_text(file)
-    assert dev._kept_ports(tmp_path) == ports
+    assert dev._saved_ports(tmp_path) == ports
 
 
 def test_a_folder_of_the_first_release_keeps_the_port_that_its_nodes_dial(tmp_path) -> None:
-    assert dev._kept_ports(tmp_path) == {}
+    assert dev._saved_ports(tmp_path) == {}
     (tmp_path / "nodes" / "node-1").mkdir(parents=True)
     (tmp_path / "nodes" / "node-1" / "config.toml").write_text(
         'state_dir = "/x"\ngateway_url = ["https://127.0.0.1:41234"]\n\n[reboot]\nallowed = false\n'
     )
-    assert dev._kept_ports(tmp_path) == {"gateway": 41234}
+    assert dev._saved_ports(tmp_path) == {"gateway": 41234}
 
 
 def test_what_a_killed_stack_left_is_removed_and_nothing_else(tmp_path) -> None:
@@ -58,7 +58,7 @@ def test_what_a_killed_stack_left_is_removed_and_nothing_else(tmp_path) -> None:
     os.utime(half_removed, (0, 0))
     foreign.rename(tmp_path / "foreign")
     with dev.dev_folder(running):
-        dev._sweep(tmp_path)
+        dev._remove_stale_folders(tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {just_made.name, running.name, "foreign"}
 
 
@@ -88,7 +88,7 @@ async def test_a_node_that_ends_is_started_again_and_one_that_does_not_stay_is_s
     await asyncio.gather(keeper, return_exceptions=True)
     assert node.process is not None
     await node.process.wait()
-    assert said[0] == "node-1 was ended by SIGKILL and is being restarted"
+    assert said[0] == "node-1 was killed by SIGKILL and is being restarted"
     assert "3 times in a row" in said[1]
-    assert said[1].endswith(f"{node.log_path} ends: the journal is locked")
+    assert said[1].endswith(f"Last line of {node.log_path}: the journal is locked")
     assert len(said) == 2

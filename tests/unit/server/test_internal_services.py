@@ -134,7 +134,7 @@ async def test_a_node_joins_and_renews_through_it(database: Database, tmp_path: 
 async def test_a_request_over_its_bound_is_not_sent(secrets: ServerSecrets) -> None:
     told = Told()
     async with both(told, secrets) as client:
-        with pytest.raises(Refused, match=r"over its bound of 65536") as refused:
+        with pytest.raises(Refused, match=r"exceeds the limit of 65536") as refused:
             await client.join(messages.JoinRequest(csr=bytes(MAX_JOIN_BYTES)), source="192.0.2.1")
     assert refused.value.reason == Reason.FRAME_TOO_LARGE
     assert not told.asked
@@ -154,8 +154,8 @@ async def stranger(url: str, secrets: ServerSecrets) -> AsyncIterator[httpx.Asyn
         (JOIN_PATH, b"", {"content-type": "text/plain"}, 415, "application/x-protobuf"),
         (JOIN_PATH, b"", {SOURCE_HEADER: ""}, 400, "address of the joining node"),
         (JOIN_PATH, b"", {SOURCE_HEADER: "x" * 101}, 400, "address of the joining node"),
-        (JOIN_PATH, bytes(MAX_JOIN_BYTES + 1), {}, 400, "over its bound"),
-        (JOIN_PATH, b"\xff", {}, 400, "no JoinRequest"),
+        (JOIN_PATH, bytes(MAX_JOIN_BYTES + 1), {}, 400, "exceeds the limit"),
+        (JOIN_PATH, b"\xff", {}, 400, "not a valid JoinRequest"),
         (RENEW_PATH, b"", {"client-cert": "?"}, 400, "RFC 9440"),
         ("/internal/v1/secrets", b"", {}, 404, "Not Found"),
     ],
@@ -179,7 +179,7 @@ async def test_services_that_do_not_answer_in_time_say_so(
     monkeypatch.setattr(internal_server, "ANSWER_S", 0.05)
     async with both(Told(gate=asyncio.Event()), secrets) as client:
         refused = await refused_by(client)
-    assert refused.message == "the join service had no answer within 0.05 s: try again"
+    assert refused.message == "the join service did not answer within 0.05 s: try again"
     assert refused.status == Status.UNAVAILABLE
 
 
@@ -221,10 +221,13 @@ def answering(head: str, body: bytes = b"") -> Script:
         (answering("302 Found\r\nlocation: https://127.0.0.1:1/"), "HTTP 302"),
         (answering("503 Busy\r\ncontent-type: application/json", b"{}"), "HTTP 503"),
         (answering("200 OK\r\ncontent-type: text/html", b"<html>"), "HTTP 200"),
-        (answering(f"200 OK\r\ncontent-type: {MESSAGE_TYPE}", b"\xff"), "are no JoinResponse"),
+        (answering(f"200 OK\r\ncontent-type: {MESSAGE_TYPE}", b"\xff"), "are not a valid JoinResponse"),
         (answering("204 No Content"), "an empty answer"),
         (answering(f"200 OK\r\ncontent-type: {MESSAGE_TYPE}", bytes(ANSWER_BYTES_MAX + 1)), "more than 327680 bytes"),
-        (answering(f"200 OK\r\ncontent-type: {MESSAGE_TYPE}\r\ncontent-encoding: gzip", b"\xff"), "no JoinResponse"),
+        (
+            answering(f"200 OK\r\ncontent-type: {MESSAGE_TYPE}\r\ncontent-encoding: gzip", b"\xff"),
+            "not a valid JoinResponse",
+        ),
     ],
     ids=["404", "redirect", "json", "html", "garbage", "empty", "large", "compressed"],
 )

@@ -152,7 +152,7 @@ def test_a_leaf_that_may_call_nobody_is_named(tmp_path: Path) -> None:
     for name, content in (("gateway.pem", node.certificate_chain_pem), ("gateway.key", node.private_key_pem)):
         folder.path(name).write_bytes(content)
     folder.write_certificate(keyfiles.SERVING_CA, site.serving_ca.certificate)
-    with pytest.raises(Refused, match="its extended key usage is not that of a server certificate"):
+    with pytest.raises(Refused, match="its extended key usage is not exactly that of a server certificate"):
         check(folder, files=SERVING_FILES)
 
 
@@ -252,7 +252,7 @@ def test_wrong_keys_are_refused_with_the_cure(installation: KeyFolder, tmp_path:
     for name in ("gateway.pem", "gateway.key"):
         installation.path(name).write_bytes(own[name])
     installation.path("node-ca.key").unlink()
-    assert "lacks node-ca.key: put them back from your copy" in refused()
+    assert "lacks node-ca.key: restore them from your backup" in refused()
     installation.path("node-ca.key").write_bytes(own["node-ca.key"])
     for name in ("serving-ca.key", "command-root.key"):
         installation.path(name).unlink()
@@ -262,7 +262,7 @@ def test_wrong_keys_are_refused_with_the_cure(installation: KeyFolder, tmp_path:
 def test_a_folder_of_another_user_says_whose_it_is(installation: KeyFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     allowed = os.access
     monkeypatch.setattr(os, "access", lambda path, mode: Path(path).name != "node-ca.key" and allowed(path, mode))
-    with pytest.raises(Refused, match=r"node-ca\.key belongs to .*, and .* may not read it: run this as its owner, or"):
+    with pytest.raises(Refused, match=r"node-ca\.key belongs to .*, and .* cannot read it: run this as its owner, or"):
         check_installation(installation, with_gateway=True, options="")
 
 

@@ -135,7 +135,7 @@ async def test_a_gateway_that_cannot_be_reached_is_named(site, nowhere):
         await site.open()
     assert refused.value.reason == TunnelReason.NO_TUNNELS
     await site.rig.database.query("UPDATE leases SET internal_url = $1 WHERE name = $2", nowhere, seed.LEASE.gateway_id)
-    with pytest.raises(Refused, match=f"does not reach {seed.LEASE.gateway_id}") as refused:
+    with pytest.raises(Refused, match=f"cannot reach {seed.LEASE.gateway_id}") as refused:
         await site.open()
     assert refused.value.reason == TunnelReason.NOT_CONNECTED
     await site.rig.database.query("UPDATE node_sessions SET gateway_id = NULL")

@@ -55,7 +55,7 @@ async def site():
 @pytest.mark.parametrize(
     ("path", "headers", "status", "says"),
     [
-        ("/much", {"x-long": "a" * 9_000}, 431, b"'x-long' has 9008 bytes: a WebSocket takes less than 8192"),
+        ("/much", {"x-long": "a" * 9_000}, 431, b"'x-long' has 9008 bytes: a WebSocket needs less than 8192"),
         ("/much?" + "a" * 9_000, {}, 414, b"shorten it"),
         ("/much", {f"x-{number}": "" for number in range(130)}, 400, b"at most 128 headers"),
     ],

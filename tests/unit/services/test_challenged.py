@@ -185,7 +185,7 @@ async def test_a_challenge_is_for_one_request(plane, make):
     mixed = messages.JoinRequest()
     mixed.CopyFrom(other.request)
     mixed.challenge_answer = answer.challenge_answer
-    await refused(plane, mixed, Reason.BAD_PROOF, "given for another request, altered, or not given here")
+    await refused(plane, mixed, Reason.BAD_PROOF, "altered, or issued for another request")
 
 
 @both
@@ -197,7 +197,7 @@ async def test_a_challenge_is_for_one_request(plane, make):
         (
             messages.SealedChallengeAnswer(challenge=b"\1" * join_challenge.CHALLENGE_BYTES).SerializeToString(),
             Reason.BAD_PROOF,
-            "altered, or not given here",
+            "altered, or issued for another request",
         ),
     ],
     ids=["bytes", "short", "forged"],
@@ -326,15 +326,15 @@ async def test_whoever_relayed_the_assertion_cannot_use_it(plane):
     ("changes", "why"),
     [
         ({"not_after_ms": NOW_MS}, "boot the machine again"),
-        ({"issued_at_ms": NOW_MS + 60_001}, "set the clock of the site agent"),
-        ({"issued_at_ms": NOW_MS - 3_600_000}, "3600000 are the limit"),
-        ({"issued_at_ms": -(2**63)}, "3600000 are the limit"),
+        ({"issued_at_ms": NOW_MS + 60_001}, "correct the site agent's clock"),
+        ({"issued_at_ms": NOW_MS - 3_600_000}, "the limit is 3600000"),
+        ({"issued_at_ms": -(2**63)}, "the limit is 3600000"),
         ({"mac_address": "00:00:5E:00:53:01"}, "is not a hardware address"),
         ({"mac_address": "00:00:5e:00:53:77"}, "which this one is not"),
         ({"uuid": "U2"}, "about the machine with UUID 'u2', not 'u1'"),
         ({"nonce_sha256": b"x"}, "has 1 bytes, a SHA-256 has 32"),
         ({"site": "bergen"}, "site-1 of site oslo signed it"),
-        ({"site_node_id": "site-2"}, "it speaks for 'site-2'"),
+        ({"site_node_id": "site-2"}, "it names 'site-2'"),
     ],
 )
 async def test_an_assertion_that_is_not_right(plane, changes, why):
@@ -349,7 +349,7 @@ async def test_only_a_site_agent_may_assert(plane):
     signed = messages.site.SignedDiscoveryAssertion.FromString(case.request.evidence)
     assertion = messages.site.DiscoveryAssertion.FromString(signed.body)
     case.request.evidence = discovery.sign_assertion(assertion, key=node.key, chain_der=list(body.certificate_chain))
-    await refused(plane, case.request, Reason.ATTESTATION, "whose role is node: only a site agent may assert")
+    await refused(plane, case.request, Reason.ATTESTATION, "its role is node: only a site agent may sign")
 
 
 @pytest.mark.parametrize(

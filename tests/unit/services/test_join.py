@@ -249,7 +249,7 @@ async def test_a_token_sealed_for_another_request_or_role(plane):
     await refused(plane, request, Reason.TOKEN_MALFORMED, "sealed for another certificate request")
     request = Node().join_request(secret, plane.keys)
     request.role = messages.AGENT_ROLE_SITE
-    await refused(plane, request, Reason.TOKEN_MALFORMED, "sealed for role 'node', and the request asks for 'site'")
+    await refused(plane, request, Reason.TOKEN_MALFORMED, "sealed for role 'node', but the request asks for 'site'")
 
 
 @pytest.mark.parametrize("sealed", ["", "x", "a.b.c.d.e", "é", "\0"])

@@ -88,7 +88,7 @@ async def test_a_proof_is_dated_by_server_time(plane, skew_ms, good):
     else:
         request = node.renew_request(body, next_node=following, client_time_ms=NOW_MS + skew_ms)
         chain = list(body.certificate_chain)
-        await refused(plane, request, chain, Reason.BAD_PROOF, "the limit is 60000: date it by server time")
+        await refused(plane, request, chain, Reason.BAD_PROOF, "the limit is 60000: use the server's time")
 
 
 async def test_a_proof_is_used_once_even_when_its_certificate_is_gone(plane):
@@ -217,7 +217,7 @@ async def test_an_expired_certificate_does_not_renew(plane):
     ("named", "reason", "why"),
     [
         ({"trust_domain": "other.example"}, Reason.BAD_CERTIFICATE, "of trust domain other.example, not ours"),
-        ({"attestation_key_sha256": "ab" * 32}, Reason.ATTESTATION, "is in a TPM, and the new key is in none"),
+        ({"attestation_key_sha256": "ab" * 32}, Reason.ATTESTATION, "is in a TPM, but the new key is not"),
     ],
 )
 async def test_a_certificate_that_was_not_issued_by_join(plane, named, reason, why):

@@ -184,7 +184,7 @@ async def test_tpms_that_are_not_believed(plane, machine):
     await refused(plane, strange.request(), Reason.ATTESTATION, f"--node-id NODE --ek-sha256 {strange.tpm.ek_sha256}")
     unlisted = Machine(plane, SoftTpm(swtpm.make_manufacturer("Strangers")))
     await expect(plane, unlisted.tpm.ek_sha256, node_id="n2")
-    await refused(plane, unlisted.request(), Reason.ATTESTATION, "does not lead to a listed manufacturer")
+    await refused(plane, unlisted.request(), Reason.ATTESTATION, "does not chain to a listed manufacturer")
     for changes, why in (
         ({"attributes": SIGNS & ~2}, "its node key may leave the TPM"),
         ({"attester_attributes": SIGNS}, "its attestation key is not restricted"),
@@ -206,7 +206,7 @@ async def test_an_answer_is_of_one_tpm_in_time_and_once(plane, machine):
     del evidence.endorsement_certificates[:]
     evidence.endorsement_certificates.append(machine.tpm.certificate)
     answer.evidence = evidence.SerializeToString()
-    await refused(plane, answer, Reason.BAD_PROOF, "given for another request, altered, or not given here")
+    await refused(plane, answer, Reason.BAD_PROOF, "altered, or issued for another request")
 
     answer = await machine.answered()
     await postgres.freeze_clock(plane.database, now_ms=NOW_MS + 120_000)
@@ -227,7 +227,7 @@ async def test_a_new_key_is_certified_by_the_same_attestation_key(plane, machine
             request.key_attestation = attestation.SerializeToString()
         return request, following
 
-    for attester, why in ((None, "the new key is in none"), (certificates.generate_key(), "it is not the TPM of")):
+    for attester, why in ((None, "the new key is not"), (certificates.generate_key(), "it is not the TPM of")):
         request, _ = renewal(attester)
         with pytest.raises(Refused, match=why) as caught:
             await plane.join.renew(request, peer_chain=body.certificate_chain)

@@ -115,7 +115,7 @@ async def test_a_proof_is_dated_by_server_time(plane, skew_ms, good):
     if good:
         await rejoin(plane, request, following)
     else:
-        await refused(plane, request, Reason.BAD_PROOF, "the limit is 60000: date it by server time")
+        await refused(plane, request, Reason.BAD_PROOF, "the limit is 60000: use the server's time")
 
 
 async def test_the_same_request_gets_the_same_certificate_on_any_instance_of_the_service(plane):
@@ -326,7 +326,7 @@ async def test_evidence_that_is_none(plane):
     ("named", "reason", "why"),
     [
         ({"trust_domain": "other.example"}, Reason.BAD_CERTIFICATE, "of trust domain other.example, not ours"),
-        ({"attestation_key_sha256": "ab" * 32}, Reason.ATTESTATION, "is in a TPM, and the new key is in none"),
+        ({"attestation_key_sha256": "ab" * 32}, Reason.ATTESTATION, "is in a TPM, but the new key is not"),
     ],
 )
 async def test_a_certificate_that_was_not_issued_by_join(plane, named, reason, why):

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 from bettercompute.errors import Bug
 from bettercompute.store.database import DedicatedConnection, Row
-from bettercompute.testing.sim import query_cache as unchanged
+from bettercompute.testing.sim import query_cache
 from bettercompute.testing.sim.database_state import DatabaseState
 from bettercompute.testing.sim.machine import SimulatedClock
 from bettercompute.testing.sim.process import SimulatedProcess
@@ -83,7 +83,7 @@ class ServerConnection:
         await connection.script(_FAST_SETTINGS)
         for channel in self._channels:
             await connection.listen(channel, self._listener_for(channel))
-        await connection.listen(unchanged.CHANNEL, self._on_written)
+        await connection.listen(query_cache.CHANNEL, self._on_written)
 
     def _listener_for(self, channel: str) -> Callable[[str], None]:
         # PostgreSQL sends a session's own notifications before the answer to its COMMIT, so none comes late.
@@ -155,9 +155,9 @@ class SimulatedServer:
     def _watch_tables(self) -> None:
         call = self._connection.call
         call(lambda connection: connection.script(_CLOCK))
-        tables = [row["relname"] for row in call(lambda connection: connection.query(unchanged.TABLES))]
-        volatile = [row["name"] for row in call(lambda connection: connection.query(unchanged.VOLATILE))]
-        call(lambda connection: connection.script(unchanged.triggers(tables)))
+        tables = [row["relname"] for row in call(lambda connection: connection.query(query_cache.TABLES))]
+        volatile = [row["name"] for row in call(lambda connection: connection.query(query_cache.VOLATILE))]
+        call(lambda connection: connection.script(query_cache.triggers(tables)))
         self._cache = QueryCache(frozenset(tables), frozenset(volatile))
 
     def _written(self, table: str) -> None:
