@@ -192,7 +192,7 @@ async def test_a_challenge_is_for_one_request(plane, make):
 @pytest.mark.parametrize(
     ("answer", "reason", "why"),
     [
-        (b"\xff", Reason.INVALID_FRAME, "are no SealedChallengeAnswer"),
+        (b"\xff", Reason.INVALID_FRAME, "are not a valid SealedChallengeAnswer"),
         (messages.SealedChallengeAnswer(challenge=b"x").SerializeToString(), Reason.BAD_PROOF, "it has 1 bytes"),
         (
             messages.SealedChallengeAnswer(challenge=b"\1" * join_challenge.CHALLENGE_BYTES).SerializeToString(),
@@ -387,7 +387,7 @@ async def test_an_assertion_under_another_ca(plane):
     case.request.evidence = messages.site.SignedDiscoveryAssertion(body=b"").SerializeToString()
     await refused(plane, case.request, Reason.BAD_CERTIFICATE, "has 0 certificates")
     case.request.evidence = b"\xff"
-    await refused(plane, case.request, Reason.INVALID_FRAME, "are no SignedDiscoveryAssertion")
+    await refused(plane, case.request, Reason.INVALID_FRAME, "are not a valid SignedDiscoveryAssertion")
     other_ca = certificates.make_node_ca(serial=bytes(16), now_ms=NOW_MS)
     assert other_ca.certificate != plane.keys.node_ca.certificate
 

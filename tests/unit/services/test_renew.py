@@ -216,7 +216,7 @@ async def test_an_expired_certificate_does_not_renew(plane):
 @pytest.mark.parametrize(
     ("named", "reason", "why"),
     [
-        ({"trust_domain": "other.example"}, Reason.BAD_CERTIFICATE, "of trust domain other.example, not ours"),
+        ({"trust_domain": "other.example"}, Reason.BAD_CERTIFICATE, "for trust domain other.example, not ours"),
         ({"attestation_key_sha256": "ab" * 32}, Reason.ATTESTATION, "is in a TPM, but the new key is not"),
     ],
 )

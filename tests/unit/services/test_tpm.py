@@ -186,9 +186,9 @@ async def test_tpms_that_are_not_believed(plane, machine):
     await expect(plane, unlisted.tpm.ek_sha256, node_id="n2")
     await refused(plane, unlisted.request(), Reason.ATTESTATION, "does not chain to a listed manufacturer")
     for changes, why in (
-        ({"attributes": SIGNS & ~2}, "its node key may leave the TPM"),
+        ({"attributes": SIGNS & ~2}, "its node key is exportable"),
         ({"attester_attributes": SIGNS}, "its attestation key is not restricted"),
-        ({"attester_attributes": ATTESTS & ~2}, "its attestation key may leave the TPM"),
+        ({"attester_attributes": ATTESTS & ~2}, "its attestation key is exportable"),
     ):
         await refused(plane, machine.request(**changes), Reason.ATTESTATION, why)
     other = machine.request()

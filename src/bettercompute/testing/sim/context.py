@@ -111,8 +111,8 @@ class SimulationContext:
         """Return why a node needs a new identity, or an empty string."""
         node_row = self.ledger.row("nodes", node.node_id)
         if node.joining:
-            # The refusal asks for "another token" if the token's node has been replaced since.
-            token_invalid = "another token" in node.why or not self.registrar.knows_token(node.node_id)
+            # The refusal says "make another token" if the token's node has been replaced since.
+            token_invalid = "make another token" in node.why or not self.registrar.knows_token(node.node_id)
             return "could not be issued, because its join token is gone" if token_invalid else ""
         if node_row is None:
             return "belongs to a forgotten node"
