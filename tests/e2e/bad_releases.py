@@ -41,13 +41,13 @@ def running(statement: str) -> str:
 
 
 FAULTS = {
-    "crashes": Fault("it ended 3 times", shell='case "$1" in node) exit 1 ;; esac'),
+    "crashes": Fault("it exited 3 times", shell='case "$1" in node) exit 1 ;; esac'),
     "raises": Fault("no such part", running("raise RuntimeError('no such part')")),
     "ends-with-2": Fault("a key is missing", running("raise refuse(Reason.INVALID_CONFIG, 'a key is missing')")),
-    "hangs": Fault("held no session", running("let_time_pass(); time.sleep(600)")),
+    "hangs": Fault("had no stable session", running("let_time_pass(); time.sleep(600)")),
     "never-connects": Fault("no way to the gateway", NEVER_CONNECTS),
     "connects-and-dies": Fault(
-        "it ended 3 times",
+        "it exited 3 times",
         "stream.SessionStream.after_step = lambda self, _: self._driver.state.phase == 'live' and os._exit(1)",
     ),
 }

@@ -89,7 +89,10 @@ def test_a_bad_release_halts_the_rollout_after_its_canary(fleet):
     halted = fleet.upgrade("9.1.0", check=False)
     assert halted.returncode == 1
     assert "halted: 0 of 3 succeeded, 1 failed, 2 waiting" in halted.stdout
-    assert "node-1: rolled-back: the version before is back, because 9.1.0 did not work: it ended 3" in halted.stdout
+    assert (
+        "node-1: rolled-back: rolled back to the previous version, because 9.1.0 did not work: it exited 3"
+        in halted.stdout
+    )
     assert fleet.sessions("daemon_version") == versions
 
 

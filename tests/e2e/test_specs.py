@@ -119,7 +119,7 @@ def test_parked_and_free_again(stack: Stack, node: Node) -> None:
     done = spec_set(stack, node, spec, "--wait", "40s")
     assert done.returncode == 1
     assert (
-        f"{node.node_id} cannot apply generation 1: devices: this bcd does not converge section devices" in done.stderr
+        f"{node.node_id} cannot apply generation 1: devices: this bcd does not support section devices" in done.stderr
     )
     assert node.pages.read_text() == "4\n", "the rest converges"
     shown = standing(stack, node)

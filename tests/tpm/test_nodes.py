@@ -119,7 +119,7 @@ def test_a_copy_of_the_state_folder_is_worth_nothing_with_another_tpm(site, mach
         assert "the key was made by another TPM" in status.stdout
         stop_until_expired(copy, process)
         copy.start()
-        until(lambda: "this node could not join again by its certificate" in copy.events(), what="the copy's return")
+        until(lambda: "this node could not re-join with its certificate" in copy.events(), what="the copy's return")
         assert copy.store.load().record.certificate_serial == serial
         assert "connected" not in copy.events()
 

@@ -1,7 +1,7 @@
 """What the host's owner allows operators to do here: the `[access]` table of bcd's configuration.
 
-The control plane has its own rules. These hold on the host whatever the control plane says, so a stolen token or a
-gateway that was taken over gets no further. See docs/daemon.md, "Access".
+The control plane has its own rules. The host enforces this table regardless, so a stolen token or a compromised gateway
+cannot bypass it. See docs/daemon.md, "Access".
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class AccessSettings:
     """The `[access]` table."""
 
     ops: tuple[str, ...] = OPS
-    """What operators may do here at all."""
+    """The operations that operators may use on this host."""
     user: str = ORDINARY_USER
     """The user of programs that do not run as root."""
     root: bool = False
@@ -76,7 +76,7 @@ class AccessSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostUser:
-    """A user of this host, as a program needs it."""
+    """The user account that a program runs as."""
 
     name: str
     uid: int
@@ -101,7 +101,7 @@ def check_tcp(settings: AccessSettings, address: str, port: int) -> None:
     found = getattr(found, "ipv4_mapped", None) or found
     if not any(rule.allows(found, port) for rule in settings.tcp):
         shown = f"[{found}]:{port}" if found.version == 6 else f"{found}:{port}"
-        raise _not_allowed(f"this host opens no connection to {shown}", f'add "{shown}" to `tcp`')
+        raise _not_allowed(f"this host does not allow connections to {shown}", f'add "{shown}" to `tcp`')
 
 
 def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
@@ -113,9 +113,9 @@ def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
         Refused: `not-allowed`, where the host's owner has not allowed root, or the configured user does not exist.
     """
     if root and not settings.root:
-        raise _not_allowed("this host runs no program as root", "set `root = true`")
+        raise _not_allowed("this host does not allow programs to run as root", "set `root = true`")
     if os.geteuid() != 0:
-        return _present_user()
+        return _current_user()
     if root:
         return _user(pwd.getpwuid(0))
     for name in (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,):
@@ -123,7 +123,7 @@ def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
             return _user(pwd.getpwnam(name))
         except KeyError:
             continue
-    raise _not_allowed(f"the user {settings.user!a} does not exist on this host", "make it, or name another `user`")
+    raise _not_allowed(f"the user {settings.user!a} does not exist on this host", "create it, or set another `user`")
 
 
 def base_environment(user: HostUser, extra: Mapping[str, str]) -> dict[str, str]:
@@ -149,7 +149,7 @@ def _user(entry: pwd.struct_passwd) -> HostUser:
     )
 
 
-def _present_user() -> HostUser:
+def _current_user() -> HostUser:
     try:
         return _user(pwd.getpwuid(os.geteuid()))
     except KeyError:  # a container may run under a uid that has no passwd entry

@@ -2,7 +2,8 @@
 
 A journal that is found damaged in use, or a re-join under another name, ends the node but not the process. The process
 ends with a message only for a fault that a person must correct: no identity, the identity of another machine, or a
-wrong configuration. It waits for everything else. See docs/daemon.md, "Commands" and docs/architecture.md, "Layers".
+wrong configuration. After any other fault it waits and retries. See docs/daemon.md, "Commands" and
+docs/architecture.md, "Layers".
 
 The systemd unit is active once journal and identity are open. SIGTERM ends programs first, then the session, then the
 journal.
@@ -74,22 +75,22 @@ class Agent:
                 for task in background:
                     task.cancel()
                 await asyncio.gather(*background, return_exceptions=True)
-                log.info("bcd ends")
+                log.info("bcd stopped")
 
     def reload(self) -> None:
-        """Read the configuration again, or log why it stays as it is. Then dial at once if there is no session."""
+        """Read the configuration again, or log why it was rejected. Then dial at once if there is no session."""
         config = self._parts.config
         self._parts.notifier.reloading(self._parts.world.clock.monotonic_ms() * 1000)
         try:
-            read = configuration.load(self._config_path)
+            loaded = configuration.load(self._config_path)
         except Refused as refusal:
-            log.warning("the configuration was not taken", why=refusal.message)
+            log.warning("the new configuration was rejected", why=refusal.message)
         else:
-            if read.state_dir != config.value.state_dir:
+            if loaded.state_dir != config.value.state_dir:
                 log.warning("state_dir changes only with a restart", kept=str(config.value.state_dir))
-            config.value = replace(read, state_dir=config.value.state_dir)
+            config.value = replace(loaded, state_dir=config.value.state_dir)
             logs.set_up(config.value.log)
-            log.info("the configuration was read again", file=str(self._config_path))
+            log.info("the configuration was reloaded", file=str(self._config_path))
         if self.node is not None:
             self.node.configure_drivers()
             self.node.dial_now()
@@ -108,7 +109,7 @@ class Agent:
                 await self.node.start()
                 await control.start()
                 self._parts.notifier.ready()
-                log.info("bcd runs", node_id=identity.record.node_id, version=__version__)
+                log.info("bcd started", node_id=identity.record.node_id, version=__version__)
                 await self._until_ended(self.node, journal)
             finally:
                 await control.close()
@@ -122,10 +123,10 @@ class Agent:
         failed = asyncio.ensure_future(running.failed())
         renamed = asyncio.ensure_future(self._renamed.wait())
         switched = asyncio.ensure_future(self._switched.wait())
-        ends = {stopped, damaged, failed, renamed, switched}
+        waiters = {stopped, damaged, failed, renamed, switched}
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            # Not for a switch to another release: systemd would kill the process 30 s later.
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+            # Do not send STOPPING when switching releases: systemd would kill the process 30 s later.
             if stopped.done():
                 self._parts.notifier.stopping()
             if journal.failure is not None:
@@ -135,18 +136,18 @@ class Agent:
             elif failed.done():
                 failed.result()
         finally:
-            for task in ends:
+            for task in waiters:
                 task.cancel()
-            await asyncio.gather(*ends, return_exceptions=True)
+            await asyncio.gather(*waiters, return_exceptions=True)
 
     async def _rejoin(self, request: RejoinRequest) -> Rejoined:
         """Join again with an operator's token. If that changes the node's name, another `Node` starts under it."""
         if self._rejoining.locked():
-            raise refuse(Reason.CONFLICT, "another re-join of this node is under way: wait for it, or end it")
+            raise refuse(Reason.CONFLICT, "another re-join of this node is in progress: wait for it, or cancel it")
         running, parts = self.node, self._parts
         assert running is not None, "the control socket is open only while a node runs"
         async with self._rejoining:
-            log.info("joining again by an operator's token")
+            log.info("re-joining with an operator's token")
             join_request = JoinRequest(
                 config=parts.config.value,
                 token=request.token,
@@ -165,7 +166,7 @@ class Agent:
             if self.node is running and names[0] == names[1]:
                 running.identity.replaced(identity)
             else:
-                log.warning("this node has another name now: starting again under it", node_id=identity.record.node_id)
+                log.warning("this node was renamed: restarting under the new name", node_id=identity.record.node_id)
                 self._renamed.set()
             return rejoined(identity)
 
@@ -187,11 +188,11 @@ class Agent:
     async def _identity(self) -> LoadedIdentity:
         """Return the identity of this machine. If there is none yet, import it from `identity_import`."""
         identities, config = self._parts.identities, self._parts.config.value
-        found = machine.read_machine(self._parts.root())
+        this_machine = machine.read_machine(self._parts.root())
         await asyncio.to_thread(identities.settle)
         identity = await asyncio.to_thread(identities.load)
         if identity is None and config.identity_import is not None:
-            identity = await asyncio.to_thread(identities.import_folder, config.identity_import, machine=found)
+            identity = await asyncio.to_thread(identities.import_folder, config.identity_import, machine=this_machine)
             log.info("identity imported", folder=str(config.identity_import), node_id=identity.record.node_id)
         if identity is None:
             raise refuse(
@@ -199,11 +200,11 @@ class Agent:
                 f"this node has no identity in {config.state_dir}: join it with a token from `better-compute token "
                 "create` (`bcd join`), or set identity_import to a folder made by `better-compute nodes provision`",
             )
-        warning = machine.check_machine(identity, found, adopt=self._adopt)
+        warning = machine.check_machine(identity, this_machine, adopt=self._adopt)
         if warning:
             log.warning(warning, adopted=self._adopt)
         if self._adopt:
-            await asyncio.to_thread(identities.adopt, found)
+            await asyncio.to_thread(identities.adopt, this_machine)
         return identity
 
     async def _notify_watchdog(self) -> None:

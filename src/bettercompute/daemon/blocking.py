@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from bettercompute.errors import Unavailable
 
-# As many as a lane has credits: the commands of a working host never need more at once.
+# Equal to a lane's credits. On a healthy host, commands never need more threads than this.
 PLACES: Final = 8
 HANGS: Final = "host-hangs"
 
@@ -27,15 +27,15 @@ class BlockingCalls(Executor):
     """An executor that starts each call at once, or refuses it."""
 
     def __init__(self, places: int = PLACES) -> None:
-        self._places = threading.BoundedSemaphore(places)
+        self._slots = threading.BoundedSemaphore(places)
         self._count = places
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Start a call. Raises `Unavailable` if the limit of unfinished calls is reached."""
-        if not self._places.acquire(blocking=False):
+        if not self._slots.acquire(blocking=False):
             raise Unavailable(
-                f"{self._count} earlier questions to this host have no answer yet: a driver or a disk hangs; look at "
-                "the kernel's log, and reboot when it does not come back",
+                f"{self._count} earlier calls on this host have not returned: a driver or a disk is hung; check "
+                "the kernel log, and reboot if it does not recover",
                 reason=HANGS,
             )
         future: Future[T] = Future()
@@ -47,10 +47,10 @@ class BlockingCalls(Executor):
         try:
             result = fn(*args, **kwargs)
         except BaseException as error:  # noqa: BLE001 - the caller gets it
-            self._places.release()
+            self._slots.release()
             future.set_exception(error)
         else:
-            self._places.release()
+            self._slots.release()
             future.set_result(result)
 
 

@@ -38,7 +38,7 @@ NAME_BYTES_MAX = 255
 # The names that useradd accepts, plus the dots, capitals and domains of directory services.
 _USER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@\\-]{0,255}\$?", re.ASCII)
 
-# A collection takes a second of one core; more often than each minute it would show in the host's own load.
+# A collection takes about one CPU-second. Running it more than once a minute would show in the host's load.
 REFRESH_MIN_S = 60
 REFRESH_MAX_S = 7 * 24 * 3600
 
@@ -102,7 +102,7 @@ class DaemonConfig:
     update: UpdateSettings = field(default_factory=UpdateSettings)
     host_root: Path = Path("/")
     metadata_listen: str = ""
-    """Where instances ask for their tokens, as ADDRESS:PORT. Empty: nowhere."""
+    """The ADDRESS:PORT of the metadata service that gives instances their tokens. Empty disables it."""
     tpm_device: Path = Path("/dev/tpmrm0")
     tpm_certificate: Path | None = None
     """The certificate of the endorsement key. None: the TPM holds it."""
@@ -123,65 +123,67 @@ def load(path: Path) -> DaemonConfig:
         clause = files.missing(path)
         if path == DEFAULT_PATH and clause == files.MISSING:
             return DaemonConfig()
-        raise _wrong(path, f"{clause}; name another one with --config") from None
+        raise _config_error(path, f"{clause}; name another one with --config") from None
     except PermissionError:
-        raise _wrong(path, "it cannot be read: Permission denied; run bcd as a user who may") from None
+        raise _config_error(path, "it cannot be read: Permission denied; run bcd as a user with read access") from None
     except OSError as error:
-        raise _wrong(path, f"it cannot be read: {error.strerror}; name another one with --config") from None
+        raise _config_error(path, f"it cannot be read: {error.strerror}; name another one with --config") from None
     except ValueError as error:
-        raise _wrong(path, str(error)) from None
+        raise _config_error(path, str(error)) from None
     return parse(values, path=path)
 
 
 def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
     """Return the configuration of a parsed file."""
-    flat = _Reader(path, _flattened(values))
+    reader = _Reader(path, _flatten(values))
     config = DaemonConfig(
-        state_dir=flat.path("state_dir") or DaemonConfig().state_dir,
-        volatile_state=flat.boolean("volatile_state", default=False),
-        identity_import=flat.path("identity_import"),
-        gateway_url=flat.urls("gateway_url"),
-        gateway_server_name=flat.host("gateway_server_name"),
+        state_dir=reader.path("state_dir") or DaemonConfig().state_dir,
+        volatile_state=reader.boolean("volatile_state", default=False),
+        identity_import=reader.path("identity_import"),
+        gateway_url=reader.urls("gateway_url"),
+        gateway_server_name=reader.host("gateway_server_name"),
         websocket=WebSocketSettings(
-            url=flat.websocket_url("websocket.url"), proxy_ca_file=flat.path("websocket.proxy_ca_file")
+            url=reader.websocket_url("websocket.url"), proxy_ca_file=reader.path("websocket.proxy_ca_file")
         ),
         log=LogSettings(
-            level=flat.choice("log.level", LOG_LEVELS, default="info"),
-            format=flat.choice("log.format", LOG_FORMATS, default="auto"),
+            level=reader.choice("log.level", LOG_LEVELS, default="info"),
+            format=reader.choice("log.format", LOG_FORMATS, default="auto"),
         ),
         facts=FactSettings(
-            facts_dir=flat.path("inventory.facts_dir"),
-            fact_timeout_ms=flat.integer(
+            facts_dir=reader.path("inventory.facts_dir"),
+            fact_timeout_ms=reader.integer(
                 "inventory.fact_timeout_ms", 1, MAX_PROGRAM_TIMEOUT_MS, default=DEFAULT_PROGRAM_TIMEOUT_MS
             ),
         ),
-        inventory_refresh_s=flat.integer("inventory.refresh_s", REFRESH_MIN_S, REFRESH_MAX_S, default=3600),
+        inventory_refresh_s=reader.integer("inventory.refresh_s", REFRESH_MIN_S, REFRESH_MAX_S, default=3600),
         reboot=RebootSettings(
-            allowed=flat.boolean("reboot.allowed", default=True),
-            command=flat.argv("reboot.command"),
-            boot_id_file=flat.path("reboot.boot_id_file"),
+            allowed=reader.boolean("reboot.allowed", default=True),
+            command=reader.argv("reboot.command"),
+            boot_id_file=reader.path("reboot.boot_id_file"),
         ),
         logs=LogsSettings(
-            folders=flat.texts("logs.folders", "a list of absolute paths", _is_path),
-            size_max_bytes=flat.integer("logs.size_max_bytes", 1, SIZE_LIMIT_BYTES, default=SIZE_DEFAULT_BYTES),
-            allow_http=flat.boolean("logs.allow_http", default=False),
-            allow_networks=flat.texts("logs.allow_networks", 'a list of networks, as in ["127.0.0.0/8"]', _is_network),
-            ca_file=flat.path("logs.ca_file"),
+            folders=reader.texts("logs.folders", "a list of absolute paths", _is_path),
+            size_max_bytes=reader.integer("logs.size_max_bytes", 1, SIZE_LIMIT_BYTES, default=SIZE_DEFAULT_BYTES),
+            allow_http=reader.boolean("logs.allow_http", default=False),
+            allow_networks=reader.texts(
+                "logs.allow_networks", 'a list of networks, as in ["127.0.0.0/8"]', _is_network
+            ),
+            ca_file=reader.path("logs.ca_file"),
         ),
         access=AccessSettings(
             ops=tuple(
                 op.lower()
-                for op in flat.texts(
+                for op in reader.texts(
                     "access.ops", f"a list of {', '.join(OPS)}", lambda op: op.lower() in OPS, default=OPS
                 )
             ),
-            user=flat.name("access.user", default=AccessSettings().user),
-            root=flat.boolean("access.root", default=False),
-            ssh=flat.address("access.ssh", default=AccessSettings().ssh),
+            user=reader.name("access.user", default=AccessSettings().user),
+            root=reader.boolean("access.root", default=False),
+            ssh=reader.address("access.ssh", default=AccessSettings().ssh),
             tcp=tuple(
                 map(
                     parse_tcp_rule,
-                    flat.texts(
+                    reader.texts(
                         "access.tcp",
                         'a list of ADDRESS:PORT or NETWORK:PORT, as in ["127.0.0.1:*", "10.0.0.0/8:5432"]',
                         _is_tcp_rule,
@@ -191,27 +193,27 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             ),
         ),
         update=UpdateSettings(
-            release_keys=flat.release_keys("update.release_keys"),
-            version_min=flat.version("update.version_min"),
-            trial_s=flat.integer("update.trial_s", TRIAL_MIN_S, TRIAL_MAX_S, default=UpdateSettings().trial_s),
+            release_keys=reader.release_keys("update.release_keys"),
+            version_min=reader.version("update.version_min"),
+            trial_s=reader.integer("update.trial_s", TRIAL_MIN_S, TRIAL_MAX_S, default=UpdateSettings().trial_s),
         ),
-        host_root=flat.path("host.root") or DaemonConfig().host_root,
-        metadata_listen=flat.address("imds.listen", default=""),
-        tpm_device=flat.path("tpm.device") or DaemonConfig().tpm_device,
-        tpm_certificate=flat.path("tpm.certificate"),
-        drivers=flat.drivers(),
-        cloud_metadata_url=flat.http_url("cloud.metadata_url"),
+        host_root=reader.path("host.root") or DaemonConfig().host_root,
+        metadata_listen=reader.address("imds.listen", default=""),
+        tpm_device=reader.path("tpm.device") or DaemonConfig().tpm_device,
+        tpm_certificate=reader.path("tpm.certificate"),
+        drivers=reader.drivers(),
+        cloud_metadata_url=reader.http_url("cloud.metadata_url"),
     )
-    flat.refuse_unknown()
+    reader.refuse_unknown()
     if bool(config.reboot.command) != (config.reboot.boot_id_file is not None):
-        raise _wrong(
+        raise _config_error(
             path,
-            "reboot.command and reboot.boot_id_file go together: after a command of its own, a new boot id proves it",
+            "reboot.command and reboot.boot_id_file must be set together: a new boot id confirms the reboot",
         )
     return config
 
 
-def _flattened(values: Mapping[str, Any]) -> dict[str, Any]:
+def _flatten(values: Mapping[str, Any]) -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for name, value in values.items():
         if isinstance(value, dict):
@@ -277,21 +279,21 @@ class _Reader:
         limit = f"must be a whole number from {low} to {high}"
         value = self._values.get(key)
         if isinstance(value, str):
-            read = quantities.parse_for_field(key, value)
-            self._values[key] = value if read is None else read
+            quantity = quantities.parse_for_field(key, value)
+            self._values[key] = value if quantity is None else quantity
         elif isinstance(value, float) and value.is_integer():
             self._values[key] = int(value)
         return self._take(key, default, limit, lambda number: low <= number <= high)
 
     def argv(self, key: str) -> tuple[str, ...]:
-        limit = f'must be a list of texts, the program first, as in ["/usr/sbin/reboot", "-f"], at most {LIST_MAX}'
+        limit = f'must be a list of strings, the program first, as in ["/usr/sbin/reboot", "-f"], at most {LIST_MAX}'
         empty: list[str] = []
 
-        def fits(found: list[str]) -> bool:
-            can_be_run = _are_texts(found) and not any("\0" in word for word in found) and "" not in found[:1]
+        def is_valid(found: list[str]) -> bool:
+            can_be_run = _are_strings(found) and not any("\0" in word for word in found) and "" not in found[:1]
             return can_be_run and len(found) <= LIST_MAX
 
-        words: list[str] = self._take(key, empty, limit, fits)
+        words: list[str] = self._take(key, empty, limit, is_valid)
         return tuple(words)
 
     def name(self, key: str, *, default: str) -> str:
@@ -305,26 +307,28 @@ class _Reader:
         limit = f'must be a list of absolute paths, as in ["/etc/bcd/release.pub"], at most {RELEASE_KEYS_MAX}'
         empty: list[str] = []
 
-        def fits(found: list[str]) -> bool:
-            return len(found) <= RELEASE_KEYS_MAX and _are_texts(found) and all(map(_is_path, found))
+        def is_valid(found: list[str]) -> bool:
+            return len(found) <= RELEASE_KEYS_MAX and _are_strings(found) and all(map(_is_path, found))
 
-        paths: list[str] = self._take(key, empty, limit, fits)
+        paths: list[str] = self._take(key, empty, limit, is_valid)
         return tuple(map(Path, paths))
 
     def drivers(self) -> dict[str, Path]:
         self._known.append("drivers.NAME")
         keys = [key for key in self._values if key.startswith("drivers.")]
         if len(keys) > DRIVERS_MAX:
-            raise _wrong(self._path, f"there are {len(keys)} drivers: at most {DRIVERS_MAX} are allowed")
+            raise _config_error(self._path, f"there are {len(keys)} drivers: at most {DRIVERS_MAX} are allowed")
         return dict(map(self._driver, keys))
 
     def _driver(self, key: str) -> tuple[str, Path]:
         name, table = key.removeprefix("drivers."), self._values.pop(key)
         if not DRIVER_NAME.fullmatch(name) or name == NVIDIA_DRIVER:
-            rule = f"has 1 to 64 small letters, digits, - and _, and is not {NVIDIA_DRIVER}, which is built in"
-            raise _wrong(self._path, f"[{key}]: the name of a driver {rule}")
+            rule = f"has 1 to 64 lowercase letters, digits, - and _, and is not {NVIDIA_DRIVER}, which is built in"
+            raise _config_error(self._path, f"[{key}]: the name of a driver {rule}")
         if not isinstance(table, dict) or set(table) != {"socket"}:
-            raise _wrong(self._path, f'{key} = {table!r}: write [drivers.NAME], and only socket = "PATH" below it')
+            raise _config_error(
+                self._path, f'{key} = {table!r}: write [drivers.NAME], and only socket = "PATH" below it'
+            )
         self._values[f"{key}.socket"] = table["socket"]
         limit = f"must be an absolute path of at most {SOCKET_BYTES_MAX} bytes"
         socket = self._take(
@@ -335,20 +339,20 @@ class _Reader:
     def address(self, key: str, *, default: str) -> str:
         limit = f"must be an address with its port, as in {default or '127.0.0.1:80'}"
 
-        def fits(text: str) -> bool:
+        def is_valid(text: str) -> bool:
             return text == default or (_is_tcp_rule(text) and "*" not in text and "/" not in text)
 
-        return self._take(key, default, limit, fits)
+        return self._take(key, default, limit, is_valid)
 
     def texts(
         self, key: str, kind: str, holds: Callable[[str], bool], *, default: tuple[str, ...] = ()
     ) -> tuple[str, ...]:
         limit = f"must be {kind}, at most {LIST_MAX}"
 
-        def fits(found: list[str]) -> bool:
-            return len(found) <= LIST_MAX and _are_texts(found) and all(map(holds, found))
+        def is_valid(found: list[str]) -> bool:
+            return len(found) <= LIST_MAX and _are_strings(found) and all(map(holds, found))
 
-        texts: list[str] = self._take(key, list(default), limit, fits)
+        texts: list[str] = self._take(key, list(default), limit, is_valid)
         return tuple(texts)
 
     def urls(self, key: str) -> tuple[str, ...]:
@@ -357,7 +361,7 @@ class _Reader:
             self._values[key] = [value] if value else []
         limit = f"must be a URL, or a list of at most {GATEWAYS_MAX}, as in https://gateway.example.com:8443"
         empty: list[str] = []
-        found = self._take(key, empty, limit, lambda urls: len(urls) <= GATEWAYS_MAX and _are_texts(urls))
+        found = self._take(key, empty, limit, lambda urls: len(urls) <= GATEWAYS_MAX and _are_strings(urls))
         return tuple(self._checked_url(key, url) for url in found)
 
     def _checked_url(self, key: str, url: str) -> str:
@@ -367,21 +371,21 @@ class _Reader:
         try:
             return check_gateway_url(url)
         except Refused as refusal:
-            raise _wrong(self._path, f"{key}: {refusal.message}") from None
+            raise _config_error(self._path, f"{key}: {refusal.message}") from None
 
     def refuse_unknown(self) -> None:
         for key, value in self._values.items():
             if value == {} and any(known.startswith(f"{key}.") for known in self._known):
-                continue  # a table of which every key is commented out
+                continue  # a table whose keys are all commented out
             if any(known.startswith(f"{key}.") for known in self._known):
-                raise _wrong(self._path, f"{key} = {value!r}: it is a table; write [{key}], and its keys below")
-            raise _wrong(self._path, f"{key} is not a known key; {spelling.hint(key, self._known)}")
+                raise _config_error(self._path, f"{key} = {value!r}: it is a table; write [{key}], and its keys below")
+            raise _config_error(self._path, f"{key} is not a known key; {spelling.hint(key, self._known)}")
 
     def _take(self, key: str, default: T, limit: str, holds: Callable[[T], bool]) -> T:
         self._known.append(key)
         value = self._values.pop(key, default)
         if type(value) is not type(default) or not holds(value):
-            raise _wrong(self._path, f"{key} = {value!r}: it {limit}")
+            raise _config_error(self._path, f"{key} = {value!r}: it {limit}")
         return value
 
 
@@ -414,9 +418,9 @@ def _is_network(text: str) -> bool:
     return True
 
 
-def _are_texts(words: list[str]) -> bool:
+def _are_strings(words: list[str]) -> bool:
     return all(isinstance(word, str) for word in words)
 
 
-def _wrong(path: Path, problem: str) -> Refused:
+def _config_error(path: Path, problem: str) -> Refused:
     return refuse(Reason.INVALID_CONFIG, redacted(f"configuration {path}: {problem}"))

@@ -89,40 +89,40 @@ class Switch:
 
 def launch(arguments: Sequence[str]) -> Launch:
     """Return how this process was started, or execute a release in its place and never return."""
-    handed = _handed_over()
-    if handed is not None:
-        return handed
+    handover = _read_handover()
+    if handover is not None:
+        return handover
     signal.setitimer(signal.ITIMER_REAL, 0)  # cancel the timer inherited from before the exec
-    own = Launch(
+    installed = Launch(
         command=(sys.executable, *sys.orig_argv[1:]), version=bettercompute.__version__, build=_installed_build()
     )
     command = arguments[0] if arguments else ""
     folder = None if command in _OWN_COMMANDS else _releases_folder(arguments)
     switch = None if folder is None else read_switch(folder)
-    if folder is None or switch is None or switch.installed != own.build or not _trusted(folder):
-        return own
+    if folder is None or switch is None or switch.installed != installed.build or not _is_trusted(folder):
+        return installed
     trial, now_ms = switch.trial, SystemClock().now_ms()
     if trial is None:
-        _execute(folder, replace(own, release=switch.release), arguments)
-        return own
+        _execute(folder, replace(installed, release=switch.release), arguments)
+        return installed
     left_ms = trial.left_ms(now_ms)
     if command == "node" and not trial.failure and trial.starts < STARTS_MAX and left_ms > 0:
         # Do not start the release if the attempt cannot be counted, or it could be retried for ever.
         with contextlib.suppress(OSError):
             write_switch(folder, replace(switch, trial=replace(trial, starts=trial.starts + 1)))
-            _execute(folder, replace(own, release=switch.release, trial=True), arguments, left_ms=left_ms)
-    _execute(folder, replace(own, release=switch.before), arguments)
-    return own
+            _execute(folder, replace(installed, release=switch.release, trial=True), arguments, left_ms=left_ms)
+    _execute(folder, replace(installed, release=switch.before), arguments)
+    return installed
 
 
 def default_config() -> Path:
     """Return the machine's configuration file or, if there is none, the one that `install-unit --user` has written."""
     variables = environment()
-    own = Path(variables.get("XDG_CONFIG_HOME") or f"{variables.get('HOME', '')}/.config", "bcd/config.toml")
+    user_config = Path(variables.get("XDG_CONFIG_HOME") or f"{variables.get('HOME', '')}/.config", "bcd/config.toml")
     with contextlib.suppress(OSError):
         # sudo may keep the HOME of another user.
-        if not DEFAULT_CONFIG.exists() and own.stat().st_uid == os.geteuid():
-            return own
+        if not DEFAULT_CONFIG.exists() and user_config.stat().st_uid == os.geteuid():
+            return user_config
     return DEFAULT_CONFIG
 
 
@@ -168,21 +168,21 @@ def _execute(folder: Path, launched: Launch, arguments: Sequence[str], *, left_m
     if not launched.release:
         return
     program = str(folder / launched.release / "bin/bcd")
-    handed = json.dumps({"pid": os.getpid(), **asdict(launched), "folder": str(folder)})
+    handover = json.dumps({"pid": os.getpid(), **asdict(launched), "folder": str(folder)})
     if left_ms:
         # This timer survives exec. It ends a release that hangs or never gets a session.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGALRM})
         signal.setitimer(signal.ITIMER_REAL, left_ms / 1000)
     try:
-        os.execve(program, [program, *arguments], {**environment(), _VARIABLE: handed})  # noqa: S606 - no shell
+        os.execve(program, [program, *arguments], {**environment(), _VARIABLE: handover})  # noqa: S606 - no shell
     except OSError as error:
         signal.setitimer(signal.ITIMER_REAL, 0)
         with contextlib.suppress(OSError):
             (folder / ERROR_FILE).write_text(f"{program} cannot be executed: {error.strerror}", encoding="utf-8")
 
 
-def _handed_over() -> Launch | None:
+def _read_handover() -> Launch | None:
     """Return what the installed `bcd` handed to this process when it executed this release in its place."""
     try:
         content = json.loads(environment().get(_VARIABLE, "null"))
@@ -212,7 +212,7 @@ def _releases_folder(arguments: Sequence[str]) -> Path | None:
     return Path(state_dir if isinstance(state_dir, str) and state_dir else _DEFAULT_STATE) / RELEASES_FOLDER
 
 
-def _trusted(folder: Path) -> bool:
+def _is_trusted(folder: Path) -> bool:
     """Return whether programs in this folder may run. Root may ask about a user's daemon, and must not run its code."""
     return all(path.stat().st_uid in (0, os.geteuid()) for path in (folder, folder.parent))
 

@@ -1,4 +1,4 @@
-"""The log files that `logs.collect` may read: only below configured folders, through no link, up to a size limit.
+"""The log files that `logs.collect` may read: only below configured folders, without symlinks, up to a size limit.
 
 Each part of a path is opened relative to the folder before it, and a link is never followed. Otherwise a user who may
 write below an allowed folder could direct the daemon, which may run as root, to any other file. See docs/commands.md,
@@ -72,7 +72,7 @@ class Packing:
             self._sink = packed  # type: ignore[assignment]  # only `write` and `close` are used
 
     def add(self, source: BinaryIO) -> None:
-        """Take the lines of a file that contain the text, until the bound. A file may be endless, or grow for ever."""
+        """Add the matching lines of a file, up to the size limit. The file may never stop growing."""
         while not (self.truncated or self.stopped) and (line := source.readline(LINE_MAX_BYTES)):
             if len(line) == LINE_MAX_BYTES and not line.endswith(b"\n"):
                 self._add_long(source, line)
@@ -80,7 +80,7 @@ class Packing:
                 self._write_line(len(line), (line,))
 
     def _add_long(self, source: BinaryIO, piece: bytes) -> None:
-        """Take a line that is too long for memory: look for the text up to its end, then read it again."""
+        """Add a line that is too long for memory: search it in chunks, then read it again if it matches."""
         start, size = source.tell() - len(piece), len(piece)
         found = self.contains in piece
         while piece and not piece.endswith(b"\n"):
@@ -89,9 +89,9 @@ class Packing:
             if found and self.read_bytes + size > self.limit_bytes:
                 self.truncated = True
                 return
-            border = piece[len(piece) - len(self.contains) :]
+            overlap = piece[len(piece) - len(self.contains) :]
             piece = source.readline(LINE_MAX_BYTES)
-            found = found or self.contains in border + piece
+            found = found or self.contains in overlap + piece
             size += len(piece)
         if found:
             source.seek(start)
@@ -99,16 +99,16 @@ class Packing:
             self._write_line(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in left))
 
     def _write_line(self, size: int, pieces: Iterable[bytes]) -> None:
-        between = b"\n" if self._missing_newline else b""
-        if self.read_bytes + len(between) + size > self.limit_bytes:
+        separator = b"\n" if self._missing_newline else b""
+        if self.read_bytes + len(separator) + size > self.limit_bytes:
             self.truncated = True
             return
-        self._sink.write(between)
+        self._sink.write(separator)
         piece = b""
         for piece in pieces:
             self._sink.write(piece)
         self._missing_newline = not piece.endswith(b"\n")
-        self.read_bytes += len(between) + size
+        self.read_bytes += len(separator) + size
         self.lines += 1
 
     def finish(self) -> int:
@@ -139,7 +139,7 @@ class LastLines:
         return self._line_cut or (self._lines_left_out and len(self.kept) < self.lines_max)
 
     def add(self, source: BinaryIO) -> None:
-        """Take the lines of a file that contain the text."""
+        """Add the lines of a file that contain `contains`."""
         if not self.contains and source.seek(0, os.SEEK_END) > self.limit_bytes:
             # Earlier data cannot be among the last lines.
             source.seek(-self.limit_bytes - 1, os.SEEK_END)
@@ -150,9 +150,9 @@ class LastLines:
         while not self.stopped and (line := source.readline(LINE_MAX_BYTES)):
             found, piece = self.contains in line, line
             while len(piece) == LINE_MAX_BYTES and not piece.endswith(b"\n") and not self.stopped:
-                border = piece[len(piece) - len(self.contains) :]
+                overlap = piece[len(piece) - len(self.contains) :]
                 piece = source.readline(LINE_MAX_BYTES)
-                found = found or self.contains in border + piece
+                found = found or self.contains in overlap + piece
             if found:
                 self._keep(line.removesuffix(b"\n"))
 
@@ -167,20 +167,20 @@ class LastLines:
 
 
 def open_together(folders: Sequence[str], paths: Sequence[str]) -> list[BinaryIO | Unreadable]:
-    """Open files as they are at one moment: a rotation between two of them would hide a file, or show one twice."""
-    opened = [_opened(folders, path) for path in paths]
+    """Open a consistent set of files: a rotation between two of them would hide a file, or show one twice."""
+    opened = [_try_open(folders, path) for path in paths]
     for _ in range(ROTATIONS_MAX):
-        again = [_opened(folders, path) for path in paths]
-        steady = [_identity(file) for file in opened] == [_identity(file) for file in again]
-        close_all(again if steady else opened)
-        if steady:
+        reopened = [_try_open(folders, path) for path in paths]
+        unchanged = [_identity(file) for file in opened] == [_identity(file) for file in reopened]
+        close_all(reopened if unchanged else opened)
+        if unchanged:
             break
-        opened = again
+        opened = reopened
     return opened
 
 
 def close_all(files: Iterable[BinaryIO | Unreadable]) -> None:
-    """Close those that were opened."""
+    """Close the files that could be opened."""
     for file in files:
         if not isinstance(file, Unreadable):
             file.close()
@@ -196,7 +196,7 @@ def same_file(one: BinaryIO, other: BinaryIO) -> bool:
     return _identity(one) == _identity(other)
 
 
-def _opened(folders: Sequence[str], path: str) -> BinaryIO | Unreadable:
+def _try_open(folders: Sequence[str], path: str) -> BinaryIO | Unreadable:
     try:
         return open_below(folders, path)
     except Unreadable as error:
@@ -220,27 +220,27 @@ def open_below(folders: Sequence[str], path: str) -> BinaryIO:
             raise Unreadable(path, MALFORMED, _IS_FOLDER)
         if wanted.is_relative_to(folder):
             return _open_steps(folder, wanted.relative_to(folder).parts, shown=path)
-    raise Unreadable(path, PERMISSION_DENIED, "not below a folder of `folders` under [logs] in bcd's configuration")
+    raise Unreadable(path, PERMISSION_DENIED, "outside the `folders` under [logs] in bcd's configuration")
 
 
 def _open_steps(folder: str, names: Sequence[str], *, shown: str) -> BinaryIO:
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY | os.O_NONBLOCK
-    held = -1
+    descriptor = -1
     try:
         # The operator configured the folder itself, so it may be a symlink.
-        held = os.open(folder, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
+        descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
         for step, name in enumerate(names, start=1):
             more = os.O_DIRECTORY if step < len(names) else 0
-            opened = os.open(name, flags | more, dir_fd=held)
-            os.close(held)
-            held = opened
-        mode = os.fstat(held).st_mode
+            opened = os.open(name, flags | more, dir_fd=descriptor)
+            os.close(descriptor)
+            descriptor = opened
+        mode = os.fstat(descriptor).st_mode
         if stat.S_ISDIR(mode):
             raise Unreadable(shown, MALFORMED, _IS_FOLDER)
         if not stat.S_ISREG(mode):
             raise Unreadable(shown, MALFORMED, "not a regular file")
-        file = os.fdopen(held, "rb")
-        held = -1
+        file = os.fdopen(descriptor, "rb")
+        descriptor = -1
     except OSError as error:
         if error.errno == errno.ELOOP:
             raise Unreadable(shown, MALFORMED, "a symbolic link, which is not followed") from None
@@ -248,8 +248,8 @@ def _open_steps(folder: str, names: Sequence[str], *, shown: str) -> BinaryIO:
     else:
         return file
     finally:
-        if held >= 0:
-            os.close(held)
+        if descriptor >= 0:
+            os.close(descriptor)
 
 
 def pieces(file: BinaryIO, *, size: int = 64 << 10) -> Iterator[bytes]:

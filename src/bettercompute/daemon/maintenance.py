@@ -1,4 +1,4 @@
-"""The commands of `bcd` beside `node` and `status`: join, rejoin, check the journal, reset the clock.
+"""The commands of `bcd` other than `node` and `status`: join, rejoin, check the journal, reset the clock.
 
 Each takes the lock of the state folder, so that it never changes the files of a running daemon. Only a re-join is
 passed to the running daemon. See docs/daemon.md, "Commands" and docs/joining.md, "Renewal and return".
@@ -41,7 +41,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.join")
 
-# A journal at its bound, and a log that has grown as large.
+# Enough for a journal at its size limit plus a write-ahead log of the same size.
 COPY_BYTES_MAX = 2 * LIMITS.max_bytes
 
 
@@ -74,17 +74,20 @@ async def join_here(request: JoinRequest) -> Rejoined:
     """
     config = request.config
     if not request.rejoin:
-        held = await asyncio.to_thread(_held, request)
-        if held is not None and held.machine_change(machine.read_machine(HostRoot.live())) is MachineChange.BOTH:
+        existing = await asyncio.to_thread(_existing_identity, request)
+        if (
+            existing is not None
+            and existing.machine_change(machine.read_machine(HostRoot.live())) is MachineChange.BOTH
+        ):
             log.warning(
                 "this disk was copied from another machine: this machine joins as a new node",
-                copy_of=held.record.node_id,
+                copy_of=existing.record.node_id,
             )
             request = replace(request, rejoin=True)
-        elif held is not None:
-            if isinstance(held.key, TpmKey):  # a new board or a cleared TPM has lost the identity
-                await asyncio.to_thread(held.key.check)
-            return JoinedBefore(**asdict(rejoined(held)))
+        elif existing is not None:
+            if isinstance(existing.key, TpmKey):  # a new board or a cleared TPM has lost the identity
+                await asyncio.to_thread(existing.key.check)
+            return JoinedBefore(**asdict(rejoined(existing)))
     try:
         with _locked(config.state_dir, make=True):
             identity = await join_with(
@@ -95,7 +98,7 @@ async def join_here(request: JoinRequest) -> Rejoined:
             raise
         if not request.rejoin:
             raise Unavailable(
-                f"{error.message}; a new token is handed to it by `bcd rejoin`", reason=error.reason
+                f"{error.message}; use `bcd rejoin` to give it a new token", reason=error.reason
             ) from error
         handover = RejoinRequest(
             token=request.token,
@@ -108,7 +111,7 @@ async def join_here(request: JoinRequest) -> Rejoined:
     return rejoined(identity)
 
 
-def _held(request: JoinRequest) -> LoadedIdentity | None:
+def _existing_identity(request: JoinRequest) -> LoadedIdentity | None:
     """Return the identity on disk, if it comes from the token's control plane and fits the options."""
     try:
         identity = IdentityStore(request.config.state_dir, tpm=Tpm(request.config.tpm_device)).load()
@@ -193,8 +196,8 @@ def _checked_copy(path: Path) -> JournalContents:
     if size_bytes > COPY_BYTES_MAX:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"{path} and the files beside it have {size_bytes} bytes, which no journal has (at most {COPY_BYTES_MAX}): "
-            "move them away, and look at what wrote them",
+            f"{path} and the files beside it have {size_bytes} bytes, over the journal limit of {COPY_BYTES_MAX}: "
+            "move them away, and find out what wrote them",
         )
     try:
         with tempfile.TemporaryDirectory(prefix="bcd-journal-") as folder:
@@ -208,7 +211,7 @@ def _checked_copy(path: Path) -> JournalContents:
                 copy.close()
     except OSError as error:
         raise Unavailable(
-            f"{path} is checked as a copy, which cannot be made: {error}: make {path.parent} readable for this user, "
+            f"{path} cannot be copied for the check: {error}: make {path.parent} readable for this user, "
             f"and have {size_bytes} bytes free in {tempfile.gettempdir()} (or set TMPDIR elsewhere)",
             reason="journal-copy",
         ) from error
@@ -221,19 +224,19 @@ def reset_clock(state_dir: Path, *, world: World) -> tuple[int, int]:
         identity = identities.load()
         if identity is None:
             raise refuse(Reason.NOT_JOINED, f"{state_dir} holds no identity: there is no clock to reset")
-        was_ms = identity.record.server_time_mark_ms
+        previous_ms = identity.record.server_time_mark_ms
         database = JournalDatabase(state_dir)
         if database.path.exists():
             try:
                 _checked_copy(database.path)  # a damaged one is kept as it is
-                was_ms = max(was_ms, database.check().meta.time_mark_ms)
+                previous_ms = max(previous_ms, database.check().meta.time_mark_ms)
                 database.apply([StoreTime(now_ms, now_ms)])
             except JournalDamagedError as damage:
                 raise _damaged(database, damage) from damage
             finally:
                 database.close()
         identities.reset_clock(server_time_ms=now_ms)
-        return was_ms, now_ms
+        return previous_ms, now_ms
 
 
 def _damaged(database: JournalDatabase, damage: JournalDamagedError) -> Refused:

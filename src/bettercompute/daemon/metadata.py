@@ -43,13 +43,13 @@ _REFUSALS: Final[Mapping[str, tuple[HTTPStatus, str]]] = MappingProxyType(
         "not-bound": (HTTPStatus.FORBIDDEN, "the newest spec of this host does not have this instance running"),
         "access-denied": (HTTPStatus.FORBIDDEN, "a host that a tenant controls gets no tokens"),
         "disabled": (HTTPStatus.FORBIDDEN, "the control plane needs an issuer under [identity]"),
-        "rate-limited": (HTTPStatus.TOO_MANY_REQUESTS, "keep a token until it expires"),
+        "rate-limited": (HTTPStatus.TOO_MANY_REQUESTS, "reuse a token until it expires"),
     }
 )
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
+class _Response:
     status: HTTPStatus
     body: Mapping[str, object]
 
@@ -109,33 +109,33 @@ class MetadataService:
                     await _write(connection, writer, answer, head_only=request.method == b"HEAD")
         except h11.RemoteProtocolError as error:
             with contextlib.suppress(h11.LocalProtocolError, ConnectionError):
-                await _write(connection, writer, _refused(HTTPStatus.BAD_REQUEST, str(error)))
+                await _write(connection, writer, _error_response(HTTPStatus.BAD_REQUEST, str(error)))
         except (TimeoutError, ConnectionError):
             log.debug("a request was not finished")
         finally:
             self._open -= Counter([address])  # drops an address at 0
             writer.close()
 
-    async def _answer(self, request: h11.Request, *, address: str) -> _Answer:
+    async def _answer(self, request: h11.Request, *, address: str) -> _Response:
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
         path, _, query = request.target.decode("latin-1").partition("?")
         if path != PATH:
-            return _refused(HTTPStatus.NOT_FOUND, f"there is only {PATH}")
+            return _error_response(HTTPStatus.NOT_FOUND, f"the only path is {PATH}")
         if request.method != b"GET":
-            return _refused(HTTPStatus.METHOD_NOT_ALLOWED, "ask by GET")
+            return _error_response(HTTPStatus.METHOD_NOT_ALLOWED, "use GET")
         if headers.get("metadata", "").lower() != "true" or "x-forwarded-for" in headers:
-            return _refused(HTTPStatus.BAD_REQUEST, "send the header `Metadata: true`, and ask without a proxy")
+            return _error_response(HTTPStatus.BAD_REQUEST, "send the header `Metadata: true`, and do not use a proxy")
         instance_id = self._instance_at(address)
         if instance_id is None:
-            return _refused(HTTPStatus.FORBIDDEN, f"no instance of this host has the address {address}")
+            return _error_response(HTTPStatus.FORBIDDEN, f"no instance of this host has the address {address}")
         audience = parse_qs(query).get("audience", [""])[0]
         # The gateway ends the whole session for a frame with a NUL or an overlong text.
         if len(audience) > MAX_NAME_CHARS or not audience.isprintable():
             return _no_token("audience")
-        found = await self._token(instance_id, audience)
-        if found.error:
-            return _no_token(found.error)
-        return _Answer(HTTPStatus.OK, {"token": found.token, "expires_at": found.expires_at_ms // 1000})
+        result = await self._token(instance_id, audience)
+        if result.error:
+            return _no_token(result.error)
+        return _Response(HTTPStatus.OK, {"token": result.token, "expires_at": result.expires_at_ms // 1000})
 
 
 def _bind(host: str, port: int) -> socket.socket:
@@ -152,7 +152,7 @@ def _bind(host: str, port: int) -> socket.socket:
 
 
 async def _read(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
-    """Return the head of the request. None: the client has gone."""
+    """Return the head of the request. None if the client has disconnected."""
     async with asyncio.timeout(REQUEST_S):
         while True:
             event = connection.next_event()
@@ -164,7 +164,7 @@ async def _read(connection: h11.Connection, reader: asyncio.StreamReader) -> h11
 
 
 async def _write(
-    connection: h11.Connection, writer: asyncio.StreamWriter, answer: _Answer, *, head_only: bool = False
+    connection: h11.Connection, writer: asyncio.StreamWriter, answer: _Response, *, head_only: bool = False
 ) -> None:
     body = json.dumps(answer.body).encode() + b"\n"
     headers = [
@@ -184,10 +184,10 @@ async def _write(
     await writer.drain()
 
 
-def _no_token(error: str) -> _Answer:
+def _no_token(error: str) -> _Response:
     status, cure = _REFUSALS.get(error, (HTTPStatus.SERVICE_UNAVAILABLE, "try again"))
-    return _refused(status, f"no token ({error}): {cure}")
+    return _error_response(status, f"no token ({error}): {cure}")
 
 
-def _refused(status: HTTPStatus, message: str) -> _Answer:
-    return _Answer(status, {"error": message})
+def _error_response(status: HTTPStatus, message: str) -> _Response:
+    return _Response(status, {"error": message})

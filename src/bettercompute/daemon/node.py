@@ -1,7 +1,7 @@
 """A running node: every part of the daemon that lives between the opening of a journal and its closing.
 
-The order of `start` matters. Programs that an earlier process left running end first. Then the session judges the
-commands of that process, and only then a gateway is dialed. `close` ends programs before the stream, and the caller
+The order of `start` matters. Programs that an earlier process left running end first. Then the session recovers the
+commands of that process, and only then is a gateway dialed. `close` ends programs before the stream, and the caller
 closes the journal last. See docs/architecture.md, "Layers".
 
 `units/` and `drivers/` are imported only on nodes that use them.
@@ -164,12 +164,12 @@ class Node:
         self._stream: SessionStream | None = None
         self._status_server = StatusServer(self._state_dir, self.status)
         self._tasks: list[asyncio.Task[None]] = []
-        self._storing: set[asyncio.Future[None]] = set()
+        self._pending_writes: set[asyncio.Future[None]] = set()
 
     # Lifecycle.
 
     async def start(self) -> None:
-        """End leftover programs, judge unfinished commands, and start to dial."""
+        """End leftover programs, recover unfinished commands, and start to dial."""
         space = process_space(self._boot_id)
         ended_processes = await self._end_leftover_programs(space)
         name = self.identity.present.node.spiffe_id
@@ -178,7 +178,7 @@ class Node:
         first_collection = asyncio.create_task(self.inventory.collect(), name="first inventory")
         await asyncio.wait({first_collection}, timeout=FIRST_COLLECTION_S)
         releases = self._parts.releases
-        upgrade = None if releases is None else await asyncio.to_thread(releases.begun)
+        upgrade = None if releases is None else await asyncio.to_thread(releases.last_upgrade)
         state, first_effects = start_session(
             self._journal,
             self.identity.present,
@@ -216,7 +216,7 @@ class Node:
         if self._parts.config.value.metadata_listen:
             self._metadata = await self._serve_metadata()
         self._record_start(ended_processes=ended_processes)
-        rotating = self.identity.keep(driver=self.driver, stream=stream, link=self.link)
+        rotation = self.identity.keep(driver=self.driver, stream=stream, link=self.link)
         self._tasks = [
             asyncio.create_task(self.driver.run(first_effects, effects), name="session"),
             asyncio.create_task(
@@ -225,7 +225,7 @@ class Node:
             asyncio.create_task(self.spec.report_regularly(reporter.report_soon), name="status"),
             asyncio.create_task(self.spec.desired.run(), name="desired state"),
             asyncio.create_task(reporter.watch_pressure(), name="pressure"),
-            asyncio.create_task(rotating, name="identity"),
+            asyncio.create_task(rotation, name="identity"),
         ]
         if releases is not None and upgrade is not None and not upgrade.failure:
             self._tasks.append(asyncio.create_task(self._end_upgrade(releases, upgrade.command_id), name="upgrade"))
@@ -243,7 +243,7 @@ class Node:
             await asyncio.gather(self.executor.close(), self.tunnels.close())
             for task in self._tasks:
                 task.cancel()
-            await asyncio.gather(*self._tasks, *self._storing, return_exceptions=True)
+            await asyncio.gather(*self._tasks, *self._pending_writes, return_exceptions=True)
             await self.spec.close()
         if self._drivers is not None:
             await self._drivers.close()
@@ -302,7 +302,7 @@ class Node:
             refusals={f"{what}: {reason}": count for (what, reason), count in sorted(state.refused.items())},
         )
 
-    # How `start` makes its parts.
+    # Factories for `start`.
 
     def _make_attestor(self) -> NodeAttestor:
         return NodeAttestor(
@@ -432,7 +432,7 @@ class Node:
         ended = await end_left_running(processes, space=space)
         await self._journal.write(*(DropProcess(mark.process_group) for mark in processes))
         if ended:
-            log.warning("processes that an earlier bcd left running were ended", process_groups=len(ended))
+            log.warning("stopped processes that an earlier bcd left running", process_groups=len(ended))
         return len(ended)
 
     def _record_start(self, *, ended_processes: int) -> None:
@@ -448,7 +448,7 @@ class Node:
     async def _end_upgrade(self, releases: Releases, command_id: str) -> None:
         """Complete the upgrade command once this version has held a session for long enough."""
         entry = self.driver.state.entries.get(command_id)
-        await releases.until_proved(
+        await releases.complete_trial(
             holds=lambda: self.driver.state.phase is StreamPhase.LIVE and not self.driver.state.upgrade_only,
             why_not=lambda: "" if self.connection.state == "starting" else self.connection.reason,
             for_s=self._parts.config.value.update.trial_s,
@@ -464,7 +464,7 @@ class Node:
         )
         await asyncio.Event().wait()  # the end of a task would end the node
 
-    # What its parts ask for while it runs.
+    # Callbacks for the node's parts.
 
     @property
     def _state_dir(self) -> Path:
@@ -536,8 +536,8 @@ class Node:
 
     async def _unit_secret(self, ref: str, unit: str) -> bytes:
         if not self.spec.desired.signed:
-            # A gateway could have made this spec, with an address of its own for the secret.
-            raise HandlerFailed("secret-not-bound", "secrets reach only signed specs: set `pki.command_signing`")
+            # A gateway could have forged this spec to have the secret sent to its own address.
+            raise HandlerFailed("secret-not-bound", "secrets require a signed spec: set `pki.command_signing`")
         return await self.secrets.fetch_for_unit(ref, unit=unit)
 
     def _server_time_ms(self) -> int:
@@ -574,14 +574,14 @@ class Node:
     def _store_serving_ca(self, pem: bytes) -> None:
         """Store the serving CA in the journal, which spares the next start a look-up."""
 
-        def stored(storing: asyncio.Future[None]) -> None:
-            self._storing.discard(storing)
-            if not storing.cancelled() and (error := storing.exception()) is not None:
-                log.warning("the serving CA was not kept: the next start looks it up again", error=str(error))
+        def on_done(write: asyncio.Future[None]) -> None:
+            self._pending_writes.discard(write)
+            if not write.cancelled() and (error := write.exception()) is not None:
+                log.warning("the serving CA could not be stored: the next start looks it up again", error=str(error))
 
-        storing = asyncio.ensure_future(self._journal.write(PutDocument(SERVING_CA_DOCUMENT, pem)))
-        self._storing.add(storing)
-        storing.add_done_callback(stored)
+        write = asyncio.ensure_future(self._journal.write(PutDocument(SERVING_CA_DOCUMENT, pem)))
+        self._pending_writes.add(write)
+        write.add_done_callback(on_done)
 
 
 def boot_id_of(parts: NodeParts) -> str:

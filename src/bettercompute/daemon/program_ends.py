@@ -24,7 +24,7 @@ def not_started(error: OSError) -> tuple[TunnelReason, str]:
         case UserFailed():
             return TunnelReason.NOT_ALLOWED, f"bcd cannot become the user: {sentence}"
         case FileNotFoundError(filename=str(name)) if " " in name:
-            cure = f"no shell reads it: write its words one by one, or sh -c {shlex.quote(name)}"
+            cure = f"no shell splits it: pass each argument separately, or use sh -c {shlex.quote(name)}"
             return TunnelReason.NO_PROGRAM, f"there is no such program: {shlex.quote(name)} is one word, and {cure}"
         case FileNotFoundError():
             return TunnelReason.NO_PROGRAM, f"there is no such program: {sentence}"

@@ -1,6 +1,6 @@
-"""The releases in the state folder of a running daemon: unpack and check a new one, switch to it, and keep it or not.
+"""The releases in the state folder: unpack and check a new one, switch to it, and keep it or roll it back.
 
-`daemon.launcher` executes what `switch.json` names. A folder that it does not name belongs to nothing and is removed.
+`daemon.launcher` executes what `switch.json` names. Any other release folder is unused and is removed.
 See docs/daemon.md, "Upgrades".
 """
 
@@ -39,7 +39,7 @@ log = structlog.get_logger("bcd.releases")
 PLATFORM: Final = f"linux-{os.uname().machine}"
 MANIFEST_FILE: Final = "release.json"
 ARCHIVE_FILE: Final = "release.tar.gz"
-# The file, its content, and room for what other programs write meanwhile.
+# The free space needed, as a multiple of the archive's size: the archive, its content, and headroom.
 ROOM_FACTOR: Final = 5
 # If the daemon does not shut down within this time, it is killed. The next start makes the switch.
 END_WITHIN_S: Final = 60
@@ -79,7 +79,7 @@ class Releases:
         """Return whether this process is a release that is still on trial."""
         return launcher.on_trial(self.started)
 
-    def begun(self) -> BegunUpgrade | None:
+    def last_upgrade(self) -> BegunUpgrade | None:
         """Return the last upgrade, if its command may still be unfinished. Remove releases that nothing needs."""
         switch = launcher.read_switch(self.folder)
         if switch is None or switch.trial is None:
@@ -91,13 +91,13 @@ class Releases:
         if not trial.failure:
             trial = replace(trial, failure=self._failure(switch, trial))
             switch = replace(switch, trial=trial)
-            log.warning("an upgrade has failed, and the version before is back", why=trial.failure)
+            log.warning("an upgrade failed and was rolled back", why=trial.failure)
             with contextlib.suppress(OSError):  # a full disk; the trial is over all the same
                 launcher.write_switch(self.folder, switch)
         self._remove_others(switch)
         return BegunUpgrade(command_id=trial.command_id, failure=trial.failure)
 
-    def make_folder(self, place: Path, *, size_bytes: int) -> None:
+    def make_folder(self, release_dir: Path, *, size_bytes: int) -> None:
         """Make the folder of a new release. Raises `ReleaseRefused` without room for it."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
         self._remove_others(launcher.read_switch(self.folder))
@@ -107,17 +107,17 @@ class Releases:
             raise ReleaseRefused(
                 "no-space", f"{self.folder} has {free_bytes} bytes free, and {needed_bytes} are needed: free some space"
             )
-        place.mkdir(mode=0o700)
+        release_dir.mkdir(mode=0o700)
 
-    def remove(self, place: Path) -> None:
+    def remove(self, release_dir: Path) -> None:
         """Remove a release that was refused."""
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(release_dir, ignore_errors=True)
         with contextlib.suppress(OSError):  # it still holds other releases
             self.folder.rmdir()
 
-    def check_manifest(self, place: Path, *, version: str, minimum: str) -> None:
+    def check_manifest(self, release_dir: Path, *, version: str, minimum: str) -> None:
         """Refuse a release that differs from the one in the command, or that could not be rolled back."""
-        manifest = read_manifest(place)
+        manifest = read_manifest(release_dir)
         if (manifest.version, manifest.platform) != (version, PLATFORM):
             raise ReleaseRefused(
                 "bad-release",
@@ -125,8 +125,8 @@ class Releases:
             )
         lowest = minimum or self.started.version
         if release_order(version) < release_order(lowest):
-            cure = "[update] version_min in bcd's configuration" if minimum else "the version installed by hand"
-            raise ReleaseRefused("below-minimum", f"{version} is below {lowest}, the lowest for this host by {cure}")
+            origin = "[update] version_min in bcd's configuration" if minimum else "the version installed by hand"
+            raise ReleaseRefused("below-minimum", f"{version} is below {lowest}, this host's minimum, set by {origin}")
         if manifest.journal_format not in records.READABLE_FORMATS:
             raise ReleaseRefused(
                 "no-way-back",
@@ -134,7 +134,7 @@ class Releases:
                 "upgrade to a version between them first",
             )
 
-    def switch_to(self, place: Path, *, version: str, command_id: str, timeout_ms: int) -> None:
+    def switch_to(self, release_dir: Path, *, version: str, command_id: str, timeout_ms: int) -> None:
         """Stop the daemon so that the release runs, on trial for `timeout_ms`."""
         now_ms = self._clock.now_ms()
         (self.folder / ERROR_FILE).unlink(missing_ok=True)
@@ -142,7 +142,7 @@ class Releases:
             self.folder,
             Switch(
                 installed=self.started.build,
-                release=place.name,
+                release=release_dir.name,
                 before=self.started.release,
                 trial=Trial(
                     command_id=command_id, version=version, timeout_ms=timeout_ms, ends_at_ms=now_ms + timeout_ms
@@ -152,22 +152,22 @@ class Releases:
         signal.setitimer(signal.ITIMER_REAL, END_WITHIN_S)
         self.switched.set()
 
-    async def until_proved(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
+    async def complete_trial(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
         """Wait until a session has lasted `for_s`, then keep the release. While there is no session, record why."""
-        since_ms, noted = None, ""
+        since_ms, last_reason = None, ""
         while True:
             await asyncio.sleep(_POLL_S)
             if holds():
                 since_ms = self._clock.monotonic_ms() if since_ms is None else since_ms
-                if self._clock.monotonic_ms() - since_ms >= for_s * 1000 and await asyncio.to_thread(self._keep):
+                if self._clock.monotonic_ms() - since_ms >= for_s * 1000 and await asyncio.to_thread(self._commit):
                     return
             else:
                 since_ms = None
-                if (why := why_not()) and why != noted:
-                    noted = why
+                if (why := why_not()) and why != last_reason:
+                    last_reason = why
                     launcher.note_error(self.started, f"no session: {why}")
 
-    def _keep(self) -> bool:
+    def _commit(self) -> bool:
         """End the trial. Return whether that is on disk."""
         switch = launcher.read_switch(self.folder)
         if switch is None:
@@ -184,38 +184,38 @@ class Releases:
 
     def _failure(self, switch: Switch, trial: Trial) -> str:
         if switch.installed != self.started.build:
-            return f"another bcd was installed by hand before {trial.version} had proved itself"
+            return f"another bcd was installed by hand before {trial.version} had passed its trial"
         if trial.left_ms(self._clock.now_ms()) <= 0:
-            how = f"it held no session within {format_duration(trial.timeout_ms)}"
+            cause = f"it had no stable session within {format_duration(trial.timeout_ms)}"
         elif trial.starts >= launcher.STARTS_MAX:
-            how = f"it ended {trial.starts} times"
+            cause = f"it exited {trial.starts} times"
         else:
-            how = "it could not be started"
-        said = ""
+            cause = "it could not be started"
+        error = ""
         with contextlib.suppress(OSError):
-            said = (self.folder / ERROR_FILE).read_text(encoding="utf-8", errors="replace").strip()
-        message = f"the version before is back, because {trial.version} did not work: {how}"
-        return (f"{message}; its last error: {said}" if said else f"{message}; its log says why")[:MAX_SENTENCE_CHARS]
+            error = (self.folder / ERROR_FILE).read_text(encoding="utf-8", errors="replace").strip()
+        message = f"rolled back to the previous version, because {trial.version} did not work: {cause}"
+        return (f"{message}; its last error: {error}" if error else f"{message}; see its log")[:MAX_SENTENCE_CHARS]
 
     def _remove_others(self, switch: Switch | None) -> None:
         """Remove every release except the running one and the rollback target."""
-        kept = {self.started.release}
+        in_use = {self.started.release}
         if switch is not None and switch.installed == self.started.build:
-            kept |= (
+            in_use |= (
                 {switch.before}
                 if switch.trial is not None and switch.trial.failure
                 else {switch.release, switch.before}
             )
         with contextlib.suppress(FileNotFoundError):
-            for place in self.folder.iterdir():
-                if place.is_dir() and place.name not in kept:
-                    shutil.rmtree(place, ignore_errors=True)
+            for release_dir in self.folder.iterdir():
+                if release_dir.is_dir() and release_dir.name not in in_use:
+                    shutil.rmtree(release_dir, ignore_errors=True)
 
 
-def read_manifest(place: Path) -> Manifest:
+def read_manifest(release_dir: Path) -> Manifest:
     """Return the content of `release.json`."""
     try:
-        content = json.loads((place / MANIFEST_FILE).read_bytes())
+        content = json.loads((release_dir / MANIFEST_FILE).read_bytes())
         manifest = Manifest(
             version=str(content["version"]),
             platform=str(content["platform"]),
@@ -227,31 +227,31 @@ def read_manifest(place: Path) -> Manifest:
     return manifest
 
 
-def unpack(place: Path, *, stopped: Callable[[], bool]) -> None:
-    """Unpack the archive in `place` durably, and remove it. `stopped` is checked between files."""
-    archive = place / ARCHIVE_FILE
+def unpack(release_dir: Path, *, stopped: Callable[[], bool]) -> None:
+    """Unpack the archive in `release_dir` durably, and remove it. `stopped` is checked between files."""
+    archive = release_dir / ARCHIVE_FILE
     # Older versions of Python 3.11 have no filter. The archive is signed by a key that this host pins.
     data_filter = getattr(tarfile, "data_filter", None)
     try:
-        with tarfile.open(archive, "r:gz") as packed:
+        with tarfile.open(archive, "r:gz") as tar:
             if data_filter is not None:
-                packed.extraction_filter = data_filter
-            for member in packed:
+                tar.extraction_filter = data_filter
+            for member in tar:
                 if stopped():
                     return
-                packed.extract(member, place)
+                tar.extract(member, release_dir)
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError) as error:
-        raise ReleaseRefused("bad-release", f"the file is no archive of a release: {error}") from None
+        raise ReleaseRefused("bad-release", f"the file is not a release archive: {error}") from None
     archive.unlink()
-    for folder, _, names in os.walk(place):
+    for folder, _, names in os.walk(release_dir):
         for path in (*(Path(folder, name) for name in names), Path(folder)):
             if not path.is_symlink():
                 _sync(path)
-    _sync(place.parent)
+    _sync(release_dir.parent)
 
 
 def refusal_of(error: OSError) -> ReleaseRefused:
-    """Return what an error of the disk means for the command."""
+    """Translate a disk error into the command's failure."""
     if error.errno in _NO_ROOM:
         return ReleaseRefused("no-space", "the disk became full: free some space")
     return ReleaseRefused("bad-disk", f"{error.filename or 'the release'} cannot be written: {error.strerror or error}")

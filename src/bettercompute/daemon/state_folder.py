@@ -23,7 +23,7 @@ from bettercompute.errors import BetterComputeError, Refused, Unavailable
 # The gRPC status, though these errors are never sent.
 _FAILED_PRECONDITION = 9
 
-# Errors that waiting does not cure.
+# Errors that a retry cannot fix.
 _PERMANENT_ERRNOS = frozenset({errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENAMETOOLONG})
 
 # File systems on which fsync or file locks are not reliable.
@@ -45,7 +45,7 @@ def prepare_folder(folder: Path) -> None:
         status = folder.stat()
     except (FileExistsError, NotADirectoryError) as error:
         raise Refused(
-            f"state_dir {folder} is no folder, or lies below a file: move that file away, or set state_dir elsewhere",
+            f"state_dir {folder} is not a folder, or is below a file: move that file away, or set state_dir elsewhere",
             status=_FAILED_PRECONDITION,
             reason="state-dir-no-folder",
         ) from error
@@ -110,9 +110,9 @@ class FolderLock:
         except OSError as error:
             holder = os.pread(descriptor, 32, 0).decode(errors="replace").strip()
             os.close(descriptor)
-            who = f" (process {holder})" if holder.isdigit() else ""
+            process = f" (process {holder})" if holder.isdigit() else ""
             raise Unavailable(
-                f"another bcd{who} holds the state folder {folder}: stop it, or give this one a state_dir of its own",
+                f"another bcd{process} holds the state folder {folder}: stop it, or give this one its own state_dir",
                 reason=cls.HELD,
             ) from error
         with contextlib.suppress(OSError):  # the pid is only for people; a full disk must not prevent the start
@@ -128,13 +128,12 @@ class FolderLock:
 
 
 def _unwritable(folder: Path, error: OSError) -> BetterComputeError:
-    said = f"state_dir {folder} cannot be used: {os.strerror(error.errno or 0)}"
+    problem = f"state_dir {folder} cannot be used: {os.strerror(error.errno or 0)}"
     if error.errno in _PERMANENT_ERRNOS:
         return Refused(
-            f"{said}: run bcd as root, or name a configuration with --config whose state_dir user id {os.geteuid()} "
-            "may write",
+            f"{problem}: run bcd as root, or use --config with a state_dir that user id {os.geteuid()} can write to",
             status=_FAILED_PRECONDITION,
             reason="state-dir-unwritable",
         )
     cure = "free some space on that disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "make it writable for bcd"
-    return Unavailable(f"{said}: {cure}, or set state_dir elsewhere", reason="state-dir-unwritable")
+    return Unavailable(f"{problem}: {cure}, or set state_dir elsewhere", reason="state-dir-unwritable")

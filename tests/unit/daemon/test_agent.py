@@ -126,7 +126,7 @@ async def test_a_fault_of_ours_costs_the_session_and_not_the_node(node: Node) ->
     with structlog.testing.capture_logs() as logs:
         session.welcome()
         again = await node.gateway.session()
-    assert any(entry["event"] == "a frame could not be obeyed" for entry in logs)
+    assert any(entry["event"] == "unexpected error while reading a frame" for entry in logs)
     again.welcome()
     await again.frame("events")
 
@@ -177,7 +177,7 @@ async def test_a_node_says_hello_works_and_says_farewell(node: Node) -> None:
     assert (status.node_id, status.gateway_id, status.epoch, status.unacked_events) == ("n1", "fake", 1, 0)
     await node.stop()
     await session.ended()
-    with pytest.raises(Unavailable, match="no bcd runs there"):
+    with pytest.raises(Unavailable, match="bcd is not running"):
         await node.status()
 
 
@@ -373,7 +373,7 @@ async def test_a_state_folder_in_memory_is_told_unless_it_is_meant(node: Node, m
     session.welcome()
     report = await report_with(session, lambda report: len(report.conditions) == 1)
     assert report.conditions[0].type == "StateInMemory"
-    assert "are gone after a reboot" in report.conditions[0].message
+    assert "are lost at a reboot" in report.conditions[0].message
 
 
 async def test_a_desired_state_is_kept_and_reported(node: Node) -> None:

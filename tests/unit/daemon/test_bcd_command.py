@@ -139,7 +139,7 @@ def test_a_damaged_journal_is_told_and_left_as_it_is(config_file: Path, capsys: 
     seal.write_bytes(bytes(seal.stat().st_size))
     assert bcd.run(["journal", "check", "--config", str(config_file)]) == 1
     told = capsys.readouterr()
-    assert "the seal is missing, damaged or of another journal" in told.out
+    assert "the seal is missing, damaged or belongs to another journal" in told.out
     assert "the journal is damaged" in told.err
     assert database.path.exists()
 
@@ -222,8 +222,8 @@ def test_a_node_without_identity_ends_with_the_cure(config_file: Path, capsys: p
 @pytest.mark.parametrize(
     ("lines", "sentence"),
     [
-        ('state_dir = "FILE"', "state_dir FILE is no folder, or lies below a file: move that file away"),
-        ('state_dir = "FILE/below"', "state_dir FILE/below is no folder, or lies below a file"),
+        ('state_dir = "FILE"', "state_dir FILE is not a folder, or is below a file: move that file away"),
+        ('state_dir = "FILE/below"', "state_dir FILE/below is not a folder, or is below a file"),
         ('gateway_url = "https://x:99999"', "gateway_url: 'https://x:99999' is not a gateway URL"),
         ('gateway_url = "https://x:0"', "gateway_url: 'https://x:0' is not a gateway URL"),
         ('gateway_server_name = "a b"', "gateway_server_name = 'a b': it must be a host name or an IP address"),

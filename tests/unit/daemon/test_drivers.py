@@ -205,7 +205,7 @@ async def test_the_sdk_refuses_wrong_arguments(tmp_path, wrong, said):
         ({"pdu": {"socket": "/" + "x" * 107}}, "at most 107 bytes"),
         ({"pdu": {"soket": "/s"}}, "only socket"),
         ({"socket": "/s"}, "only socket"),
-        ({"My PDU": {"socket": "/s"}}, "small letters"),
+        ({"My PDU": {"socket": "/s"}}, "lowercase letters"),
         ({f"d{number}": {"socket": "/s"} for number in range(33)}, "at most 32"),
     ],
 )

@@ -203,8 +203,8 @@ async def test_gpus_that_nvlink_joins_are_reset_by_one_call(tmp_path: Path, smi:
         ending = await bench.run("gpu.reset", messages.GpuResetPayload(gpu_uuids=["GPU-3"], force=True))
     assert asked(smi) == ["--gpu-reset --id=GPU-4,GPU-1", "--gpu-reset --id=GPU-3"]
     assert ending.message.startswith("1 of 1 were not reset: GPU-3: GPU 2 is in use by another client; ")
-    assert f"GPU-3 is used by process 1 ({program_name(1)}): end what uses it" in ending.message
-    assert "NVLink joins it to GPU-1, GPU-4" in ending.message
+    assert f"GPU-3 is used by process 1 ({program_name(1)}): stop it first" in ending.message
+    assert "NVLink connects it to GPU-1, GPU-4" in ending.message
 
 
 async def test_what_an_older_driver_cannot_say_is_a_gap(tmp_path: Path, smi: Path) -> None:
@@ -261,7 +261,7 @@ async def test_a_driver_that_hangs_holds_up_nothing_else_and_is_told(
             assert (await bench.run("diag.nvml", payload, timeout_ms=20)).reason == "timeout"
         told = await bench.run("diag.nvml", payload)
         assert (told.state, told.reason) == (CommandState.FAILED, "host-hangs")
-        assert "3 earlier questions to this host have no answer yet" in told.message
+        assert "3 earlier calls on this host have not returned" in told.message
         answers.set()
         async with asyncio.timeout(30):
             while (await bench.run("diag.nvml", payload)).state is not CommandState.SUCCEEDED:

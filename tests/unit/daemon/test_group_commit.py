@@ -216,7 +216,7 @@ async def test_the_bound_refuses_new_work_until_it_empties(opened: tuple[Journal
     assert outcomes[0].reason == "journal-full"
     health = await health_turns(journal, accepting=False)
     assert health.condition == "JournalFull"
-    assert "has reached its bound of 2097152 bytes" in health.message
+    assert "has reached its limit of 2097152 bytes" in health.message
     await journal.write(*(FinishCommand(name, CommandState.FAILED, b"r" * 40_000, 1) for name in kept[:10]))
     await journal.write(ForgetCommands(tuple(kept)))
     await health_turns(journal, accepting=True)

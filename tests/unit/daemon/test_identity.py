@@ -369,7 +369,7 @@ OTHER_CHAIN = certificates.chain_to_pem(
         ("identity.d/*/node.pem", b"", "node.pem cannot be used"),
         ("identity.d/*/node.pem", OTHER_CHAIN, "node.(pem|key) cannot be used: it is not the"),
         ("identity.d/*/trust-bundle.bin", b"\xff", "trust-bundle.bin cannot be used"),
-        ("identity.d/*/trust-bundle.bin", make_trust(domain="other").signed, "of another trust domain"),
+        ("identity.d/*/trust-bundle.bin", make_trust(domain="other").signed, "not for the trust domain"),
         ("identity.json", b"", "it is not JSON"),
         ("identity.json", b"[]", "not in format 1"),
         ("identity.json", b"[" * 60_000, "it is not JSON"),

@@ -290,7 +290,7 @@ async def test_a_challenge_is_of_a_bounded_size(store, slept):
     def challenge(body: messages.JoinResponseBody) -> None:
         body.deferral.challenge = bytes(1025)
 
-    with pytest.raises(Refused, match="its challenge has 1025 bytes, and 1024 are the limit"):
+    with pytest.raises(Refused, match="its challenge has 1025 bytes; the limit is 1024"):
         await joined(store, ControlPlane(change=challenge))
 
 
@@ -307,10 +307,10 @@ def other_leaf(body: messages.JoinResponseBody) -> None:
         (lambda b: b.ClearField("certificate_chain"), "its chain has 0 certificates"),
         (lambda b: b.certificate_chain.extend([b"x"] * 4), "its chain has 6 certificates"),
         (lambda b: b.certificate_chain.pop(), "no root"),
-        (lambda b: setattr(b, "node_id", "n2"), "its body of another node"),
-        (lambda b: setattr(b, "site", "s2"), "its body of another node"),
-        (lambda b: setattr(b, "trust_domain", "other"), "its body of another node"),
-        (lambda b: setattr(b, "role", messages.AGENT_ROLE_SITE), "it gives role node, and node was asked for"),
+        (lambda b: setattr(b, "node_id", "n2"), "its body names another node"),
+        (lambda b: setattr(b, "site", "s2"), "its body names another node"),
+        (lambda b: setattr(b, "trust_domain", "other"), "its body names another node"),
+        (lambda b: setattr(b, "role", messages.AGENT_ROLE_SITE), "it grants role node, but node was requested"),
         (lambda b: setattr(b, "server_time_ms", NOW_MS + 25 * 3_600_000), "not valid at the server's time"),
         (lambda b: setattr(b, "server_time_ms", 0), "not valid at the server's time"),
         (lambda b: b.ClearField("gateway_urls"), "it names no gateway"),

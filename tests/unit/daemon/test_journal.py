@@ -423,7 +423,7 @@ def test_a_journal_of_a_newer_bcd_is_refused_and_stays_as_it_is(tmp_path: Path) 
     connection.execute("PRAGMA user_version = 2")
     connection.close()
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
-    with pytest.raises(Refused, match="is of format 2, and this bcd reads 1: run the newer bcd"):
+    with pytest.raises(Refused, match="has format 2, but this bcd reads 1: run the newer bcd"):
         open_journal(tmp_path)
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
@@ -433,7 +433,7 @@ def test_a_flipped_bit_in_the_format_is_damage(tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "journal.db")
     connection.execute("PRAGMA user_version = 2")
     connection.close()
-    assert "it is of format 2, and this bcd reads 1" in open_journal(tmp_path)[1].set_aside
+    assert "it has format 2, but this bcd reads 1" in open_journal(tmp_path)[1].set_aside
 
 
 def test_set_aside_journals_do_not_fill_the_disk(tmp_path: Path) -> None:
@@ -452,7 +452,7 @@ def test_the_bound_is_kept_and_leaves_room_for_results(tmp_path: Path) -> None:
     for number in range(5):
         database.apply([FinishCommand(f"c{number}", CommandState.SUCCEEDED, b"r" * 60_000, 1)])
     beyond = [accept(f"c{number}", b"x" * 50_000) for number in range(accepted, accepted + 100)]
-    with pytest.raises(JournalFullError, match="reached its bound of 2097152 bytes") as caught:
+    with pytest.raises(JournalFullError, match="reached its limit of 2097152 bytes") as caught:
         database.apply(beyond)
     assert not caught.value.disk
     assert database.path.stat().st_size <= SMALL.max_bytes

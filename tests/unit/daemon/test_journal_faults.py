@@ -66,9 +66,9 @@ def test_the_numbers_are_those_of_sqlite() -> None:
 def test_errors_of_the_system_have_their_cures() -> None:
     assert faults.cure_of_errno(errno.ENOSPC) == "free space on its disk"
     assert "writable" in faults.cure_of_errno(errno.EROFS)
-    assert "look at the disk" in faults.cure_of_errno(errno.EIO)
-    assert "look at the disk" in faults.cure_of_errno(None)
-    assert "look at the disk" in faults.cure_of(None)
+    assert "check the disk" in faults.cure_of_errno(errno.EIO)
+    assert "check the disk" in faults.cure_of_errno(None)
+    assert "check the disk" in faults.cure_of(None)
 
 
 class _Fault(sqlite3.OperationalError):
@@ -191,14 +191,14 @@ def test_a_daemon_ends_where_waiting_gives_it_no_rights(nobody: int, their_folde
     assert code == 2, said
     assert said.startswith("error: ")
     if what == "folder above":
-        assert "Permission denied: run bcd as root, or name a configuration with --config" in said
+        assert "Permission denied: run bcd as root, or use --config" in said
 
 
 def test_an_unreadable_journal_cannot_be_checked_and_that_is_said(nobody: int, their_folder: Path) -> None:
     (their_folder / "journal.db").chmod(0)
     code, said = told_by(check_as, nobody, their_folder.parent / "config.toml")
     assert code == 3
-    assert "is checked as a copy, which cannot be made: " in said
+    assert "cannot be copied for the check: " in said
     assert "readable for this user" in said
 
 
@@ -238,7 +238,7 @@ def test_a_check_changes_nothing(killed: Path, capsys: pytest.CaptureFixture[str
     flip_log(killed)
     before = contents_of(killed)
     assert bcd.run(["journal", "check", "--config", config]) == 1
-    assert "commits, which were promised, are gone" in capsys.readouterr().out
+    assert "confirmed commits are missing" in capsys.readouterr().out
     assert contents_of(killed) == before
     (killed / "journal.db").unlink()
     before = contents_of(killed)
@@ -326,7 +326,7 @@ def test_evidence_with_its_log_mended_is_the_journal_again(killed: Path, tmp_pat
 
 def test_a_journal_beyond_its_bound_is_not_copied(killed: Path) -> None:
     os.truncate(killed / "journal.db-wal", maintenance.COPY_BYTES_MAX)  # a hole: it takes no room
-    with pytest.raises(Refused, match="which no journal has"):
+    with pytest.raises(Refused, match="over the journal limit"):
         maintenance.check_journal(killed)
 
 
@@ -343,7 +343,7 @@ def test_a_schema_that_is_another_is_damage(tmp_path: Path) -> None:
     connection.execute("DROP TABLE events")
     connection.close()
     again = JournalDatabase(tmp_path)
-    with pytest.raises(JournalDamagedError, match="other names or columns"):
+    with pytest.raises(JournalDamagedError, match="do not match the schema"):
         again.check()
     again.close()
-    assert "other names or columns" in open_journal(tmp_path)[1].set_aside
+    assert "do not match the schema" in open_journal(tmp_path)[1].set_aside

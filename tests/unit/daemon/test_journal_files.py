@@ -69,7 +69,7 @@ def test_what_can_never_be_a_folder_is_refused_and_not_waited_for(tmp_path: Path
     (tmp_path / "file").write_text("")
     (tmp_path / "dangling").symlink_to(tmp_path / "nowhere")
     for folder in (tmp_path / "file", tmp_path / "file" / "state", tmp_path / "dangling"):
-        with pytest.raises(Refused, match=f"state_dir {folder} is no folder, or lies below a file") as caught:
+        with pytest.raises(Refused, match=f"state_dir {folder} is not a folder, or is below a file") as caught:
             prepare_folder(folder)
         assert caught.value.reason == "state-dir-no-folder"
 

@@ -139,7 +139,7 @@ async def test_no_file_elsewhere_is_read_not_through_links_either(place: Place, 
     good = place.write("good.log", b"good\n")
     (place.folder / "deep").mkdir()
     bad = {
-        str(secret): "permission-denied: not below a folder",
+        str(secret): "permission-denied: outside the `folders`",
         f"{place.folder}/../secret": "malformed: an absolute path without `..`",
         "good.log": "malformed: an absolute path",
         f"{place.folder}/link": "malformed: a symbolic link",
@@ -346,7 +346,7 @@ async def test_a_server_that_nobody_vouches_for_gets_nothing(place: Place) -> No
     place.allow(ca_file=None)
     ending = await place.collect(place.write("a.log", b"a\n"))
     assert ending.reason == "upload-failed"
-    assert "an authority that this machine does not know: name it by ca_file under [logs]" in ending.message
+    assert "an authority that this machine does not know: set ca_file under [logs]" in ending.message
     assert place.server.requests == []
 
 
@@ -391,9 +391,9 @@ async def test_a_file_without_an_end_is_not_read_on(place: Place, how: str) -> N
     ("fields", "words"),
     [
         ({"priority_max": 8, "files": []}, "priority_max is 8"),
-        ({"since_ms": 5}, "are of the journal"),
+        ({"since_ms": 5}, "apply only to the journal"),
         ({"contains": "a\nb"}, "one line"),
-        ({"units": ["a\nb"], "files": []}, "names of units"),
+        ({"units": ["a\nb"], "files": []}, "systemd unit names"),
         ({"files": ["/x"] * 65}, "64 files"),
     ],
     ids=["priority", "since", "contains", "units", "files"],
@@ -407,9 +407,9 @@ async def test_what_cannot_be_meant_is_refused(place: Place, fields: dict[str, o
 @pytest.mark.parametrize(
     ("url", "headers", "words"),
     [
-        ("http://192.0.2.1/x", [], "only https"),
-        ("ftp://192.0.2.1/x", [], "only https"),
-        ("file:///etc/passwd", [], "only https"),
+        ("http://192.0.2.1/x", [], "use https"),
+        ("ftp://192.0.2.1/x", [], "use https"),
+        ("file:///etc/passwd", [], "use https"),
         ("https:///x", [], "must name a host"),
         ("https://user:word@192.0.2.1/x", [], "no user"),
         ("https://[::1/x", [], "not a URL"),
@@ -426,10 +426,10 @@ async def test_what_cannot_be_meant_is_refused(place: Place, fields: dict[str, o
         ("https://192.0.0.192/x", [], "allow_networks"),
         ("https://[fd20:ce::254]/x", [], "allow_networks"),
         ("https://192.0.2.1:0/x", [], "port 0"),
-        ("https://.../x", [], "no host name"),
-        (f"https://{'a' * 64}.example/x", [], "no host name"),
-        ("https://10.0.0.1/x", [("Host", "other")], "cannot be given"),
-        ("https://10.0.0.1/x", [("a b", "c")], "cannot be given"),
+        ("https://.../x", [], "not a valid host name"),
+        (f"https://{'a' * 64}.example/x", [], "not a valid host name"),
+        ("https://10.0.0.1/x", [("Host", "other")], "is not allowed"),
+        ("https://10.0.0.1/x", [("a b", "c")], "is not allowed"),
         ("https://10.0.0.1/x", [("a", "b\r\nc: d")], "printable ASCII"),
         ("https://10.0.0.1/x", [("a", "b")] * 33, "at most 32"),
     ],

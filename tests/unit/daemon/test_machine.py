@@ -87,7 +87,7 @@ def test_the_boot_is_named_by_the_kernel_or_a_configured_file(root: HostRoot) ->
     (root.folder / "run").mkdir()
     (root.folder / "run/boot").write_text("own\n")
     assert read_boot_id(root, Path("/run/boot")) == "own"
-    with pytest.raises(Refused, match=r"/run/none tells no boot id: set reboot\.boot_id_file"):
+    with pytest.raises(Refused, match=r"/run/none contains no boot id: set reboot\.boot_id_file"):
         read_boot_id(root, Path("/run/none"))
 
 

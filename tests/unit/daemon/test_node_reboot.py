@@ -55,7 +55,7 @@ async def test_it_waits_for_commands_that_must_not_be_repeated_unless_forced(
     bench.start("gpu.reset", messages.GpuResetPayload(), command_id="reset")
     ending = await bench.run(KIND, messages.NodeRebootPayload())
     assert (ending.state, ending.reason) == (CommandState.FAILED, "inhibited")
-    assert "command reset runs" in ending.message
+    assert "command reset is running" in ending.message
     assert not (tmp_path / "asked").exists()
     assert (await bench.run(KIND, messages.NodeRebootPayload(force=True), timeout_ms=1_500)).reason == "timeout"
     assert (tmp_path / "asked").exists()

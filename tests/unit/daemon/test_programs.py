@@ -354,7 +354,7 @@ def test_the_first_process_reaps_orphans_and_leaves_its_own_programs_their_exit_
 @pytest.mark.parametrize(
     ("script", "why"),
     [
-        (b"#!/bin/sh\r\necho row=1\r\n", "its lines end as on Windows (CRLF)"),
+        (b"#!/bin/sh\r\necho row=1\r\n", "it has Windows line endings (CRLF)"),
         (b"#!/opt/no such/python -u\n", "its first line names '/opt/no', which this machine does not have"),
     ],
 )

@@ -278,7 +278,7 @@ async def test_one_token_at_a_time_and_who_hangs_up_gives_up(node: Node) -> None
     asked = {"token": token_of(node.keys), "role": "node", "node_id": "", "attestor": "join-token"}
     writer.write(json.dumps({"rejoin": asked}).encode() + b"\n")
     await asyncio.wait_for(entered.wait(), TIMEOUT_S)
-    await refused(node, "another re-join of this node is under way")
+    await refused(node, "another re-join of this node is in progress")
     writer.close()
     assert await reader.read() == b""
     assert node.agent is not None
@@ -298,7 +298,7 @@ async def test_a_daemon_that_stops_says_so_to_whoever_waits(node: Node) -> None:
     node.gateway.join = lambda *_: entered.set()
     node.start()
     await node.gateway.session()
-    asking = asyncio.ensure_future(refused(node, "bcd is stopping: hand it the token again when it runs"))
+    asking = asyncio.ensure_future(refused(node, "bcd is stopping: try again once it is running"))
     await asyncio.wait_for(entered.wait(), TIMEOUT_S)
     assert node.agent is not None
     node.agent.stop.set()
@@ -366,11 +366,11 @@ async def test_a_foreign_answer_is_said(tmp_path: Path, answer: bytes) -> None:
 
 def test_a_daemon_that_takes_no_token_is_said(tmp_path: Path) -> None:
     request = RejoinRequest(token="t", role="node", node_id="", attestor="join-token")
-    with pytest.raises(Unavailable, match="it takes no token now"):
+    with pytest.raises(Unavailable, match="it is not accepting tokens"):
         control.ask(tmp_path, request)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(tmp_path / control.SOCKET_NAME))
     listener.close()
-    with pytest.raises(Unavailable, match="it takes no token now"):
+    with pytest.raises(Unavailable, match="it is not accepting tokens"):
         control.ask(tmp_path, request)
     assert "token='t'" not in repr(request)

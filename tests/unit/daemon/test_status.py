@@ -42,15 +42,15 @@ def test_no_daemon_is_said_with_the_cure(tmp_path: Path) -> None:
     for folder in (tmp_path / "missing", tmp_path):
         with pytest.raises(Unavailable, match="this machine has not joined: join it with `bcd join`"):
             ask(folder)
-    with pytest.raises(Unavailable, match="no bcd runs there: start it with `bcd node`"):
+    with pytest.raises(Unavailable, match="bcd is not running: start it with `bcd node`"):
         ask(tmp_path, identity_import=tmp_path / "provisioned")
     join(DaemonConfig(state_dir=tmp_path))
-    with pytest.raises(Unavailable, match="no bcd runs there: start it with `bcd node`"):
+    with pytest.raises(Unavailable, match="bcd is not running: start it with `bcd node`"):
         ask(tmp_path)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(tmp_path / SOCKET_NAME))
     listener.close()  # as after a kill -9
-    with pytest.raises(Unavailable, match="no bcd runs there"):
+    with pytest.raises(Unavailable, match="bcd is not running"):
         ask(tmp_path)
 
 

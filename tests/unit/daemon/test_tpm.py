@@ -54,13 +54,13 @@ def test_only_one_tpm_opens_a_credential(tmp_path):
 
 def test_a_machine_without_a_tpm(tmp_path):
     assert DaemonConfig().tpm_device == DEFAULT_DEVICE
-    with pytest.raises(Refused, match=r"switch the TPM 2\.0 on in the firmware"):
+    with pytest.raises(Refused, match=r"enable TPM 2\.0 in the firmware"):
         Tpm(tmp_path / "tpmrm0").create_key()
-    with pytest.raises(Refused, match=r"gives an answer that is no TPM 2\.0's"):
+    with pytest.raises(Refused, match=r"sent an invalid TPM 2\.0 response"):
         Tpm(Path(os.devnull)).create_key()
     file = tmp_path / "file"
     file.write_bytes(b"kept")
-    with pytest.raises(Refused, match="is not a TPM's device"):
+    with pytest.raises(Refused, match="is not a TPM device"):
         Tpm(file).create_key()
     assert file.read_bytes() == b"kept"
 
@@ -124,11 +124,11 @@ def test_an_openssl_that_cannot_use_a_tpm_is_found_before_the_token_is_used(mach
         with pytest.raises(BlockingIOError):
             gateway.accept()
     [sentence] = capsys.readouterr().err.splitlines()
-    assert "with the package tpm2-openssl, or join by a token without a TPM" in sentence
+    assert "and the package tpm2-openssl, or join with a token that needs no TPM" in sentence
 
 
 def test_a_machine_without_a_tpm_is_told_so(tmp_path, capsys):
     config = tmp_path / "config.toml"
     config.write_text(f'[tpm]\ndevice = "{tmp_path / "tpmrm0"}"\n')
     assert bcd.run(["tpm", "show", "--config", str(config)]) == 2
-    assert "tpmrm0: switch the TPM 2.0 on in the firmware, or name its `device`" in capsys.readouterr().err
+    assert "tpmrm0: enable TPM 2.0 in the firmware, or set `device`" in capsys.readouterr().err

@@ -111,7 +111,7 @@ async def test_only_listed_variables_are_taken(bench):
 async def test_another_variable_is_refused_by_its_name(bench, name):
     _, _, closed = await run(bench, "env", environment={"TERM": "xterm", name: "/evil"})
     assert closed.reason == "not-allowed"
-    assert f"does not take the variable {name}" in closed.message
+    assert f"does not allow the variable {name}" in closed.message
 
 
 async def test_a_terminal_is_one(bench):

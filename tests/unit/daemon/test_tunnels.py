@@ -121,7 +121,7 @@ async def test_a_name_leads_only_to_addresses_that_the_host_allows(bench, monkey
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
     closed = (await (await bench.open(TcpRequest(host="localhost", port=80))).rest())[2]
     assert closed.reason == "not-allowed"
-    assert "no connection to 192.0.2.7:80" in closed.message
+    assert "does not allow connections to 192.0.2.7:80" in closed.message
 
 
 async def test_ssh_reaches_the_server_that_the_host_names(bench, monkeypatch):

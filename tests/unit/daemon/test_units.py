@@ -161,7 +161,7 @@ async def test_an_hour_of_exports_to_a_receiver_that_is_away_costs_no_memory_and
         away.bind(("127.0.0.1", 0))
         runner = UnitRunner("telemetry", dataclasses.replace(parts, load=load), on_change=changed)
         stack.push_async_callback(runner.close)
-        runner.want(exporting(f"http://127.0.0.1:{away.getsockname()[1]}"))
+        runner.set_desired(exporting(f"http://127.0.0.1:{away.getsockname()[1]}"))
         await bytes_after(3)
         tracemalloc.start()
         stack.callback(tracemalloc.stop)

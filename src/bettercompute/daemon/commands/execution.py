@@ -1,4 +1,4 @@
-"""One delivery of one command while it runs: what its handler sees of it, and how its end is reported."""
+"""A running command: the context for its handler, and the report of its outcome."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 The session (`session.node.state_machine`) has already decided which commands run, on which lane and with which credit,
 and the start of a command is durable in the journal before `start` is called. The end is reported when the handler has
 ended *and* every process that it started has been reaped, so that a freed credit always means that the work has
-stopped. A daemon that stops reports nothing: the next process judges the unfinished commands.
+stopped. A daemon that stops reports nothing: the next process recovers the unfinished commands.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ class Executor:
         execution.task = asyncio.create_task(self._execute(execution), name=f"command-{command_id}")
 
     def stop(self, command_id: str, reason: str) -> None:
-        """Ask a command to stop between two actions. Its end is reported as always, whatever it is."""
+        """Ask a command to stop between two actions. Its outcome is reported as usual."""
         execution = self._running.get(command_id)
         if execution is None or execution.cancelled.is_set():  # the gateway repeats a cancel until the command ends
             return
-        log.info("the control plane cancels a command", command_id=command_id, kind=execution.kind, reason=reason)
+        log.info("the control plane cancelled a command", command_id=command_id, kind=execution.kind, reason=reason)
         execution.cancelled.set()
 
     async def close(self) -> None:
@@ -74,8 +74,8 @@ class Executor:
             finished = await self._run_handler(execution)
             execution.reporter.flush()
         except Exception as error:
-            # The handler has ended. Signing its end or reporting its last progress failed.
-            log.exception("the end of a command could not be signed or reported", **command)
+            # The handler has ended. Signing its result or reporting its last progress failed.
+            log.exception("the result of a command could not be signed or reported", **command)
             finished = execution.failed_unsigned("handler-fault", f"{type(error).__name__}: {error}")
         del self._running[execution.command_id]
         log.info(
@@ -90,9 +90,7 @@ class Executor:
     async def _run_handler(self, execution: CommandExecution) -> HandlerFinished:
         handler = self._handlers.get(execution.kind)
         if handler is None:
-            return execution.failed(
-                "unsupported", f"{execution.kind} is not built yet: no release of bcd carries it out"
-            )
+            return execution.failed("unsupported", f"{execution.kind} is not implemented in any release of bcd yet")
         try:
             execution.payload = unpack_payload(execution.command_kind, execution.body)
         except BetterComputeError as error:
@@ -102,7 +100,7 @@ class Executor:
             async with asyncio.timeout(timeout_ms / 1000):
                 result = await handler.run(execution)
         except TimeoutError:
-            return execution.failed("timeout", f"it ran longer than its timeout of {timeout_ms} ms and was ended")
+            return execution.failed("timeout", f"the command exceeded its timeout of {timeout_ms} ms and was stopped")
         except HandlerCancelled:
             return execution.was_cancelled()
         except HandlerFailed as error:
@@ -110,7 +108,7 @@ class Executor:
         except asyncio.CancelledError:
             if self._closing:
                 raise
-            return execution.failed("interrupted", "the handler was ended from within")
+            return execution.failed("interrupted", "the handler was cancelled unexpectedly")
         except Exception as error:
             log.exception("a handler raised an unexpected error", command_id=execution.command_id, kind=execution.kind)
             return execution.failed("handler-fault", f"{type(error).__name__}: {error}")

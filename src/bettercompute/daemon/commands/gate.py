@@ -76,7 +76,7 @@ def _enter_directory(directories: tuple[bytes, ...]) -> None:
 def _execute(argv: list[bytes], login: bool, environment: dict[bytes, bytes]) -> None:
     """Execute the program as a shell does: search PATH, and run a script without `#!` with /bin/sh."""
     folders = [b""] if b"/" in argv[0] else environment.get(b"PATH", os.fsencode(os.defpath)).split(b":")
-    refused = OSError(errno.ENOENT, "", argv[0])
+    last_error = OSError(errno.ENOENT, "", argv[0])
     for folder in folders:
         path = os.path.join(folder, argv[0])  # noqa: PTH118 - pathlib would double the time of the start
         name = b"-" + os.path.basename(argv[0]) if login else argv[0]  # noqa: PTH119
@@ -87,8 +87,8 @@ def _execute(argv: list[bytes], login: bool, environment: dict[bytes, bytes]) ->
         except OSError as error:
             if error.errno == errno.ENOEXEC:
                 os.execve("/bin/sh", [b"sh", path, *argv[1:]], environment)  # noqa: S606
-            refused = error
-    raise refused
+            last_error = error
+    raise last_error
 
 
 if __name__ == "__main__":

@@ -26,8 +26,8 @@ TERM_GRACE_S = 10.0
 # How often a session is polled on a kernel without pidfds (before Linux 5.3).
 _POLL_S = 0.1
 
-# How long an ended child is left to other code of this process that may wait for it. asyncio reaps its own at once.
-_WAITED_FOR_S = 0.2
+# The delay before reaping a zombie, in case other code in this process waits for it. asyncio reaps its own at once.
+_REAP_DELAY_S = 0.2
 
 _PROC = Path("/proc")
 
@@ -74,12 +74,12 @@ async def end_session(
     try:
         async with asyncio.timeout(grace_s):
             while members:
-                await _ended(session_id, members)
+                await _wait_for_exit(session_id, members)
                 members = await asyncio.to_thread(_live_members, session_id)
     except TimeoutError:
         while members := await asyncio.to_thread(_live_members, session_id):
             _signal(members, signal.SIGKILL)
-            await _ended(session_id, members)
+            await _wait_for_exit(session_id, members)
 
 
 async def reap_orphans() -> None:
@@ -92,33 +92,33 @@ async def reap_orphans() -> None:
     loop.add_signal_handler(signal.SIGCHLD, ended.set)
     try:
         while True:
-            left = _ended_children()
-            while left:
-                await asyncio.sleep(_WAITED_FOR_S)
-                found = _ended_children()
-                for process_id, _ in left & found:
+            zombies = _zombie_children()
+            while zombies:
+                await asyncio.sleep(_REAP_DELAY_S)
+                found = _zombie_children()
+                for process_id, _ in zombies & found:
                     with contextlib.suppress(ChildProcessError):
                         os.waitpid(process_id, os.WNOHANG)  # noqa: ASYNC222 - it does not wait
-                left = found - left
+                zombies = found - zombies
             await ended.wait()
             ended.clear()
     finally:
         loop.remove_signal_handler(signal.SIGCHLD)
 
 
-def _ended_children() -> frozenset[tuple[int, str]]:
-    """Return the children that have ended and are not reaped, each with the time of its start."""
+def _zombie_children() -> frozenset[tuple[int, str]]:
+    """Return the process id and start time of each zombie child."""
     try:
         if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return frozenset()
     except ChildProcessError:
         return frozenset()
-    ours, found = str(os.getpid()), set()
+    own_pid, found = str(os.getpid()), set()
     with os.scandir(_PROC) as entries:
         process_ids = [int(entry.name) for entry in entries if entry.name.isdigit()]
     for process_id in process_ids:
         fields = _stat(process_id)
-        if fields is not None and (fields[0], fields[1]) == ("Z", ours):
+        if fields is not None and (fields[0], fields[1]) == ("Z", own_pid):
             found.add((process_id, fields[19]))
     return frozenset(found)
 
@@ -129,8 +129,8 @@ class _Member:
     process_group: int
 
 
-async def _ended(session_id: int, members: Sequence[_Member]) -> None:
-    """Return when all of these have ended, or, on a kernel without pidfds, after a moment."""
+async def _wait_for_exit(session_id: int, members: Sequence[_Member]) -> None:
+    """Wait until all of these members have exited. On a kernel without pidfds, wait for one poll interval."""
     for member in members:
         try:
             descriptor = os.pidfd_open(member.process_id)
@@ -142,12 +142,12 @@ async def _ended(session_id: int, members: Sequence[_Member]) -> None:
         try:
             # The pid may have been reused since it was read.
             if member in _live_members(session_id, among=(member.process_id,)):
-                await _readable(descriptor)
+                await _wait_readable(descriptor)
         finally:
             os.close(descriptor)
 
 
-async def _readable(descriptor: int) -> None:
+async def _wait_readable(descriptor: int) -> None:
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     loop.add_reader(descriptor, ended.set)

@@ -17,7 +17,7 @@ A handler calls `context.run_program`. A tunnel starts its program itself:
         ),
         owner_id=tunnel_id,
         ending=HANG_UP,
-    ) as running:  # raises OSError, of which `program_ends.not_started` tells the reason
+    ) as running:  # raises OSError, which `program_ends.not_started` explains
         ...  # tasks that call `running.output.read()` until it returns b"", the same with `errors`, and `input.write`
         code = exit_status(await running.finish())
         ...  # wait for the tasks that read: they end after the last byte
@@ -221,7 +221,7 @@ class ProgramOutput(_Stream):
         loop = asyncio.get_running_loop()
         self._reader_ready.set()
         while True:
-            at_end, data = self._take()
+            at_end, data = self._read_available()
             if data:
                 self._reader_ready.clear()
                 await asyncio.sleep(0)  # yield, so that constant output cannot starve the event loop
@@ -230,7 +230,7 @@ class ProgramOutput(_Stream):
                 return b""
             await self._wait(loop.add_reader, loop.remove_reader)
 
-    def _take(self) -> tuple[bool, bytes]:
+    def _read_available(self) -> tuple[bool, bytes]:
         """Return whether the stream has ended, and its bytes. A terminal gives only 4 KiB at a time."""
         pieces: list[bytes] = []
         room = _READ_BYTES
@@ -254,23 +254,23 @@ class ProgramInput(_Stream):
     def __init__(self, descriptor: int, *, terminal: bool) -> None:
         super().__init__(descriptor)
         self._terminal = terminal
-        self._in_line = False
+        self._mid_line = False
 
     async def write(self, data: bytes) -> None:
         """Return when the kernel has taken all of the data.
 
         Raises:
-            BrokenPipeError: the program reads no more.
+            BrokenPipeError: the program has closed its input.
         """
         loop = asyncio.get_running_loop()
-        left = memoryview(data)
+        remaining = memoryview(data)
         if data:
-            self._in_line = not data.endswith((b"\n", b"\r", _END_OF_TERMINAL_INPUT))
-        while left:
+            self._mid_line = not data.endswith((b"\n", b"\r", _END_OF_TERMINAL_INPUT))
+        while remaining:
             if self._program_ended:
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
             try:
-                left = left[os.write(self._descriptor, left) :]
+                remaining = remaining[os.write(self._descriptor, remaining) :]
             except BlockingIOError:
                 await self._wait(loop.add_writer, loop.remove_writer)
             else:
@@ -281,7 +281,7 @@ class ProgramInput(_Stream):
         if self._terminal:
             with contextlib.suppress(BrokenPipeError):
                 # In the middle of a line, the first Ctrl-D only flushes that line.
-                await self.write(_END_OF_TERMINAL_INPUT * (2 if self._in_line else 1))
+                await self.write(_END_OF_TERMINAL_INPUT * (2 if self._mid_line else 1))
         else:
             self.close()
 
@@ -292,7 +292,7 @@ class RunningProgram:
 
     input: ProgramInput
     output: ProgramOutput
-    """With a terminal: all that appears on it."""
+    """Standard output. With a terminal, it includes standard error."""
     errors: ProgramOutput | None
     """None with a terminal."""
     ending: Ending
@@ -372,12 +372,12 @@ class RunningProgram:
 
 async def _spawn(program: Program, control: int, ending: Ending) -> RunningProgram:
     """Start the gate of a program, in a session of its own."""
-    with contextlib.ExitStack() as opened:
+    with contextlib.ExitStack() as stack:
 
         def pipe() -> tuple[int, int]:
             ends = os.pipe()
             for end in ends:
-                opened.callback(os.close, end)
+                stack.callback(os.close, end)
             return ends
 
         if program.terminal is None:
@@ -386,8 +386,8 @@ async def _spawn(program: Program, control: int, ending: Ending) -> RunningProgr
             terminal = None
         else:
             our_output, terminal = _open_terminal(program.terminal)
-            opened.callback(os.close, our_output)
-            opened.callback(os.close, terminal)
+            stack.callback(os.close, our_output)
+            stack.callback(os.close, terminal)
             our_input, our_errors = our_output, -1
             stdin = stdout = stderr = terminal
         if program.user is not None and os.geteuid() == 0:
@@ -432,7 +432,7 @@ def _open_terminal(size: TerminalSize) -> tuple[int, int]:
 
 
 async def _open_gate(control: socket.socket, program: Program) -> None:
-    """Let the program begin, and return when it has."""
+    """Send the launch order to the gate, and wait until the program has started."""
     user = program.user
     home = user.home if user is not None else "/"
     order = {
@@ -480,7 +480,7 @@ def _explain_missing_interpreter(script: Path) -> str:
     if not first.startswith(b"#!"):
         return ""
     if first.endswith(b"\r\n"):
-        return "its lines end as on Windows (CRLF): save it with LF, as `sed -i 's/\\r$//' FILE` does"
+        return "it has Windows line endings (CRLF): convert them to LF with `sed -i 's/\\r$//' FILE`"
     interpreter = first[2:].split()[:1]
     if interpreter and not Path(os.fsdecode(interpreter[0])).exists():
         return f"its first line names {os.fsdecode(interpreter[0])!a}, which this machine does not have"
@@ -532,12 +532,12 @@ class Programs:
                 asyncio.create_task(self._capture(running.errors, stderr, live=live, mask=SecretMask(secrets))),
             ]
             try:
-                timed_out, cut = await self._wait(running, timeout_s=timeout_ms / 1000)
+                timed_out, was_cancelled = await self._wait(running, timeout_s=timeout_ms / 1000)
             finally:
                 # The output is read until the end: a program that waits to write could not end by itself.
                 await running.end()
                 await asyncio.gather(*copying)
-            if cut:
+            if was_cancelled:
                 raise HandlerCancelled
             return ProgramOutcome(
                 exit_code=running.returncode,
@@ -560,16 +560,16 @@ class Programs:
             stopped.cancel()
         return not running.exited, not running.exited and self.interruptible and self.cancelled.is_set()
 
-    async def _capture(self, stream: ProgramOutput, kept: _CapturedOutput, *, live: bool, mask: SecretMask) -> None:
+    async def _capture(self, stream: ProgramOutput, capture: _CapturedOutput, *, live: bool, mask: SecretMask) -> None:
         """Capture a program's output with secrets masked. All stored or sent output passes through here."""
         ended = False
         while not ended:
             data = await stream.read()
             ended = not data
-            shown = mask.finish() if ended else mask.feed(data)
-            kept.add(shown)
-            if live and shown:
-                self.on_output(shown)
+            masked = mask.finish() if ended else mask.feed(data)
+            capture.add(masked)
+            if live and masked:
+                self.on_output(masked)
 
 
 @dataclass(slots=True)

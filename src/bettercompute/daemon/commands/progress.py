@@ -54,7 +54,7 @@ class ProgressReporter:
         self._schedule()
 
     def flush(self) -> None:
-        """Report the rest at once: it must come before the end of the command."""
+        """Report pending progress and output now, because they must precede the command's result."""
         if self._timer is not None:
             self._timer.cancel()
             self._report_now()

@@ -1,7 +1,7 @@
 """One connection to a driver, and the calls on it. Every failure is a `HandlerFailed`.
 
-A driver is foreign code. Its answers are checked here, because a gateway ends the session of a node that sends a text
-which the database cannot store.
+A driver is third-party code. Its answers are checked here, because a gateway ends the session of a node that sends a
+text which the database cannot store.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from bettercompute.transport.streams import CallRefused, Connection, DialFailed,
 from bettercompute.transport.unix_socket import dial_socket
 from bettercompute.world import World
 
-# For the dial, and for each call that has no effect.
-ANSWER_S: Final = 10.0
+# The timeout for connecting, and for each call without side effects.
+CALL_TIMEOUT_S: Final = 10.0
 
 _REASON = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
@@ -54,20 +54,24 @@ class DriverConnection:
         )
 
     async def check_health(self) -> None:
-        """Fail unless the driver says that it can work."""
-        with _explained(self.description.name), _optional():
-            data = await self.transport.unary(f"{SERVICE}/Health", b"", timeout_s=ANSWER_S)
+        """Fail unless the driver reports that it is healthy."""
+        with _translate_errors(self.description.name), _ignore_unimplemented():
+            data = await self.transport.unary(f"{SERVICE}/Health", b"", timeout_s=CALL_TIMEOUT_S)
             health = decode_message(messages.driver.HealthResponse, data)
             if not health.healthy:
-                raise _failed("unhealthy", self.description.name, health.message or "it says that it cannot work")
+                raise _driver_error(
+                    "unhealthy", self.description.name, health.message or "it reports that it is unhealthy"
+                )
 
     async def validate(self, method: str, *, input_json: str) -> None:
         """Fail with all problems that the driver finds in an input."""
         request = messages.driver.ValidateRequest(method=method, input_json=input_json)
-        with _explained(self.description.name, "; the method has not run"), _optional():
-            data = await self.transport.unary(f"{SERVICE}/Validate", request.SerializeToString(), timeout_s=ANSWER_S)
+        with _translate_errors(self.description.name, "; the method has not run"), _ignore_unimplemented():
+            data = await self.transport.unary(
+                f"{SERVICE}/Validate", request.SerializeToString(), timeout_s=CALL_TIMEOUT_S
+            )
             if problems := decode_message(messages.driver.ValidateResponse, data).problems:
-                raise _failed("bad-input", self.description.name, "; ".join(problems))
+                raise _driver_error("bad-input", self.description.name, "; ".join(problems))
 
     async def invoke(self, method: messages.driver.Method, context: HandlerContext, *, input_json: str) -> str:
         """Run a method once and return its output."""
@@ -75,16 +79,18 @@ class DriverConnection:
         request = (messages.driver.StreamRequest if method.streams else messages.driver.InvokeRequest)(
             invocation_id=context.command_id, method=method.name, input_json=input_json, timeout_ms=context.timeout_ms
         )
-        with _explained(name, "; the method may have run, and is not repeated"):
+        with _translate_errors(name, "; the method may have run, and is not repeated"):
             end = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
         if _REASON.fullmatch(end.reason):
-            raise _failed(end.reason, name, end.message or end.reason)
+            raise _driver_error(end.reason, name, end.message or end.reason)
         if end.reason:
-            raise _failed("driver-error", name, f"{end.reason}: {end.message}" if end.message else end.reason)
+            raise _driver_error("driver-error", name, f"{end.reason}: {end.message}" if end.message else end.reason)
         try:
             parse_json(end.output_json)
         except ValueError as error:
-            raise _failed("bad-answer", name, f"the method has run, but its output is not JSON: {error}") from None
+            raise _driver_error(
+                "bad-answer", name, f"the method has run, but its output is not JSON: {error}"
+            ) from None
         return end.output_json or "{}"
 
     async def _unary(self, request: bytes, context: HandlerContext) -> messages.driver.InvokeResponse:
@@ -92,33 +98,37 @@ class DriverConnection:
         return decode_message(messages.driver.InvokeResponse, data)
 
     async def _stream(self, request: bytes, context: HandlerContext) -> messages.driver.InvokeResponse:
-        news = messages.driver.StreamResponse()
+        update = messages.driver.StreamResponse()
         call = await self.transport.call(f"{SERVICE}/Stream")
         try:
             call.send(request)
             call.half_close()
-            while not news.reason and (data := await call.receive()) is not None:
-                news = decode_message(messages.driver.StreamResponse, data)
-                if news.HasField("progress"):
-                    percent = news.progress.percent if news.progress.HasField("percent") else None
-                    await context.progress(printable(news.progress.stage[:MAX_NAME_CHARS]), percent)
-                await context.output(news.log.encode())
+            while not update.reason and (data := await call.receive()) is not None:
+                update = decode_message(messages.driver.StreamResponse, data)
+                if update.HasField("progress"):
+                    percent = update.progress.percent if update.progress.HasField("percent") else None
+                    await context.progress(printable(update.progress.stage[:MAX_NAME_CHARS]), percent)
+                await context.output(update.log.encode())
                 await asyncio.sleep(0)  # a flood of buffered messages must not hold up the session
         finally:
             call.cancel()
-        if not news.reason:
+        if not update.reason:
             raise_for_status(call)
-        return messages.driver.InvokeResponse(output_json=news.output_json, reason=news.reason, message=news.message)
+        return messages.driver.InvokeResponse(
+            output_json=update.output_json, reason=update.reason, message=update.message
+        )
 
 
 async def connect(name: str, socket: Path, *, world: World) -> DriverConnection:
     """Dial a driver and ask for its description."""
     try:
-        transport = await dial_socket(await asyncio.to_thread(_trusted, name, socket), world=world, timeout_s=ANSWER_S)
+        transport = await dial_socket(
+            await asyncio.to_thread(_trusted_path, name, socket), world=world, timeout_s=CALL_TIMEOUT_S
+        )
     except OSError as error:
-        raise _failed("no-driver", name, f"{socket}: {error.strerror}; start the driver") from None
+        raise _driver_error("no-driver", name, f"{socket}: {error.strerror}; start the driver") from None
     except DialFailed as error:
-        raise _failed("no-driver", name, f"{error.message}; start the driver") from None
+        raise _driver_error("no-driver", name, f"{error.message}; start the driver") from None
     try:
         return DriverConnection(transport, await _describe(name, transport))
     except BaseException:
@@ -128,33 +138,37 @@ async def connect(name: str, socket: Path, *, world: World) -> DriverConnection:
 
 async def _describe(name: str, transport: Connection) -> messages.driver.DescribeResponse:
     request = messages.driver.DescribeRequest(proto_min=PROTOCOL_VERSION, proto_max=PROTOCOL_VERSION)
-    with _explained(name):
-        data = await transport.unary(f"{SERVICE}/Describe", request.SerializeToString(), timeout_s=ANSWER_S)
+    with _translate_errors(name):
+        data = await transport.unary(f"{SERVICE}/Describe", request.SerializeToString(), timeout_s=CALL_TIMEOUT_S)
         description = decode_message(messages.driver.DescribeResponse, data)
     try:
         check_description(description)
     except ValueError as error:
-        raise _failed("bad-answer", name, f"in its description, {error}") from None
+        raise _driver_error("bad-answer", name, f"in its description, {error}") from None
     if description.name != name:
-        raise _failed("no-driver", name, f"{shown(description.name)} answers on its socket: correct [drivers.{name}]")
+        raise _driver_error(
+            "no-driver", name, f"{shown(description.name)} answers on its socket: correct [drivers.{name}]"
+        )
     return description
 
 
-def _trusted(name: str, socket: Path) -> Path:
+def _trusted_path(name: str, socket: Path) -> Path:
     """Return the socket's real path, unless another user could have made it or could replace it."""
     real = Path(os.path.realpath(socket))
     for path in (real, *real.parents, socket, *socket.parents):
         found = path.lstat()
         if found.st_uid not in {0, os.geteuid()}:
-            raise _failed("socket-owner", name, f"user {found.st_uid} owns {path}: only root or the user of bcd may")
+            raise _driver_error(
+                "socket-owner", name, f"user {found.st_uid} owns {path}: only root or the user of bcd may"
+            )
         others = stat.S_IWOTH if found.st_gid in {0, os.getegid()} else stat.S_IWOTH | stat.S_IWGRP
         if stat.S_ISDIR(found.st_mode) and found.st_mode & others and not found.st_mode & stat.S_ISVTX:
-            raise _failed("socket-owner", name, f"other users may write to {path}: `chmod go-w` it")
+            raise _driver_error("socket-owner", name, f"other users may write to {path}: `chmod go-w` it")
     return real
 
 
 @contextlib.contextmanager
-def _optional() -> Iterator[None]:
+def _ignore_unimplemented() -> Iterator[None]:
     try:
         yield
     except CallRefused as refusal:
@@ -163,7 +177,7 @@ def _optional() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _explained(name: str, consequence: str = "") -> Iterator[None]:
+def _translate_errors(name: str, consequence: str = "") -> Iterator[None]:
     try:
         yield
     except BetterComputeError as error:
@@ -173,8 +187,8 @@ def _explained(name: str, consequence: str = "") -> Iterator[None]:
             reason, message = "timeout", "it did not answer in time"
         else:
             reason, message = "driver-lost" if error.status == Status.UNAVAILABLE else "driver-error", error.message
-        raise _failed(reason, name, message + consequence) from None
+        raise _driver_error(reason, name, message + consequence) from None
 
 
-def _failed(reason: str, name: str, message: str) -> HandlerFailed:
+def _driver_error(reason: str, name: str, message: str) -> HandlerFailed:
     return HandlerFailed(reason, f"driver {name}: {printable(message[:MAX_SENTENCE_CHARS])}")

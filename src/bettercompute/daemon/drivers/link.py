@@ -33,7 +33,7 @@ class DriverLink:
         self._world = world
         self._on_change = on_change
         self._connection: DriverConnection | None = None
-        self._dialing = asyncio.Lock()
+        self._dial_lock = asyncio.Lock()
         self._dialed = asyncio.Event()
 
     async def watch(self) -> None:
@@ -42,7 +42,7 @@ class DriverLink:
         try:
             while True:
                 try:
-                    connection = await self._connected()
+                    connection = await self._ensure_connection()
                 except HandlerFailed as failure:
                     self._report(failure)
                 else:
@@ -59,20 +59,20 @@ class DriverLink:
 
     async def invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
         """Run a command and return its output. A cancel of the command cancels the call."""
-        invoking = asyncio.create_task(self._invoke(payload, context))
+        invocation = asyncio.create_task(self._invoke(payload, context))
         cancelled = asyncio.create_task(context.cancelled.wait())
         try:
-            await asyncio.wait({invoking, cancelled}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({invocation, cancelled}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            invoking.cancel()
+            invocation.cancel()
             cancelled.cancel()
-            await asyncio.gather(invoking, cancelled, return_exceptions=True)
-        if invoking.cancelled():
+            await asyncio.gather(invocation, cancelled, return_exceptions=True)
+        if invocation.cancelled():
             raise HandlerCancelled
-        return invoking.result()
+        return invocation.result()
 
     async def _invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
-        connection = await self._connected()
+        connection = await self._ensure_connection()
         methods = {method.name: method for method in connection.description.methods}
         method = methods.get(payload.method)
         if method is None:
@@ -81,15 +81,15 @@ class DriverLink:
         if method.destructive and not KINDS[context.kind].destructive:
             raise HandlerFailed(
                 "destructive-method",
-                f"{method.name} of driver {self._name} is destructive: run it by driver.invoke.destructive",
+                f"{method.name} of driver {self._name} is destructive: run it with driver.invoke.destructive",
             )
         input_json = payload.input or "{}"
         await connection.validate(method.name, input_json=input_json)
         return await connection.invoke(method, context, input_json=input_json)
 
-    async def _connected(self) -> DriverConnection:
+    async def _ensure_connection(self) -> DriverConnection:
         """Return the connection, or dial now: a command does not wait for the next turn of `watch`."""
-        async with self._dialing:
+        async with self._dial_lock:
             if self._connection is None or self._connection.transport.end is not None:
                 self._connection = await connect(self._name, self.socket, world=self._world)
                 self.manifest = self._connection.manifest

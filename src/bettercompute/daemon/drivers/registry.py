@@ -25,8 +25,8 @@ class DriverRegistry:
         self._world = world
         self._conditions = conditions
         self._changed = asyncio.Event()
-        self._watching: dict[str, asyncio.Task[None]] = {}
-        self._announcing = asyncio.create_task(self._announce_changes(announce), name="drivers")
+        self._watchers: dict[str, asyncio.Task[None]] = {}
+        self._announcer = asyncio.create_task(self._announce_changes(announce), name="drivers")
 
     @property
     def manifests(self) -> list[messages.DriverManifest]:
@@ -34,19 +34,19 @@ class DriverRegistry:
         return [link.manifest for _, link in sorted(self.links.items()) if link.manifest is not None]
 
     def configure(self, sockets: Mapping[str, Path]) -> None:
-        """Watch these drivers and no others. Running calls go on."""
+        """Watch these drivers and no others. Running calls continue."""
         for name, link in list(self.links.items()):
             if sockets.get(name) != link.socket:
                 del self.links[name]
-                self._watching.pop(name).cancel()
+                self._watchers.pop(name).cancel()
         for name in sockets.keys() - self.links.keys():
             link = self.links[name] = DriverLink(name, sockets[name], world=self._world, on_change=self._report)
-            self._watching[name] = asyncio.create_task(link.watch(), name=f"driver {name}")
+            self._watchers[name] = asyncio.create_task(link.watch(), name=f"driver {name}")
         self._report()
 
     async def close(self) -> None:
         """Close all connections."""
-        tasks = [self._announcing, *self._watching.values()]
+        tasks = [self._announcer, *self._watchers.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

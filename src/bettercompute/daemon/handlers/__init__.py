@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 class HandlerFailed(Exception):
     """The command ends FAILED: a short stable reason code for programs and a sentence for the operator.
 
-    A `result`, serialized as that of a success, is for a failure that has more to show.
+    A failure can also carry a `result`, serialized in the same way as for a success.
     """
 
     def __init__(self, reason: str, message: str, *, result: bytes = b"") -> None:
@@ -216,7 +216,7 @@ class Handler(Protocol):
         ...
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Act, and return the serialized result; raises `HandlerFailed` or `HandlerCancelled`."""
+        """Run the command and return the serialized result; raises `HandlerFailed` or `HandlerCancelled`."""
         ...
 
 
@@ -246,7 +246,7 @@ class HandlerDependencies:
     releases: Releases | None = None
     """None: this daemon cannot replace its own program."""
     pinned_version: Callable[[], str] = lambda: ""
-    """The version at which the spec holds this node; empty: none."""
+    """The version that the spec pins this node to, or an empty string."""
     connection: Callable[[], Connection | None] = lambda: None
     """The connection to the gateway."""
     drivers: Callable[[], Mapping[str, InvocableDriver]] = dict
@@ -255,14 +255,14 @@ class HandlerDependencies:
 
 def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:
     """Return a handler for every kind that this daemon carries out; any other kind is rejected UNSUPPORTED."""
-    found: dict[str, Handler] = {}
+    handlers: dict[str, Handler] = {}
     for name, module in handler_modules():
         create: Callable[[HandlerDependencies], Handler] | None = getattr(module, "create_handler", None)
         handler: Handler = module.HANDLER if create is None else create(dependencies)
         if handler.kind.replace(".", "_") != name:
             raise Bug(f"handlers/{name}.py exports a handler of kind {handler.kind!r}")
-        found[handler.kind] = handler
-    return MappingProxyType(found)
+        handlers[handler.kind] = handler
+    return MappingProxyType(handlers)
 
 
 def handler_modules() -> Iterator[tuple[str, Any]]:

@@ -1,4 +1,4 @@
-"""Reads the system's journal into a file by journalctl, and checks that it was read to its end."""
+"""Reads the system's journal into a file with journalctl, and checks that it was read to its end."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _NO_FILES = "No journal files"
 # output exceeded the limit), and grep's 1 (no match).
 _READ = """
 spool=$1 end=$2 limit=$3 text=$4; shift 4
-told() { [ "$1" = 141 ] || echo "$1" >&3; }
+report() { [ "$1" = 141 ] || echo "$1" >&3; }
 failed=$({
-  { "$@" 3>&- || told $?; } |
-  { grep -aF -e "$text" 3>&-; code=$?; [ $code -le 1 ] || told $code; } |
-  { "$end" -c "$limit" >"$spool" 3>&- || told $?; }
+  { "$@" 3>&- || report $?; } |
+  { grep -aF -e "$text" 3>&-; code=$?; [ $code -le 1 ] || report $code; } |
+  { "$end" -c "$limit" >"$spool" 3>&- || report $?; }
 } 3>&1)
 set -- $failed; exit "${1:-0}"
 """
@@ -53,25 +53,25 @@ async def read(
         timeout_ms=KINDS["logs.collect"].timeout_ms,
         limit_bytes=_STDERR_BYTES,
     )
-    said = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
-    if outcome.timed_out or outcome.exit_code or (said and not os.fstat(raw.fileno()).st_size):
-        raise _failed(said)
-    if not said and not os.fstat(raw.fileno()).st_size and (notice := await _notice(context)):
+    stderr = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
+    if outcome.timed_out or outcome.exit_code or (stderr and not os.fstat(raw.fileno()).st_size):
+        raise _journal_error(stderr)
+    if not stderr and not os.fstat(raw.fileno()).st_size and (notice := await _notice(context)):
         return [messages.Unreadable(what="the journal", reason=f"{NOT_FOUND}: {notice}")]
-    return [messages.Unreadable(what="the journal", reason=f"{READ_FAILED}: {said}")] if said else []
+    return [messages.Unreadable(what="the journal", reason=f"{READ_FAILED}: {stderr}")] if stderr else []
 
 
 async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, *, lines_max: int) -> None:
     """Stream the last lines, then all new ones, as the command's output until it is cancelled."""
     if (notice := await _notice(context)).startswith(_NO_FILES):
-        raise HandlerFailed("no-journal", f"journalctl says: {notice} Ask for files")
+        raise HandlerFailed("no-journal", f"journalctl says: {notice} Request log files instead")
     argv = _argv(payload, f"--lines={lines_max}", "--follow")
     if payload.contains:
         argv = ["/bin/sh", "-c", _FOLLOW, "sh", payload.contains, *argv]
     outcome = await context.run_program(
         argv, environment=ENVIRONMENT, timeout_ms=MAX_TIMEOUT_MS, limit_bytes=_STDERR_BYTES, live=True
     )
-    raise _failed(outcome.stderr.decode(errors="replace").replace("\0", " ").strip())
+    raise _journal_error(outcome.stderr.decode(errors="replace").replace("\0", " ").strip())
 
 
 async def _notice(context: HandlerContext) -> str:
@@ -91,7 +91,7 @@ async def _notice(context: HandlerContext) -> str:
 def _program() -> str:
     program = shutil.which("journalctl", path=ENVIRONMENT["PATH"])
     if program is None:
-        raise HandlerFailed("no-journal", "there is no journalctl on this host; ask for files")
+        raise HandlerFailed("no-journal", "there is no journalctl on this host; request log files instead")
     return program
 
 
@@ -103,5 +103,5 @@ def _argv(payload: messages.LogsCollectPayload, *options: str) -> list[str]:
     return [*argv, *options]
 
 
-def _failed(said: str) -> HandlerFailed:
-    return HandlerFailed("journal-failed", f"journalctl could not be read to the end: {said or 'no reason told'}")
+def _journal_error(stderr: str) -> HandlerFailed:
+    return HandlerFailed("journal-failed", f"journalctl failed: {stderr or 'no error message'}")

@@ -18,7 +18,7 @@ from bettercompute.daemon.log_sources import LINE_MAX_BYTES, LastLines
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_OUTPUT_BYTES
 
-# More lines of the journal than fit into an output: each begins with a time and a host.
+# More journal lines than can fit into a command's output, since each starts with a timestamp and a host name.
 JOURNAL_LINES_MAX = 4_096
 FOLLOW_EVERY_S = 0.5
 
@@ -79,7 +79,7 @@ async def _add_journal(
 
 
 @dataclass(slots=True)
-class _Followed:
+class _FollowedFile:
     path: str
     file: BinaryIO
     rest: bytes = b""
@@ -92,18 +92,18 @@ async def _follow(
     """Follow files across rotations and write their new lines, until the command is cancelled."""
     folders, contains = context.config.value.logs.folders, payload.contains.encode()
     followed = [
-        _Followed(path, file)
+        _FollowedFile(path, file)
         for path, file in zip(payload.files, files, strict=True)
         if not isinstance(file, Unreadable)
     ]
-    with contextlib.ExitStack() as opened:
+    with contextlib.ExitStack() as stack:
         while not context.cancelled.is_set():
-            for one in followed:
-                data = await asyncio.to_thread(_added, one, folders, opened)
-                *whole, one.rest = (one.rest + data).split(b"\n")
-                if len(one.rest) >= LINE_MAX_BYTES:
-                    whole, one.rest = [*whole, one.rest], b""
-                text = b"".join(line + b"\n" for line in whole if contains in line)
+            for tail in followed:
+                data = await asyncio.to_thread(_read_new_data, tail, folders, stack)
+                *complete_lines, tail.rest = (tail.rest + data).split(b"\n")
+                if len(tail.rest) >= LINE_MAX_BYTES:
+                    complete_lines, tail.rest = [*complete_lines, tail.rest], b""
+                text = b"".join(line + b"\n" for line in complete_lines if contains in line)
                 if text:
                     await context.output(text)
             with contextlib.suppress(TimeoutError):
@@ -112,17 +112,17 @@ async def _follow(
     raise HandlerCancelled
 
 
-def _added(one: _Followed, folders: Sequence[str], opened: contextlib.ExitStack) -> bytes:
+def _read_new_data(tail: _FollowedFile, folders: Sequence[str], stack: contextlib.ExitStack) -> bytes:
     """Return the data added since the last read. At the end of a rotated file, continue with its successor."""
-    if log_sources.was_cut(one.file):
-        one.file.seek(0)
-    data = one.file.read(MAX_OUTPUT_BYTES)
+    if log_sources.was_cut(tail.file):
+        tail.file.seek(0)
+    data = tail.file.read(MAX_OUTPUT_BYTES)
     if not data:
-        [found] = log_sources.open_together(folders, [one.path])
+        [found] = log_sources.open_together(folders, [tail.path])
         if not isinstance(found, Unreadable):
-            if log_sources.same_file(found, one.file):
+            if log_sources.same_file(found, tail.file):
                 found.close()
             else:
-                one.file = opened.enter_context(found)
-                data = one.file.read(MAX_OUTPUT_BYTES)
+                tail.file = stack.enter_context(found)
+                data = tail.file.read(MAX_OUTPUT_BYTES)
     return data

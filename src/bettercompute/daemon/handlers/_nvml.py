@@ -41,11 +41,11 @@ def opened(load: LoadNvml) -> Iterator[Any]:
     try:
         nvml.nvmlInit()
     except nvml.NVMLError as error:
-        raise _failed(nvml, error) from None
+        raise _nvml_error(nvml, error) from None
     try:
         yield nvml
     except nvml.NVMLError as error:
-        raise _failed(nvml, error) from None
+        raise _nvml_error(nvml, error) from None
     finally:
         with contextlib.suppress(nvml.NVMLError):
             nvml.nvmlShutdown()
@@ -72,19 +72,19 @@ class GpuProcesses:
 
 def processes_of(nvml: Any, handle: Any) -> GpuProcesses:
     """Return the processes that use a GPU."""
-    found = GpuProcesses()
-    for question in ("nvmlDeviceGetComputeRunningProcesses", "nvmlDeviceGetGraphicsRunningProcesses"):
-        if not _add_processes(nvml, handle, question, found):
-            found.missing.append(question)
-    return found
+    processes = GpuProcesses()
+    for function in ("nvmlDeviceGetComputeRunningProcesses", "nvmlDeviceGetGraphicsRunningProcesses"):
+        if not _add_processes(nvml, handle, function, processes):
+            processes.missing.append(function)
+    return processes
 
 
-def _add_processes(nvml: Any, handle: Any, question: str, found: GpuProcesses) -> bool:
+def _add_processes(nvml: Any, handle: Any, function: str, processes: GpuProcesses) -> bool:
     """Call the newest version of a function that the driver has. Return False if it has none."""
     for version in ("", "_v2"):
         try:
-            found.memory_bytes |= {
-                process.pid: process.usedGpuMemory for process in getattr(nvml, question + version)(handle)
+            processes.memory_bytes |= {
+                process.pid: process.usedGpuMemory for process in getattr(nvml, function + version)(handle)
             }
         except nvml.NVMLLibraryMismatchError:  # the driver is too old for this version of the function
             continue
@@ -110,7 +110,7 @@ def described(pids: Iterable[int]) -> str:
     return ", ".join(f"{pid} ({program_name(pid) or 'name unknown'})" for pid in sorted(pids))
 
 
-def _failed(nvml: Any, error: Any) -> HandlerFailed:
+def _nvml_error(nvml: Any, error: Any) -> HandlerFailed:
     reason = nvml_reason(nvml, error)
     if reason == NO_DRIVER:
         return HandlerFailed(NO_DRIVER, f"there is no NVIDIA driver on this host: {error}")

@@ -30,7 +30,7 @@ _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
 
 class Script:
-    """Runs the commands of one of the two kinds."""
+    """The handler for `script.run` and `script.root`."""
 
     def __init__(self, kind: str, *, authority: Callable[[], CommandAuthority]) -> None:
         self.kind = kind
@@ -44,11 +44,11 @@ class Script:
         variables, secrets = await _variables(payload, context)
         environment = base_environment(user, variables)
         with _script_file(payload.script, context.state_dir, user) as script:
-            argv = [*([] if script is None else _interpreted(payload.script, script)), *payload.argv]
+            argv = [*([] if script is None else _interpreter_argv(payload.script, script)), *payload.argv]
             if not argv or not argv[0]:
                 raise HandlerFailed("invalid-payload", "it names no program: give `argv` or `script`")
             if any("\0" in word for word in (*argv, payload.directory)):
-                raise HandlerFailed("invalid-payload", "an argument or the directory holds a NUL byte")
+                raise HandlerFailed("invalid-payload", "an argument or the directory contains a NUL byte")
             try:
                 outcome = await context.run_program(
                     argv,
@@ -65,7 +65,7 @@ class Script:
                 )
             except OSError as error:
                 raise HandlerFailed(*not_started(error)) from None
-        return self._ended(outcome, user)
+        return self._encode_outcome(outcome, user)
 
     async def _user(self, context: HandlerContext) -> HostUser:
         """Return the user that the program runs as, if this host and its trust bundle allow it."""
@@ -74,22 +74,21 @@ class Script:
             raise HandlerFailed(
                 TunnelReason.SIGNING_OFF,
                 "this node runs scripts only if commands are signed, and its trust bundle names no command root: an "
-                "administrator switches signing on with `pki.command_signing`",
+                "administrator can enable signing with `pki.command_signing`",
             )
         try:
             check_op(settings, "script")
             user = await asyncio.to_thread(user_for, settings, root=self.kind == ROOT_KIND)
-        except Refused as refused:
-            raise HandlerFailed(refused.reason, refused.message) from None
+        except Refused as refusal:
+            raise HandlerFailed(refusal.reason, refusal.message) from None
         if user.uid == 0 and self.kind != ROOT_KIND and authority.approvers.keys:
             raise HandlerFailed(
                 TunnelReason.APPROVAL_REQUIRED,
-                "programs run as root on this host, and that takes approvers here: run it with --root, and have it "
-                "approved",
+                "programs run as root on this host, which requires approval: run it with --root, and have it approved",
             )
         return user
 
-    def _ended(self, outcome: ProgramOutcome, user: HostUser) -> bytes:
+    def _encode_outcome(self, outcome: ProgramOutcome, user: HostUser) -> bytes:
         exit_code = exit_status(outcome.exit_code)
         result = messages.ScriptResult(
             exit_code=exit_code,
@@ -106,7 +105,7 @@ class Script:
 
 async def _variables(payload: messages.ScriptPayload, context: HandlerContext) -> tuple[dict[str, str], list[bytes]]:
     """Return the environment variables that the payload adds, and the secrets among them."""
-    found, secrets = {}, []
+    variables, secrets = {}, []
     for variable in payload.variables:
         value = variable.value
         if variable.value_ref:
@@ -116,10 +115,10 @@ async def _variables(payload: messages.ScriptPayload, context: HandlerContext) -
             raise HandlerFailed(
                 "invalid-payload",
                 f"the variable {variable.name[:100]!a} cannot be set: a name has letters, digits and _, and no value "
-                "holds a NUL byte",
+                "contains a NUL byte",
             )
-        found[variable.name] = value
-    return found, secrets
+        variables[variable.name] = value
+    return variables, secrets
 
 
 @contextlib.contextmanager
@@ -147,7 +146,7 @@ def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None
         raise HandlerFailed("disk", f"the script cannot be written below {folder}: {error.strerror}") from None
 
 
-def _interpreted(text: str, descriptor: int) -> list[str]:
+def _interpreter_argv(text: str, descriptor: int) -> list[str]:
     """Return the interpreter that the first line names, as the kernel reads it: with at most one argument."""
     first = text.removeprefix("\ufeff").partition("\n")[0].strip()
     words = first.removeprefix("#!").split(maxsplit=1) if first.startswith("#!") else []

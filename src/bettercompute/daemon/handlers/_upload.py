@@ -1,6 +1,6 @@
-"""Uploads by one PUT to a presigned address, after checking the address.
+"""Uploads with a single PUT to a presigned address, after checking the address.
 
-The control plane names the address. Without checks, everybody who may send commands could make a node connect to
+The control plane names the address. Without checks, anyone who can send commands could make a node connect to
 addresses that only the node can reach. So the upload uses https, and refuses addresses of the host itself, link-local
 addresses and metadata services of clouds; the configuration can allow them. It connects to the address that was
 checked, follows no redirect, uses no proxy and reports only the status of the answer. See docs/commands.md, "Kinds".
@@ -29,9 +29,9 @@ from bettercompute.transport.tcp import NoneAnswered, connect_first
 URL_MAX_CHARS = 8_192
 HEADERS_MAX = 32
 HEADER_VALUE_MAX_CHARS = 4_096
-# For each step of the upload, not for all of it: that is the command's own timeout.
+# The timeout for each step of the upload. The command's timeout limits the upload as a whole.
 STEP_TIMEOUT_S = 30.0
-CURE = "name it by ca_file under [logs]"
+CURE = "set ca_file under [logs]"
 
 # Clouds' metadata services outside of the link-local ranges: AWS, Google and Oracle over IPv6, Azure, Alibaba, Oracle.
 METADATA = tuple(
@@ -66,7 +66,7 @@ class Target:
 
 
 async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsSettings) -> Target:
-    """Return where an upload goes; raises `HandlerFailed` `upload-not-allowed` or `upload-failed`."""
+    """Validate and resolve an upload URL; raises `HandlerFailed` `upload-not-allowed` or `upload-failed`."""
     try:
         split = urlsplit(url)
         host, port = split.hostname, split.port
@@ -76,7 +76,7 @@ async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsS
         raise _not_allowed(f"upload_url must be printable ASCII of at most {URL_MAX_CHARS} characters")
     if split.scheme != "https" and not (split.scheme == "http" and settings.allow_http):
         raise _not_allowed(
-            f"upload_url has the scheme {split.scheme!r}; only https is, unless `allow_http` under [logs] is set"
+            f"upload_url has the scheme {split.scheme!r}; use https, or set `allow_http` under [logs] for http"
         )
     if not host or split.username is not None or split.password is not None:
         raise _not_allowed("upload_url must name a host, and no user")
@@ -88,12 +88,12 @@ async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsS
     except OSError as error:
         raise HandlerFailed("upload-failed", f"the name {host} cannot be looked up: {error.strerror}") from None
     except UnicodeError:  # a DNS label is empty or longer than 63 characters
-        raise _not_allowed(f"upload_url names {host[:64]!r}, which is no host name") from None
+        raise _not_allowed(f"upload_url names {host[:64]!r}, which is not a valid host name") from None
     addresses = [str(entry[4][0]) for entry in found]
     for address in addresses:
         # Every address must be allowed: a name that has a forbidden one, too, is suspicious.
         if is_forbidden(address, settings.allow_networks):
-            raise _not_allowed(f"{host} is {address}, which is not reachable for uploads; see `allow_networks`")
+            raise _not_allowed(f"{host} is {address}, which is not allowed for uploads; see `allow_networks`")
     return Target(
         scheme=split.scheme,
         host=host,
@@ -107,13 +107,13 @@ async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsS
 
 def is_forbidden(address: str, allow_networks: Sequence[str]) -> bool:
     """Return whether an address is this host's, link-local, a metadata service's, or not a host address."""
-    judged: Address = ipaddress.ip_address(address.partition("%")[0])
-    if isinstance(judged, ipaddress.IPv6Address):
-        judged = judged.ipv4_mapped or judged.sixtofour or judged
-    if any(judged in ipaddress.ip_network(network) for network in allow_networks):
+    ip: Address = ipaddress.ip_address(address.partition("%")[0])
+    if isinstance(ip, ipaddress.IPv6Address):
+        ip = ip.ipv4_mapped or ip.sixtofour or ip
+    if any(ip in ipaddress.ip_network(network) for network in allow_networks):
         return False
-    special = judged.is_loopback or judged.is_link_local or judged.is_multicast or judged.is_unspecified
-    return special or judged.is_reserved or any(judged in network for network in (*METADATA, THIS_NETWORK))
+    special = ip.is_loopback or ip.is_link_local or ip.is_multicast or ip.is_unspecified
+    return special or ip.is_reserved or any(ip in network for network in (*METADATA, THIS_NETWORK))
 
 
 async def put(target: Target, body: AsyncIterator[bytes], *, size_bytes: int, settings: LogsSettings) -> int:
@@ -137,7 +137,7 @@ async def send(
             context = await asyncio.to_thread(https.context_for, ca_file, environment())
     except Refused as refusal:
         raise HandlerFailed("upload-failed", refusal.message) from None
-    url = f"{target.scheme}://{authority_of(await _answering(target), target.port)}{target.path}"
+    url = f"{target.scheme}://{authority_of(await _first_reachable(target), target.port)}{target.path}"
     headers = {**target.headers, "host": target.authority, "content-length": str(size_bytes)}
     client = httpx.AsyncClient(verify=context, trust_env=False, follow_redirects=False, timeout=STEP_TIMEOUT_S)
     try:
@@ -150,23 +150,25 @@ async def send(
             status = answer.status_code
     except (httpx.HTTPError, OSError) as error:
         reason = https.explain(error, cure=cure) or str(error) or type(error).__name__
-        raise HandlerFailed("upload-failed", f"the upload to {target.host}:{target.port} broke off: {reason}") from None
+        raise HandlerFailed("upload-failed", f"the upload to {target.host}:{target.port} failed: {reason}") from None
     return status
 
 
-async def _answering(target: Target) -> str:
+async def _first_reachable(target: Target) -> str:
     """Return the checked address that answers first."""
     if len(target.addresses) == 1:
         return target.addresses[0]
     loop = asyncio.get_running_loop()
-    found = [info for one in target.addresses for info in await loop.getaddrinfo(one, target.port, type=SOCK_STREAM)]
+    found = [
+        info for address in target.addresses for info in await loop.getaddrinfo(address, target.port, type=SOCK_STREAM)
+    ]
     try:
         async with asyncio.timeout(STEP_TIMEOUT_S):
-            with await connect_first(found) as answered:
-                return str(answered.getpeername()[0])
+            with await connect_first(found) as connection:
+                return str(connection.getpeername()[0])
     except (NoneAnswered, TimeoutError) as error:
         why = str(error) or "no answer"
-        raise HandlerFailed("upload-failed", f"{target.host}:{target.port} cannot be connected to: {why}") from None
+        raise HandlerFailed("upload-failed", f"cannot connect to {target.host}:{target.port}: {why}") from None
 
 
 def checked_headers(headers: Sequence[tuple[str, str]]) -> Mapping[str, str]:
@@ -175,7 +177,7 @@ def checked_headers(headers: Sequence[tuple[str, str]]) -> Mapping[str, str]:
         raise _not_allowed(f"{len(headers)} upload_headers, at most {HEADERS_MAX} are allowed")
     for name, value in headers:
         if _TOKEN.fullmatch(name) is None or name.lower() in _OWN_HEADERS:
-            raise _not_allowed(f"the upload header {name[:64]!r} cannot be given")
+            raise _not_allowed(f"the upload header {name[:64]!r} is not allowed")
         fits = len(value) <= HEADER_VALUE_MAX_CHARS and value.isascii() and (value.isprintable() or not value)
         if not fits:
             raise _not_allowed(f"the value of the upload header {name[:64]} is not printable ASCII, or too long")

@@ -63,12 +63,12 @@ class DaemonUpgrade:
 
     async def run(self, context: HandlerContext) -> bytes:
         """Switch to the release. Returns only if this process already runs that version."""
-        payload, releases, began = context.payload, self._releases, asyncio.get_running_loop().time()
+        payload, releases, started_at = context.payload, self._releases, asyncio.get_running_loop().time()
         assert isinstance(payload, messages.DaemonUpgradePayload), "the kind table names the payload"
         self._check_allowed(context, payload)
         # This applies even if the requested version is running, because it may be about to be replaced.
         if (releases is not None and releases.on_trial) or self._busy.locked():
-            raise HandlerFailed("conflict", "another upgrade of this node is under way: wait for its end")
+            raise HandlerFailed("conflict", "another upgrade of this node is in progress: wait for it to finish")
         if payload.target_version == __version__:
             result = messages.DaemonUpgradeResult(previous_version=__version__, version=__version__)
             return encode_result(KINDS[UPGRADE_KIND], result)
@@ -83,9 +83,9 @@ class DaemonUpgrade:
             )
         async with self._busy:
             try:
-                await self._switch(context, payload, releases, until=began + context.timeout_ms / 1000 - MARGIN_S)
-            except ReleaseRefused as refused:
-                raise HandlerFailed(refused.reason, refused.message) from None
+                await self._switch(context, payload, releases, until=started_at + context.timeout_ms / 1000 - MARGIN_S)
+            except ReleaseRefused as refusal:
+                raise HandlerFailed(refusal.reason, refusal.message) from None
             # The daemon ends now, and this task with it.
             return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # it is never set
 
@@ -94,7 +94,7 @@ class DaemonUpgrade:
         if not paths:
             raise HandlerFailed(
                 "unsupported",
-                "this host takes no releases: name the public keys that sign them in [update] release_keys of bcd's "
+                "this host does not accept releases: list the public signing keys in [update] release_keys of bcd's "
                 "configuration",
             )
         _check_signature(payload, paths)
@@ -105,26 +105,26 @@ class DaemonUpgrade:
             raise HandlerFailed("bad-release", f"target_version {error}") from None
         pinned = self._pinned_version()
         if pinned not in ("", version):
-            raise HandlerFailed("pinned", f"the spec of this node holds it at version {pinned} (daemon.pinned_version)")
+            raise HandlerFailed("pinned", f"the spec pins this node to version {pinned} (daemon.pinned_version)")
 
     async def _switch(
         self, context: HandlerContext, payload: messages.DaemonUpgradePayload, releases: Releases, *, until: float
     ) -> None:
         """Switch to the release. `until` is the time of the event loop at which it gives up."""
         version = payload.target_version
-        place = releases.folder / f"{version}-{self._ids.random_bytes(4).hex()}"
+        folder = releases.folder / f"{version}-{self._ids.random_bytes(4).hex()}"
         try:
-            await _in_thread(lambda _: releases.make_folder(place, size_bytes=payload.size_bytes))
-            await self._fetch(context, payload, place / ARCHIVE_FILE)
+            await _in_thread(lambda _: releases.make_folder(folder, size_bytes=payload.size_bytes))
+            await self._fetch(context, payload, folder / ARCHIVE_FILE)
             await context.progress(f"unpacking {version}")
-            await _in_thread(lambda stop: unpack(place, stopped=stop.is_set))
+            await _in_thread(lambda stop: unpack(folder, stopped=stop.is_set))
             minimum = context.config.value.update.version_min
-            await _in_thread(lambda _: releases.check_manifest(place, version=version, minimum=minimum))
-            await _check_program(context, place, version=version, config_path=releases.config_path)
-            await _until_quiet(context, until=until)
-            releases.switch_to(place, version=version, command_id=context.command_id, timeout_ms=context.timeout_ms)
+            await _in_thread(lambda _: releases.check_manifest(folder, version=version, minimum=minimum))
+            await _check_program(context, folder, version=version, config_path=releases.config_path)
+            await _wait_for_unrepeatable(context, until=until)
+            releases.switch_to(folder, version=version, command_id=context.command_id, timeout_ms=context.timeout_ms)
         except BaseException as error:
-            await _in_thread(lambda _: releases.remove(place))
+            await _in_thread(lambda _: releases.remove(folder))
             if isinstance(error, OSError) and not isinstance(error, TimeoutError):
                 raise refusal_of(error) from None
             raise
@@ -142,7 +142,7 @@ class DaemonUpgrade:
             except BetterComputeError as error:
                 if isinstance(error, Refused) and error.status not in _TRANSIENT:
                     raise HandlerFailed(
-                        "no-release", f"the gateway does not give the release: {error.message}"
+                        "no-release", f"the gateway refused to send the release: {error.message}"
                     ) from None
                 pause_s = max(pause_s, (error.pushback_ms or 0) / 1000)
             await _pause(context, pause_s)
@@ -161,8 +161,8 @@ def _check_signature(payload: messages.DaemonUpgradePayload, paths: tuple[Path, 
             key = keyfiles.public_key_from_pem(path.read_bytes(), name=str(path))
         except OSError as error:
             raise HandlerFailed("bad-key", f"release key {path} cannot be read: {error.strerror}") from None
-        except Refused as refused:
-            raise HandlerFailed("bad-key", refused.message) from None
+        except Refused as refusal:
+            raise HandlerFailed("bad-key", refusal.message) from None
         try:
             return signatures.verify_raw(key, payload.release_signature, release_input(payload.sha256))
         except Refused:
@@ -201,9 +201,9 @@ async def _fetch_once(
         )
 
 
-async def _check_program(context: HandlerContext, place: Path, *, version: str, config_path: Path) -> None:
+async def _check_program(context: HandlerContext, folder: Path, *, version: str, config_path: Path) -> None:
     """Have the new `bcd` check itself, the configuration and the identity of this host."""
-    program = str(place / "bin/bcd")
+    program = str(folder / "bin/bcd")
     await context.progress(f"checking {version}")
     try:
         outcome = await context.run_program(
@@ -215,20 +215,20 @@ async def _check_program(context: HandlerContext, place: Path, *, version: str, 
         )
     except OSError as error:
         raise ReleaseRefused("check-failed", f"{program} cannot be started: {error.strerror}") from None
-    said = (outcome.stderr.strip() or outcome.stdout.strip()).decode(errors="replace").replace("\0", " ")
+    output = (outcome.stderr.strip() or outcome.stdout.strip()).decode(errors="replace").replace("\0", " ")
     if outcome.timed_out or outcome.exit_code:
         how = "did not end in time" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
-        raise ReleaseRefused("check-failed", f"`bcd check` of {version} {how}: {said}")
+        raise ReleaseRefused("check-failed", f"`bcd check` of {version} {how}: {output}")
     try:
         found = json.loads(outcome.stdout)["version"]
     except (ValueError, TypeError, KeyError):
-        raise ReleaseRefused("check-failed", f"`bcd check` of {version} gave another answer: {said}") from None
+        raise ReleaseRefused("check-failed", f"`bcd check` of {version} printed unexpected output: {output}") from None
     if found != version:
         raise ReleaseRefused("bad-release", f"the program is version {found}, and the release says {version}")
 
 
-async def _until_quiet(context: HandlerContext, *, until: float) -> None:
-    """Wait until no command runs that must not run twice: the end of this process would leave its outcome unknown."""
+async def _wait_for_unrepeatable(context: HandlerContext, *, until: float) -> None:
+    """Wait for the commands that are unsafe to retry, because a restart would leave their outcome unknown."""
     running = ""
     try:
         async with asyncio.timeout_at(until):
@@ -239,7 +239,7 @@ async def _until_quiet(context: HandlerContext, *, until: float) -> None:
                 await _pause(context, 0.5)
     except TimeoutError:
         raise ReleaseRefused(
-            "inhibited", f"command {running} still runs and must not be repeated: upgrade after its end"
+            "inhibited", f"command {running} is still running and must not be repeated: upgrade after it finishes"
         ) from None
     if context.cancelled.is_set():
         raise HandlerCancelled
@@ -256,7 +256,7 @@ async def _pause(context: HandlerContext, seconds: float) -> None:
 
 
 async def _in_thread(work: Callable[[threading.Event], T]) -> T:
-    """Run `work` in a thread. After a cancel it is told to stop, and this returns only when it has."""
+    """Run `work` in a thread. On cancellation, set its stop event and wait for it to finish."""
     stop = threading.Event()
     task = asyncio.ensure_future(asyncio.to_thread(work, stop))
     try:

@@ -41,10 +41,10 @@ class DiagNvml:
 
     def _read(self, uuids: Sequence[str], *, processes: bool) -> messages.DiagNvmlResult:
         with opened(self._load) as nvml:
-            version = _if_known(nvml, nvml.nvmlSystemGetCudaDriverVersion)
+            version = _call_if_supported(nvml, nvml.nvmlSystemGetCudaDriverVersion)
             result = messages.DiagNvmlResult(
-                driver_version=_if_known(nvml, nvml.nvmlSystemGetDriverVersion),
-                nvml_version=_if_known(nvml, nvml.nvmlSystemGetNVMLVersion),
+                driver_version=_call_if_supported(nvml, nvml.nvmlSystemGetDriverVersion),
+                nvml_version=_call_if_supported(nvml, nvml.nvmlSystemGetNVMLVersion),
                 cuda_version=version and f"{version // 1000}.{version % 1000 // 10}",
             )
             wanted = {nvml.nvmlDeviceGetIndex(handle_of(nvml, uuid)) for uuid in uuids}
@@ -56,10 +56,10 @@ class DiagNvml:
 HANDLER: Handler = DiagNvml()
 
 
-def _if_known(nvml: Any, question: Callable[[], Any]) -> Any:
+def _call_if_supported(nvml: Any, function: Callable[[], Any]) -> Any:
     """Return the answer, or None if this driver does not have the function."""
     try:
-        return question()
+        return function()
     except nvml.NVMLError as error:
         if error.value != nvml.NVML_ERROR_FUNCTION_NOT_FOUND:
             raise
@@ -67,7 +67,7 @@ def _if_known(nvml: Any, question: Callable[[], Any]) -> Any:
 
 
 class _GpuReader:
-    """Reads the values of one GPU, each by a call of its own."""
+    """Reads the values of one GPU, with one NVML call per value."""
 
     def __init__(self, nvml: Any, index: int) -> None:
         self._nvml = nvml
@@ -75,7 +75,7 @@ class _GpuReader:
 
     def diagnosis(self, *, processes: bool) -> messages.GpuDiagnosis:
         nvml, gpu = self._nvml, self._gpu
-        handle = self._ask("index", nvml.nvmlDeviceGetHandleByIndex, gpu.index)
+        handle = self._query("index", nvml.nvmlDeviceGetHandleByIndex, gpu.index)
         if handle is None:
             return gpu
         self._set("uuid", nvml.nvmlDeviceGetUUID, handle)
@@ -88,26 +88,26 @@ class _GpuReader:
             ("ecc_uncorrected", nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED),
         ):
             self._set(name, nvml.nvmlDeviceGetTotalEccErrors, handle, kind, nvml.NVML_VOLATILE_ECC)
-        pci = self._ask("pci_address", nvml.nvmlDeviceGetPciInfo, handle)
+        pci = self._query("pci_address", nvml.nvmlDeviceGetPciInfo, handle)
         if pci is not None:
             gpu.pci_address = kernel_address(pci.busId)
-        utilization = self._ask("utilization_percent", nvml.nvmlDeviceGetUtilizationRates, handle)
+        utilization = self._query("utilization_percent", nvml.nvmlDeviceGetUtilizationRates, handle)
         if utilization is not None:
             gpu.utilization_percent = utilization.gpu
-        memory = self._ask("memory", nvml.nvmlDeviceGetMemoryInfo, handle)
+        memory = self._query("memory", nvml.nvmlDeviceGetMemoryInfo, handle)
         if memory is not None:
             gpu.memory_used_bytes, gpu.memory_total_bytes = memory.used, memory.total
-        remapped = self._ask("remapped_rows", nvml.nvmlDeviceGetRemappedRows, handle)
+        remapped = self._query("remapped_rows", nvml.nvmlDeviceGetRemappedRows, handle)
         if remapped is not None:
             gpu.remapped_rows, gpu.remap_pending = remapped[0] + remapped[1], bool(remapped[2])
-        self._throttled(handle)
+        self._read_throttle_reasons(handle)
         if processes:
             self._processes(handle)
         return gpu
 
-    def _throttled(self, handle: Any) -> None:
+    def _read_throttle_reasons(self, handle: Any) -> None:
         nvml = self._nvml
-        held = self._ask("throttle_reasons", nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle)
+        active = self._query("throttle_reasons", nvml.nvmlDeviceGetCurrentClocksThrottleReasons, handle)
         names = {
             name.removeprefix(_THROTTLE_PREFIX): getattr(nvml, name)
             for name in dir(nvml)
@@ -115,28 +115,30 @@ class _GpuReader:
         }
         self._gpu.throttle_reasons.extend(
             sorted(
-                name for name, bit in names.items() if held and name != "All" and isinstance(bit, int) and bit & held
+                name
+                for name, bit in names.items()
+                if active and name != "All" and isinstance(bit, int) and bit & active
             )
         )
 
     def _processes(self, handle: Any) -> None:
-        found = self._ask("processes", lambda asked: processes_of(self._nvml, asked), handle)
+        found = self._query("processes", lambda device: processes_of(self._nvml, device), handle)
         if found is None:
             return
         for pid, memory_bytes in sorted(found.memory_bytes.items()):
             self._gpu.processes.add(pid=pid, name=program_name(pid), memory_bytes=memory_bytes)
-        for question in found.missing:
-            self._gpu.unreadable.add(what=f"{NVML} processes", reason=f"{READ_FAILED}: the driver has no {question}")
+        for function in found.missing:
+            self._gpu.unreadable.add(what=f"{NVML} processes", reason=f"{READ_FAILED}: the driver has no {function}")
 
-    def _set(self, name: str, question: Callable[..., Any], *arguments: Any) -> None:
-        answer = self._ask(name, question, *arguments)
+    def _set(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
+        answer = self._query(name, function, *arguments)
         if answer is not None:
             setattr(self._gpu, name, answer)
 
-    def _ask(self, name: str, question: Callable[..., Any], *arguments: Any) -> Any:
+    def _query(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
         nvml = self._nvml
         try:
-            return question(*arguments)
+            return function(*arguments)
         except nvml.NVMLError as error:
             if error.value != nvml.NVML_ERROR_NOT_SUPPORTED:
                 reason = f"{nvml_reason(nvml, error)}: {error}"

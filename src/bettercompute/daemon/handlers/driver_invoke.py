@@ -11,7 +11,7 @@ from bettercompute.text.spelling import hint
 
 
 class DriverInvoke:
-    """Runs the commands of one of the two kinds."""
+    """The handler for `driver.invoke` and `driver.invoke.destructive`."""
 
     def __init__(self, kind: str, *, drivers: Callable[[], Mapping[str, InvocableDriver]]) -> None:
         self.kind = kind

@@ -1,6 +1,6 @@
-"""`gpu.reset`: reset GPUs by nvidia-smi, and check by NVML that they answer again.
+"""`gpu.reset`: reset GPUs with nvidia-smi, and check with NVML that they respond again.
 
-Nothing is reset unless every named GPU exists and, without `force`, is unused. GPUs that NVLink joins are reset by one
+Nothing is reset unless every named GPU exists and, without `force`, is unused. NVLink-connected GPUs are reset in one
 call, because many machines refuse to reset only one of them. NVML is closed before each reset, because the daemon would
 otherwise use the GPU itself. A cancel takes effect between two calls.
 """
@@ -29,7 +29,7 @@ _OUTPUT_BYTES = 16 << 10
 
 @dataclass(frozen=True, slots=True)
 class Linked:
-    """GPUs that NVLink joins, directly or by switches."""
+    """GPUs connected by NVLink, directly or through switches."""
 
     named: list[str]
     """The GPUs to reset."""
@@ -53,7 +53,7 @@ class GpuReset:
         if not 0 < len(uuids) <= MAX_GPUS:
             raise HandlerFailed("invalid-payload", f"name from 1 to {MAX_GPUS} GPUs in gpu_uuids")
         result = messages.GpuResetResult()
-        for linked in await asked(partial(self._planned, uuids, force=payload.force)):
+        for linked in await asked(partial(self._plan_resets, uuids, force=payload.force)):
             if context.cancelled.is_set():
                 raise HandlerCancelled
             await context.progress(f"resetting {', '.join(linked.named)}", 100 * len(result.gpus) // len(uuids))
@@ -62,23 +62,23 @@ class GpuReset:
                 messages.GpuResetOutcome(uuid=uuid, reset=done, message=message) for uuid in linked.named
             )
         failed = {
-            gpu.message: [one.uuid for one in result.gpus if one.message == gpu.message]
+            gpu.message: [other.uuid for other in result.gpus if other.message == gpu.message]
             for gpu in result.gpus
             if not gpu.reset
         }
         if failed:
             count = sum(map(len, failed.values()))
-            said = "; ".join(f"{', '.join(named)}: {message}" for message, named in failed.items())
-            raise HandlerFailed("reset-failed", f"{count} of {len(uuids)} were not reset: {said}")
+            details = "; ".join(f"{', '.join(named)}: {message}" for message, named in failed.items())
+            raise HandlerFailed("reset-failed", f"{count} of {len(uuids)} were not reset: {details}")
         return encode_result(KINDS[self.kind], result)
 
-    def _planned(self, uuids: Sequence[str], *, force: bool) -> list[Linked]:
-        """Return the groups of GPUs that one call each resets. Refuse GPUs that are missing or in use."""
+    def _plan_resets(self, uuids: Sequence[str], *, force: bool) -> list[Linked]:
+        """Group the GPUs, one group per nvidia-smi call. Refuse GPUs that are missing or in use."""
         with opened(self._load) as nvml:
             for uuid in uuids:
                 pids = processes_of(nvml, handle_of(nvml, uuid)).memory_bytes
                 if pids and not force:
-                    raise HandlerFailed("gpu-in-use", f"{uuid} is used by process {described(pids)}: end what uses it")
+                    raise HandlerFailed("gpu-in-use", f"{uuid} is used by process {described(pids)}: stop it first")
             return linked_by(_link_ends(nvml), uuids)
 
     async def _reset(self, context: HandlerContext, linked: Linked) -> tuple[bool, str]:
@@ -94,14 +94,14 @@ class GpuReset:
         except OSError as error:
             raise HandlerFailed("no-nvidia-smi", f"nvidia-smi cannot be started: {error.strerror}") from None
         if outcome.timed_out:
-            return False, f"nvidia-smi was ended after {RESET_TIMEOUT_MS} ms"
-        said = (outcome.stdout + outcome.stderr).decode(errors="replace").replace("\0", " ").strip()
-        message = said[-MESSAGE_MAX_CHARS:]
+            return False, f"nvidia-smi timed out after {RESET_TIMEOUT_MS} ms"
+        output = (outcome.stdout + outcome.stderr).decode(errors="replace").replace("\0", " ").strip()
+        message = output[-MESSAGE_MAX_CHARS:]
         try:
             if outcome.exit_code:
                 why = await asked(partial(self._likely_blockers, linked))
                 return False, "; ".join([message or f"exit code {outcome.exit_code}", *why])
-            await asked(partial(self._planned, linked.named, force=True))
+            await asked(partial(self._plan_resets, linked.named, force=True))
         except HandlerFailed as error:
             return False, f"{message}; it does not answer after the reset: {error.message}"
         return True, message
@@ -114,10 +114,10 @@ class GpuReset:
                 handle = handle_of(nvml, uuid)
                 pids = set(processes_of(nvml, handle).memory_bytes) | _holders(nvml, handle)
                 if pids:
-                    found.append(f"{uuid} is used by process {described(pids)}: end what uses it")
+                    found.append(f"{uuid} is used by process {described(pids)}: stop it first")
         if linked.peers:
             found.append(
-                f"NVLink joins it to {', '.join(linked.peers)}: name these too where all must be reset at once"
+                f"NVLink connects it to {', '.join(linked.peers)}: include them if they must be reset together"
             )
         return found
 
@@ -127,16 +127,16 @@ HANDLER: Handler = GpuReset()
 
 def linked_by(ends: Mapping[str, frozenset[str]], named: Sequence[str]) -> list[Linked]:
     """Group the named GPUs that NVLink joins, directly or through other GPUs."""
-    left, found = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}, []
+    ungrouped, found = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}, []
     for uuid in named:
-        if uuid not in left:
+        if uuid not in ungrouped:
             continue
-        group, reached = [uuid], left.pop(uuid)
-        while near := [other for other, places in left.items() if places & reached]:
-            for other in near:
-                reached |= left.pop(other)
-            group += near
-        found.append(Linked([one for one in named if one in group], [one for one in group if one not in named]))
+        group, reached = [uuid], ungrouped.pop(uuid)
+        while neighbours := [other for other, addresses in ungrouped.items() if addresses & reached]:
+            for other in neighbours:
+                reached |= ungrouped.pop(other)
+            group += neighbours
+        found.append(Linked([gpu for gpu in named if gpu in group], [gpu for gpu in group if gpu not in named]))
     return found
 
 

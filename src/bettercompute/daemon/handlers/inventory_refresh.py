@@ -59,26 +59,26 @@ class InventoryRefresh:
         """Collect the payload's sections, or all if it names none. Return the serialized `InventoryRefreshResult`."""
         payload = context.payload
         assert isinstance(payload, messages.InventoryRefreshPayload), "the kind table names the payload"
-        names = _chosen(payload.sections, has_facts=context.config.facts.facts_dir is not None)
+        names = _select_sections(payload.sections, has_facts=context.config.facts.facts_dir is not None)
         root = self._root()
-        held = self._inventory.sections
+        previous = self._inventory.sections
         result = messages.InventoryRefreshResult()
         collected: dict[str, CanonicalSection] = {}
         for done, name in enumerate(names):
             if context.cancelled.is_set():
                 raise HandlerCancelled
             await context.progress(f"collecting {name}", 100 * done // len(names))
-            begun_ms = context.world.clock.monotonic_ms()
+            started_ms = context.world.clock.monotonic_ms()
             section = await _collect(context, root, name)
             collected[name] = section
             result.sections.append(
-                _refreshed(
+                _section_result(
                     section,
-                    changed=held.get(name) != section,
-                    duration_ms=context.world.clock.monotonic_ms() - begun_ms,
+                    changed=previous.get(name) != section,
+                    duration_ms=context.world.clock.monotonic_ms() - started_ms,
                 )
             )
-        await self._inventory.hold(changed_sections(held, collected))
+        await self._inventory.hold(changed_sections(previous, collected))
         return encode_result(KINDS[self.kind], result)
 
 
@@ -87,7 +87,7 @@ def create_handler(dependencies: HandlerDependencies) -> Handler:
     return InventoryRefresh(root=dependencies.root, inventory=dependencies.inventory)
 
 
-def _chosen(sections: Collection[str], *, has_facts: bool) -> list[str]:
+def _select_sections(sections: Collection[str], *, has_facts: bool) -> list[str]:
     """Return the named sections in order. Without names, return all sections of this node."""
     unknown = sorted(set(sections) - set(SECTION_NAMES))
     if unknown:
@@ -105,7 +105,7 @@ async def _collect(context: HandlerContext, root: HostRoot, name: str) -> Canoni
     if name == FACTS and settings.facts_dir is not None:
         run = _fact_runner(context.run_program, timeout_ms=settings.fact_timeout_ms)
         section = await collect_facts(settings.facts_dir, run=run)
-        await asyncio.to_thread(_keep, context.state_dir, section)
+        await asyncio.to_thread(_store_facts, context.state_dir, section)
         return section
     try:
         sections: Mapping[str, CanonicalSection] = await run_blocking(partial(collect_all, root, sections=(name,)))
@@ -114,7 +114,7 @@ async def _collect(context: HandlerContext, root: HostRoot, name: str) -> Canoni
     return sections[name]
 
 
-def _keep(state_dir: Path, section: CanonicalSection) -> None:
+def _store_facts(state_dir: Path, section: CanonicalSection) -> None:
     try:
         keep_facts(state_dir, section)
     except OSError:
@@ -136,8 +136,8 @@ def _fact_runner(run_program: ProgramRunner, *, timeout_ms: int) -> RunFact:
         if outcome.timed_out:
             raise Unreadable(name, TIMED_OUT, f"ended after {timeout_ms} ms, see fact_timeout_ms")
         if outcome.exit_code != 0:
-            said = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()[-MAX_REASON_CHARACTERS:]
-            raise Unreadable(name, PROGRAM_FAILED, f"exit code {outcome.exit_code}{f', {said}' if said else ''}")
+            stderr = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()[-MAX_REASON_CHARACTERS:]
+            raise Unreadable(name, PROGRAM_FAILED, f"exit code {outcome.exit_code}{f', {stderr}' if stderr else ''}")
         if outcome.truncated:
             raise Unreadable(name, TOO_LARGE, f"printed more than {MAX_FACT_OUTPUT_BYTES} bytes")
         return outcome.stdout
@@ -145,7 +145,7 @@ def _fact_runner(run_program: ProgramRunner, *, timeout_ms: int) -> RunFact:
     return run
 
 
-def _refreshed(section: CanonicalSection, *, changed: bool, duration_ms: int) -> messages.RefreshedSection:
+def _section_result(section: CanonicalSection, *, changed: bool, duration_ms: int) -> messages.RefreshedSection:
     content = SECTION_CLASSES[section.name].FromString(section.body)
     return messages.RefreshedSection(
         name=section.name,

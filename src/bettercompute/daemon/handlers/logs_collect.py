@@ -33,7 +33,7 @@ STOP_S = 10.0
 
 
 class LogsCollect:
-    """Collects into the state folder's file system."""
+    """Collects logs into a temporary file in the state folder."""
 
     kind = "logs.collect"
 
@@ -44,7 +44,7 @@ class LogsCollect:
         _check(payload)
         if not payload.upload_url:
             try:
-                written = await _log_output.write(context, payload, reading=partial(_reading, context))
+                written = await _log_output.write(context, payload, reading=partial(_read_in_thread, context))
             except OSError as error:
                 raise HandlerFailed("spool-failed", f"the logs cannot be read: {error.strerror}") from None
             await context.progress(_summary(written))
@@ -74,7 +74,7 @@ class LogsCollect:
                 result.unreadable.extend(left_out)
                 size_bytes = await asyncio.to_thread(packing.finish)
                 result.sha256 = await asyncio.to_thread(log_sources.sha256_of, spool)
-                body = _reporting(context, spool, size_bytes)
+                body = _chunks_with_progress(context, spool, size_bytes)
                 sending = _upload.put(target, body, size_bytes=size_bytes, settings=settings)
                 result.http_status = await _unless_cancelled(context, sending)
         except OSError as error:
@@ -91,23 +91,23 @@ HANDLER: Handler = LogsCollect()
 def _summary(result: messages.LogsCollectResult) -> str:
     """Return a summary in words, so that a success without any lines is visible."""
     empty = not result.lines and not result.unreadable
-    said = [f"{result.lines} lines" + (": nothing that matches was logged" if empty else "")]
-    said += ["the bound of bytes left others out"] if result.truncated else []
-    said += [f"{gap.what}: {gap.reason}" for gap in result.unreadable]
-    return "; ".join(said)
+    parts = [f"{result.lines} lines" + (": nothing that matches was logged" if empty else "")]
+    parts += ["truncated at the size limit"] if result.truncated else []
+    parts += [f"{gap.what}: {gap.reason}" for gap in result.unreadable]
+    return "; ".join(parts)
 
 
 def _check(payload: messages.LogsCollectPayload) -> None:
     if len(payload.units) > UNITS_MAX or len(payload.files) > log_sources.FILES_MAX:
-        raise _invalid(f"at most {UNITS_MAX} units and {log_sources.FILES_MAX} files can be asked for at once")
+        raise _invalid(f"at most {UNITS_MAX} units and {log_sources.FILES_MAX} files can be requested at once")
     if payload.HasField("priority_max") and payload.priority_max > 7:
         raise _invalid(f"priority_max is {payload.priority_max}; it must be from 0 to 7")
     if payload.files and (payload.since_ms or payload.until_ms or payload.HasField("priority_max")):
-        raise _invalid("since_ms, until_ms and priority_max are of the journal: the lines of files have neither")
+        raise _invalid("since_ms, until_ms and priority_max apply only to the journal, not to files")
     if any(character in payload.contains for character in "\0\n"):
         raise _invalid("contains must be one line")
     if not all(unit.isprintable() and unit for unit in payload.units):
-        raise _invalid("units must be names of units")
+        raise _invalid("units must be systemd unit names")
 
 
 def _invalid(message: str) -> HandlerFailed:
@@ -121,7 +121,7 @@ async def _add_journal(
     with tempfile.TemporaryFile(dir=context.state_dir) as raw:
         left_out = await _journalctl.read(context, payload, raw, limit_bytes=packing.limit_bytes)
         raw.seek(0)
-        await _reading(context, packing, lambda: packing.add(raw))
+        await _read_in_thread(context, packing, lambda: packing.add(raw))
     return left_out
 
 
@@ -138,7 +138,7 @@ async def _add_files(
                 result.unreadable.add(what=path, reason=file.stated)
                 continue
             await context.progress(f"reading {path}", 50 * done // len(payload.files))
-            await _reading(context, packing, partial(packing.add, file))
+            await _read_in_thread(context, packing, partial(packing.add, file))
             if log_sources.was_cut(file):
                 reason = f"{READ_FAILED}: it was truncated while it was read; lines of it may be missing"
                 result.unreadable.add(what=path, reason=reason)
@@ -146,7 +146,7 @@ async def _add_files(
         log_sources.close_all(files)
 
 
-async def _reading(context: HandlerContext, packing: Packing | LastLines, work: Callable[[], None]) -> None:
+async def _read_in_thread(context: HandlerContext, packing: Packing | LastLines, work: Callable[[], None]) -> None:
     """Read in a thread. A cancel or the command's timeout stops it at the next line."""
     thread = asyncio.ensure_future(asyncio.to_thread(work))
     cancelled = asyncio.ensure_future(context.cancelled.wait())
@@ -155,14 +155,14 @@ async def _reading(context: HandlerContext, packing: Packing | LastLines, work: 
     finally:
         cancelled.cancel()
         packing.stopped = not thread.done()
-        # A disk that does not answer at all holds the thread, but not the command.
+        # A hung disk blocks the thread, but not the command.
         await asyncio.wait({thread}, timeout=STOP_S)
     if packing.stopped:
         raise HandlerCancelled
     thread.result()
 
 
-async def _reporting(context: HandlerContext, spool: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
+async def _chunks_with_progress(context: HandlerContext, spool: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
     """Yield the content of the spool, and report the progress."""
     sent = 0
     for piece in log_sources.pieces(spool):

@@ -1,4 +1,4 @@
-"""`node.reboot`: ask the host to reboot, and wait to be ended.
+"""`node.reboot`: ask the host to reboot, and wait for the shutdown.
 
 The next process of the daemon proves the reboot by a boot id other than the one in the journal. This process cannot
 prove it, so it only waits after the request. A host that still runs at the command's timeout did not reboot.
@@ -28,7 +28,7 @@ _STDERR_BYTES = 4_096
 
 
 class NodeReboot:
-    """Reboots by systemd, or by the configured command."""
+    """Reboots through systemd, or with the configured command."""
 
     kind = "node.reboot"
 
@@ -43,16 +43,16 @@ class NodeReboot:
             raise HandlerFailed(
                 "reboot-not-allowed", "this node cannot reboot its host, or [reboot] in bcd's configuration forbids it"
             )
-        _inhibited(context, force=payload.force)
+        _check_not_inhibited(context, force=payload.force)
         if payload.delay_ms:
             await context.progress(f"rebooting in {payload.delay_ms} ms")
             await _wait(context, payload.delay_ms)
             # Check again for commands that have started meanwhile.
-            _inhibited(context, force=payload.force)
+            _check_not_inhibited(context, force=payload.force)
         if context.cancelled.is_set():
             raise HandlerCancelled
         await context.progress("rebooting")
-        await _request(context, settings.command, reason=_line(payload.reason))
+        await _request(context, settings.command, reason=_single_line(payload.reason))
         return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # it is never set
 
 
@@ -61,11 +61,11 @@ def create_handler(dependencies: HandlerDependencies) -> Handler:
     return NodeReboot(inventory=dependencies.inventory)
 
 
-def _inhibited(context: HandlerContext, *, force: bool) -> None:
+def _check_not_inhibited(context: HandlerContext, *, force: bool) -> None:
     running = context.unrepeatable_running()
     if running and not force:
         raise HandlerFailed(
-            "inhibited", f"command {running[0]} runs and must not be repeated: wait for its end, or reboot with force"
+            "inhibited", f"command {running[0]} is running and must not be repeated: wait for it, or reboot with force"
         )
 
 
@@ -88,12 +88,12 @@ async def _request(context: HandlerContext, command: tuple[str, ...], *, reason:
     except OSError as error:
         raise HandlerFailed("reboot-failed", f"{argv[0]} cannot be started: {error.strerror}") from None
     if outcome.timed_out:
-        raise HandlerFailed("reboot-failed", f"{argv[0]} did not end within {REQUEST_TIMEOUT_MS} ms and was ended")
+        raise HandlerFailed("reboot-failed", f"{argv[0]} timed out after {REQUEST_TIMEOUT_MS} ms and was killed")
     if outcome.exit_code:
-        said = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
-        raise HandlerFailed("reboot-failed", f"{argv[0]} ended with exit code {outcome.exit_code}: {said}")
+        stderr = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
+        raise HandlerFailed("reboot-failed", f"{argv[0]} ended with exit code {outcome.exit_code}: {stderr}")
 
 
-def _line(text: str) -> str:
+def _single_line(text: str) -> str:
     """Return a reason as one line that a log can hold."""
     return "".join(character if character.isprintable() else " " for character in text)[:REASON_MAX_CHARS].strip()

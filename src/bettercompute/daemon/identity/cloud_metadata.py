@@ -1,6 +1,6 @@
 """Ask the metadata service of this instance's cloud for its signed identity document.
 
-AWS and Google Cloud have the service at one address, and Google's names itself in a header. So the same configuration
+AWS and Google Cloud use the same address, and Google's service identifies itself in a header. So the same configuration
 serves both. See docs/joining.md, "Instances in a cloud".
 """
 
@@ -50,23 +50,23 @@ async def fetch_document(url: str, *, csr_der: bytes) -> Document:
 
 async def _fetch_once(url: str, csr_der: bytes) -> Document:
     try:
-        # A proxy of the environment would answer with the document of its own host.
+        # Ignore proxy variables: a proxy would return the document of its own host.
         async with httpx.AsyncClient(base_url=url, trust_env=False) as client, asyncio.timeout(TIMEOUT_S):
-            return await _ask(client, csr_der)
+            return await _request_document(client, csr_der)
     except (httpx.HTTPError, TimeoutError) as error:
         raise Unavailable(
-            f"the metadata service at {url} does not answer: try again on an instance of AWS or Google Cloud, or join "
-            "by a token with a secret",
+            f"the metadata service at {url} does not answer: try again on an AWS or Google Cloud instance, or join "
+            "with a token that has a secret",
             reason=Reason.ATTESTATION,
         ) from error
 
 
-async def _ask(client: httpx.AsyncClient, csr_der: bytes) -> Document:
+async def _request_document(client: httpx.AsyncClient, csr_der: bytes) -> Document:
     query = {"audience": audience(csr_der), "format": "full"}
     async with client.stream("GET", _GCP_IDENTITY, params=query, headers={_FLAVOR: _GOOGLE}) as response:
         if response.headers.get(_FLAVOR) == _GOOGLE:
             return Document(Cloud.GCP, await _text(response, cure="give the instance a service account"))
-    cure = "switch it on if this is an instance of AWS, or join by a token with a secret"
+    cure = "enable it if this is an AWS instance, or join with a token that has a secret"
     async with client.stream("PUT", _AWS_SESSION, headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"}) as response:
         session = await _text(response, cure=cure)
     async with client.stream("GET", _AWS_DOCUMENT, headers={"X-aws-ec2-metadata-token": session}) as response:

@@ -1,4 +1,4 @@
-"""The evidence in a join request: one class for each attestor that `bcd` can join by.
+"""The evidence in a join request: one class for each attestor that `bcd` supports.
 
 Each fills in its part of the request, and answers the challenge if its attestor sends one. Secrets are sealed to
 JoinService, for this one certificate request. See docs/joining.md, "Other proofs than a token".
@@ -67,11 +67,11 @@ class TokenEvidence:
             now_ms=self.clock.now_ms(),
         )
 
-    def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - the port's
+    def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - interface
         """Refuse: this attestor sends no challenge."""
         raise unanswerable(self.attestor)
 
-    def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - the port's
+    def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - interface
         """Return False: the evidence does not depend on the refusal."""
         return False
 
@@ -89,18 +89,18 @@ class SealedEvidence:
     def show(self, request: messages.JoinRequest) -> None:
         """Seal the secret for this request, beside the assertion."""
         request.attestor, request.evidence = self.attestor, self.assertion
-        request.sealed_token = self._sealed(request)
+        request.sealed_token = self._seal(request)
 
     def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:
         """Seal the secret for this challenge."""
-        sealed = self._sealed(request, challenge=challenge)
+        sealed = self._seal(request, challenge=challenge)
         return messages.SealedChallengeAnswer(challenge=challenge, sealed_secret=sealed).SerializeToString()
 
-    def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - the port's
+    def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - interface
         """Return False: the evidence does not depend on the refusal."""
         return False
 
-    def _sealed(self, request: messages.JoinRequest, *, challenge: bytes = b"") -> str:
+    def _seal(self, request: messages.JoinRequest, *, challenge: bytes = b"") -> str:
         return join_token.seal_proof(
             self.token.secret,
             join_encryption_key=self.token.join_encryption_key,
@@ -134,12 +134,12 @@ class TpmEvidence:
             key_attestation=self.key.attest(request.csr),
         ).SerializeToString()
 
-    def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - the port's
+    def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - interface
         """Have the TPM open the credential."""
-        found = decode_message(messages.TpmChallenge, challenge, limit=MAX_JOIN_BYTES)
-        return found.head + self.tpm.open_credential(found.credential, found.encrypted_seed)
+        decoded = decode_message(messages.TpmChallenge, challenge, limit=MAX_JOIN_BYTES)
+        return decoded.head + self.tpm.open_credential(decoded.credential, decoded.encrypted_seed)
 
-    def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - the port's
+    def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - interface
         """Return False: the evidence does not depend on the refusal."""
         return False
 
@@ -170,5 +170,5 @@ def unanswerable(attestor: str) -> Refused:
     """Return the error for a challenge that this version cannot answer."""
     return refuse(
         Reason.ATTESTATION,
-        f"the control plane challenges a join by {attestor}, which this bcd cannot answer: upgrade bcd",
+        f"the control plane sent a challenge for attestor {attestor}, which this bcd cannot answer: upgrade bcd",
     )

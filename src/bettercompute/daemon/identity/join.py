@@ -80,19 +80,19 @@ async def join(
 ) -> LoadedIdentity:
     """Join, store the identity and return it.
 
-    Tries every gateway again and again until `give_up_after_ms`, and then raises the error of the last attempt. Raises
-    `Refused` at once for an error that waiting does not cure.
+    Retries all gateways until `give_up_after_ms`, and then raises the error of the last attempt. Raises
+    `Refused` at once for a permanent error.
     """
     token = join_token.parse_token(settings.token)
     check_role(settings.role)
     attestor = _checked_attestor(settings, token)
-    held = await asyncio.to_thread(_held, store, rejoin=settings.rejoin)
+    current_trust = await asyncio.to_thread(_current_trust, store, rejoin=settings.rejoin)
     label = join_token.secret_sha256(token.secret)
     if token.secret == join_token.NO_SECRET:
         # A join that fails while an image is built leaves its key in the image. No copy may use that key.
         label += settings.machine.dmi_uuid or settings.machine.machine_id or ""
     request = await asyncio.to_thread(store.pending, RequestPurpose.JOIN, label=label, in_tpm=attestor == evidence.TPM)
-    shown = await _evidence(settings, token, request, tpm=store.tpm, clock=world.clock)
+    proof = await _evidence(settings, token, request, tpm=store.tpm, clock=world.clock)
     route = Route(
         gateway_urls=settings.gateway_url or token.gateway_urls,
         serving_ca_pins=token.serving_ca_pins,
@@ -107,7 +107,7 @@ async def join(
         daemon_version=settings.daemon_version,
         hardware=settings.hardware,
     )
-    attempt = JoinAttempt(route, application, shown, request, world=world, dial=dial, held=held)
+    attempt = JoinAttempt(route, application, proof, request, world=world, dial=dial, held=current_trust)
     try:
         issued = await attempt.until_answered(give_up_after_ms=settings.give_up_after_ms)
     except Refused:
@@ -120,9 +120,9 @@ async def join(
     return identity
 
 
-def attestor_of(asked: str, token: JoinToken) -> str:
+def attestor_of(requested: str, token: JoinToken) -> str:
     """Return the attestor of a join: the one that the user asks for, else the token's."""
-    return asked.strip().lower() or token.attestor
+    return requested.strip().lower() or token.attestor
 
 
 def _checked_attestor(settings: JoinSettings, token: JoinToken) -> str:
@@ -130,18 +130,18 @@ def _checked_attestor(settings: JoinSettings, token: JoinToken) -> str:
     attestor = attestor_of(settings.attestor, token)
     if attestor not in ATTESTORS:
         raise refuse(
-            Reason.ATTESTOR_UNKNOWN, f"attestor {attestor[:40]!a} is not known to bcd: join by {', '.join(ATTESTORS)}"
+            Reason.ATTESTOR_UNKNOWN, f"attestor {attestor[:40]!a} is not known to bcd: use {', '.join(ATTESTORS)}"
         )
     if settings.evidence and attestor != DISCOVERY:
-        raise refuse(Reason.BAD_REQUEST, f"attestor {attestor} takes no evidence beside the token: leave it out")
+        raise refuse(Reason.BAD_REQUEST, f"attestor {attestor} takes no evidence other than the token: leave it out")
     if not settings.evidence and attestor == DISCOVERY:
         raise refuse(
-            Reason.BAD_REQUEST, f"attestor {attestor} needs the site agent's assertion: name it by --evidence-file"
+            Reason.BAD_REQUEST, f"attestor {attestor} needs the site agent's assertion: pass it with --evidence-file"
         )
     if attestor == evidence.CLOUD and token.attestor != attestor:
         raise refuse(
             Reason.ATTESTATION,
-            f"this token is for attestor {token.attestor}, not {attestor}: leave out --attestor, or make one by "
+            f"this token is for attestor {token.attestor}, not {attestor}: leave out --attestor, or create one with "
             f"`better-compute token create --attestor {attestor}`",
         )
     return attestor
@@ -154,7 +154,7 @@ async def _evidence(
         case join_token.JOIN_TOKEN:
             return TokenEvidence(token=token, clock=clock)
         case evidence.TPM:
-            assert isinstance(request.key, TpmKey), "the store was asked for one"
+            assert isinstance(request.key, TpmKey), "the request was created with in_tpm"
             certificate = settings.tpm_certificate or await asyncio.to_thread(
                 lambda: tpm.endorsement_certificate() or b""
             )
@@ -169,7 +169,7 @@ async def _evidence(
             return SealedEvidence(token=token, clock=clock, attestor=attestor, assertion=settings.evidence)
 
 
-def _held(store: IdentityStore, *, rejoin: bool) -> Trust | None:
+def _current_trust(store: IdentityStore, *, rejoin: bool) -> Trust | None:
     """Return the trust bundle of the present identity. Refuse to replace that identity unless `rejoin` is set."""
     try:
         identity = store.load()

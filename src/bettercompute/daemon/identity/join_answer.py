@@ -64,10 +64,10 @@ def verify_answer(
     if body.csr_sha256 != hashlib.sha256(request.csr_der).digest():
         raise _bad_answer("it answers another certificate request")
     if body.HasField("deferral"):
-        return _deferred(body.deferral)
+        return _parse_deferral(body.deferral)
     node = _verified_node(body, request)
     if (node.role, role_of(body.role)) != (role, role):
-        raise _bad_answer(f"it gives role {node.role}, and {role} was asked for")
+        raise _bad_answer(f"it grants role {node.role}, but {role} was requested")
     if not body.gateway_urls:
         raise _bad_answer("it names no gateway")
     return Issued(
@@ -83,21 +83,21 @@ def _verified_node(body: messages.JoinResponseBody, request: PendingRequest) -> 
     """Check that the certificate is for the request's key, is valid, and has the names in the answer."""
     if not 1 <= len(body.certificate_chain) <= certificates.CHAIN_LENGTH_MAX:
         raise _bad_answer(f"its chain has {len(body.certificate_chain)} certificates")
-    leaf, *above = [certificates.load_certificate(der) for der in body.certificate_chain]
+    leaf, *issuers = [certificates.load_certificate(der) for der in body.certificate_chain]
     if leaf.public_key() != request.key.public_key():
         raise _bad_answer("its certificate is for another key")
-    # Judged by the time in the answer, because the clock of this host may not be set yet.
+    # Use the time in the answer, because the clock of this host may not be set yet.
     if not certificates.not_before_ms(leaf) <= body.server_time_ms <= certificates.not_after_ms(leaf):
         raise _bad_answer("its certificate is not valid at the server's time")
     certificates.verify_chain(
         body.certificate_chain[:-1] or body.certificate_chain,
-        roots=above[-1:],
+        roots=issuers[-1:],
         use=certificates.Use.CLIENT,
         now_ms=body.server_time_ms,
     )
     node = identity_of(leaf)
     if (node.node_id, node.site, node.trust_domain) != (body.node_id, body.site, body.trust_domain):
-        raise _bad_answer(f"its certificate is of {node.spiffe_id}, its body of another node")
+        raise _bad_answer(f"its certificate is for {node.spiffe_id}, but its body names another node")
     return node
 
 
@@ -114,17 +114,17 @@ def _accepted_trust(
     accepted = trust.accept(offered, held=held, trust_domain=body.trust_domain, pinned_keys=pinned_keys)
     if accepted is not None:
         return accepted
-    assert held is not None, "without one held, every verified bundle is newer"
+    assert held is not None, "without a current bundle, every verified bundle is newer"
     return held
 
 
-def _deferred(deferral: messages.JoinDeferral) -> Deferred | Challenged:
+def _parse_deferral(deferral: messages.JoinDeferral) -> Deferred | Challenged:
     message = (deferral.message or deferral.reason)[:MAX_SENTENCE_CHARS]
     if not deferral.challenge:
         wait_ms = max(deferral.retry_after_seconds * 1000, DEFERRAL_MIN_MS)
         return Deferred(retry_after_ms=min(wait_ms, MAX_PUSHBACK_MS), message=message)
     if len(deferral.challenge) > CHALLENGE_BYTES_MAX:
-        raise _bad_answer(f"its challenge has {len(deferral.challenge)} bytes, and {CHALLENGE_BYTES_MAX} are the limit")
+        raise _bad_answer(f"its challenge has {len(deferral.challenge)} bytes; the limit is {CHALLENGE_BYTES_MAX}")
     return Challenged(challenge=deferral.challenge, message=message)
 
 

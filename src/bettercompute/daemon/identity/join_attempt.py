@@ -30,11 +30,11 @@ from bettercompute.transport.streams import Connection, DialFailed, DialKind, Di
 from bettercompute.world import World
 
 ANSWER_TIMEOUT_S = 30.0
-# An attestor of this protocol sends one challenge.
+# Current attestors send at most one challenge.
 CHALLENGES_MAX = 3
 
 # Transient errors. After any other one, a person must change something.
-_TRY_AGAIN = frozenset({Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED, Status.ABORTED})
+_RETRYABLE = frozenset({Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED, Status.DEADLINE_EXCEEDED, Status.ABORTED})
 
 # A gateway of another installation, a wrong address or an unusable proxy: waiting does not help.
 _BAD_GATEWAY = frozenset({DialKind.BAD_TARGET, DialKind.PIN_MISMATCH, DialKind.SERVER_NAME})
@@ -89,33 +89,33 @@ class JoinAttempt:
         self._request = request
         self._world = world
         self._dial = dial or _socket_dial(world)
-        self._held = held
+        self._current_trust = held
 
     async def until_answered(self, *, give_up_after_ms: int | None) -> Issued:
         """Ask until a certificate is issued.
 
         Raises a permanent error at once, and the last temporary error after `give_up_after_ms`.
         """
-        begun_ms = self._world.clock.monotonic_ms()
+        started_ms = self._world.clock.monotonic_ms()
         backoff = Backoff()
         while True:
             try:
                 answer = await self._ask_each_gateway()
                 if isinstance(answer, Issued):
                     return answer
-                delay_ms, why = answer.retry_after_ms, Unavailable(f"the join is deferred: {answer.message}")
+                delay_ms, last_error = answer.retry_after_ms, Unavailable(f"the join is deferred: {answer.message}")
             except BetterComputeError as error:
                 if isinstance(error, DialFailed) and error.kind in _BAD_GATEWAY:
                     raise refuse(Reason.INVALID_CONFIG, error.message) from error
-                if error.status not in _TRY_AGAIN:
+                if error.status not in _RETRYABLE:
                     raise
                 ending = StreamEnd(status=Status(error.status), reason=error.reason, pushback_ms=error.pushback_ms)
                 backoff, wait = next_wait(backoff, ending, jitter=self._world.dice.uniform(0, 1))
-                delay_ms, why = wait.delay_ms, Unavailable(error.message, reason=error.reason)
-            waited_ms = self._world.clock.monotonic_ms() - begun_ms
+                delay_ms, last_error = wait.delay_ms, Unavailable(error.message, reason=error.reason)
+            waited_ms = self._world.clock.monotonic_ms() - started_ms
             if give_up_after_ms is not None and waited_ms + delay_ms >= give_up_after_ms:
-                raise why
-            log.warning("join is tried again", why=why.message, delay_ms=delay_ms)
+                raise last_error
+            log.warning("retrying the join", why=last_error.message, delay_ms=delay_ms)
             await asyncio.sleep(delay_ms / 1000)
 
     async def _ask_each_gateway(self) -> Issued | Deferred:
@@ -169,7 +169,7 @@ class JoinAttempt:
     async def _ask_gateway(self, connection: Connection) -> Issued | Deferred:
         """Ask on one connection, and answer the challenges."""
         request = self._request_message()
-        answer = await self._ask_twice(connection, request)
+        answer = await self._ask_with_retry(connection, request)
         for _ in range(CHALLENGES_MAX):
             if not isinstance(answer, Challenged):
                 return answer
@@ -180,11 +180,13 @@ class JoinAttempt:
             return answer
         raise refuse(
             Reason.ATTESTATION,
-            f"the control plane challenged {CHALLENGES_MAX + 1} times in a row and took no answer ({answer.message}): "
-            "this bcd and it do not understand each other; upgrade bcd",
+            f"the control plane rejected {CHALLENGES_MAX} challenge answers in a row ({answer.message}): "
+            "this bcd is incompatible with it; upgrade bcd",
         )
 
-    async def _ask_twice(self, connection: Connection, request: messages.JoinRequest) -> Issued | Deferred | Challenged:
+    async def _ask_with_retry(
+        self, connection: Connection, request: messages.JoinRequest
+    ) -> Issued | Deferred | Challenged:
         try:
             return await self._ask(connection, request)
         except BetterComputeError as error:
@@ -214,7 +216,7 @@ class JoinAttempt:
             self._request,
             role=self._application.role,
             pinned_keys=self._route.join_signing_keys,
-            held=self._held,
+            held=self._current_trust,
         )
 
 

@@ -33,19 +33,19 @@ _BOOT_ID = "proc/sys/kernel/random/boot_id"
 def read_machine(root: HostRoot) -> Machine:
     """Return the machine's ids. An id that this user may not read is None."""
     return Machine(
-        machine_id=_line(root, "etc/machine-id"),
-        dmi_uuid=(_line(root, f"{DMI}/product_uuid") or "").lower() or None,
+        machine_id=_read_line(root, "etc/machine-id"),
+        dmi_uuid=(_read_line(root, f"{DMI}/product_uuid") or "").lower() or None,
     )
 
 
 def read_boot_id(root: HostRoot, boot_id_file: Path | None) -> str:
-    """Return the name of this boot, from the configured file or the kernel."""
+    """Return the boot id, from the configured file or the kernel."""
     where = str(boot_id_file or f"/{_BOOT_ID}")
-    boot_id = _line(root, where.lstrip("/"))
+    boot_id = _read_line(root, where.lstrip("/"))
     if boot_id is None:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"{where} tells no boot id: set reboot.boot_id_file to a file that is new at each boot",
+            f"{where} contains no boot id: set reboot.boot_id_file to a file that changes at each boot",
         )
     return boot_id
 
@@ -53,16 +53,16 @@ def read_boot_id(root: HostRoot, boot_id_file: Path | None) -> str:
 def hardware_claims(root: HostRoot, *, boot_id: str) -> messages.HardwareClaims:
     """Return the hardware claims for a join. Values that this user may not read are empty."""
     return messages.HardwareClaims(
-        machine_id=_line(root, "etc/machine-id") or "",
-        dmi_uuid=(_line(root, f"{DMI}/product_uuid") or "").lower(),
-        serial=_line(root, f"{DMI}/product_serial") or _line(root, f"{DEVICE_TREE}/serial-number") or "",
-        board_serial=_line(root, f"{DMI}/board_serial") or "",
+        machine_id=_read_line(root, "etc/machine-id") or "",
+        dmi_uuid=(_read_line(root, f"{DMI}/product_uuid") or "").lower(),
+        serial=_read_line(root, f"{DMI}/product_serial") or _read_line(root, f"{DEVICE_TREE}/serial-number") or "",
+        board_serial=_read_line(root, f"{DMI}/board_serial") or "",
         mac_addresses=_mac_addresses(root),
-        hostname=_line(root, "proc/sys/kernel/hostname") or "",
+        hostname=_read_line(root, "proc/sys/kernel/hostname") or "",
         architecture=root.calls.architecture,
         boot_id=boot_id,
-        vendor=_line(root, f"{DMI}/sys_vendor") or "",
-        product=_line(root, f"{DMI}/product_name") or _line(root, f"{DEVICE_TREE}/model") or "",
+        vendor=_read_line(root, f"{DMI}/sys_vendor") or "",
+        product=_read_line(root, f"{DMI}/product_name") or _read_line(root, f"{DEVICE_TREE}/model") or "",
     )
 
 
@@ -71,13 +71,14 @@ def check_machine(identity: LoadedIdentity, machine: Machine, *, adopt: bool) ->
     change = identity.machine_change(machine)
     if change is MachineChange.NONE:
         return ""
-    held = identity.record
+    record = identity.record
     differs = (
-        f"machine id {held.machine_id} became {machine.machine_id}, DMI uuid {held.dmi_uuid} became {machine.dmi_uuid}"
+        f"machine id {record.machine_id} became {machine.machine_id}, "
+        f"DMI uuid {record.dmi_uuid} became {machine.dmi_uuid}"
     )
     if change is MachineChange.BOTH and not adopt:
         raise another_machine(identity.record.node_id, differs)
-    return f"this machine differs from the one that {held.node_id} joined on: {differs}"
+    return f"this machine differs from the one that {record.node_id} joined on: {differs}"
 
 
 def another_machine(node_id: str, differs: str) -> Refused:
@@ -85,7 +86,7 @@ def another_machine(node_id: str, differs: str) -> Refused:
     return refuse(
         Reason.INVALID_CONFIG,
         f"this is not the machine that {node_id} joined on: {differs}. If its disk was copied, join this machine again "
-        "with a token of its own (`bcd join`); if it was moved here for good, start once with `bcd node --adopt`",
+        "with a token of its own (`bcd join`); if it was moved here permanently, start once with `bcd node --adopt`",
     )
 
 
@@ -96,9 +97,9 @@ def lost_at_reboot(config: DaemonConfig, *, role: str) -> str:
     if kind not in MEMORY_FILE_SYSTEMS or config.volatile_state or role == ROLE_RAMDISK:
         return ""
     return (
-        f"state_dir {config.state_dir} lies in memory ({kind}): this node's identity, and the results that it still "
-        "owes, are gone after a reboot. Set state_dir to a folder on a disk, or volatile_state = true where that is "
-        "meant"
+        f"state_dir {config.state_dir} is in memory ({kind}): this node's identity and its unsent "
+        "results are lost at a reboot. Set state_dir to a folder on a disk, or volatile_state = true if this is "
+        "intended"
     )
 
 
@@ -114,14 +115,14 @@ def _mac_addresses(root: HostRoot) -> list[str]:
     hardware = [name for name in names if root.exists(f"{_NET}/{name}/device")]
     ports = [name for name in hardware if not root.exists(f"{_NET}/{name}/device/physfn")]
     # A bond member reports the bond's address, and has its permanent address in a separate file.
-    places = [f"{_NET}/{name}/{place}" for name in ports for place in ("address", "bonding_slave/perm_hwaddr")]
-    found = sorted({address for place in places if (address := _line(root, place)) is not None})
+    paths = [f"{_NET}/{name}/{path}" for name in ports for path in ("address", "bonding_slave/perm_hwaddr")]
+    found = sorted({address for path in paths if (address := _read_line(root, path)) is not None})
     if len(found) > MAC_ADDRESSES_MAX:
         log.warning("not all hardware addresses are reported", found=len(found), reported=MAC_ADDRESSES_MAX)
     return found[:MAC_ADDRESSES_MAX]
 
 
-def _line(root: HostRoot, path: str) -> str | None:
+def _read_line(root: HostRoot, path: str) -> str | None:
     try:
         return root.text(path)[:MAX_NAME_CHARS].strip() or None
     except Unreadable:

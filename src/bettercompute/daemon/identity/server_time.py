@@ -1,4 +1,4 @@
-"""The server time in the last refusal. It dates the next proof when this host's clock is wrong."""
+"""The server time in the last refusal. It timestamps the next proof when this host's clock is wrong."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""A node's identity on disk: certificates, key, gateway addresses, and marks that never decrease.
+"""A node's identity on disk: certificates, key, gateway addresses, and high-water marks.
 
-STATE_DIR/identity.json                the certificate in use, gateway addresses, marks that never decrease
+STATE_DIR/identity.json                the certificate in use, gateway addresses, high-water marks (generation, time)
 STATE_DIR/identity.d/SERIAL/           node.key  node.pem (leaf first)  trust-bundle.bin  [serving-ca.pem]
 STATE_DIR/identity.d/current           a symlink to SERIAL, for people and tools
 STATE_DIR/identity.d/pending-join/     the key and the request of a Join that has not been answered yet
-STATE_DIR/identity.d/pending-renew/    likewise of a Renew
-STATE_DIR/identity.d/pending-rejoin/   likewise of a re-join by a certificate that has expired
+STATE_DIR/identity.d/pending-renew/    the same for a Renew
+STATE_DIR/identity.d/pending-rejoin/   the same for a re-join with an expired certificate
 
 identity.json names the folder with all other files of an identity. The identity changes at the moment when
 identity.json is replaced by a rename, so a crash leaves either the old identity or the new one. A request and its key
@@ -136,7 +136,7 @@ class LoadedIdentity:
     def machine_change(self, machine: Machine) -> MachineChange:
         """Compare this machine with the one on which the identity was issued. An unreadable id counts as unchanged."""
         pairs = ((self.record.machine_id, machine.machine_id), (self.record.dmi_uuid, machine.dmi_uuid))
-        changed = sum(1 for held, found in pairs if held is not None and found is not None and held != found)
+        changed = sum(1 for current, found in pairs if current is not None and found is not None and current != found)
         return (MachineChange.NONE, MachineChange.ONE, MachineChange.BOTH)[changed]
 
 
@@ -160,7 +160,7 @@ class IdentityStore:
         with self._lock:
             identity = self._load()
             if identity is not None:
-                self._point_and_prune(identity.record.certificate_serial)
+                self._relink_and_prune(identity.record.certificate_serial)
 
     def pending(self, purpose: RequestPurpose, *, label: str, in_tpm: bool = False) -> PendingRequest:
         """Return the pending request for `label` (a join token's hash or a serial), or store a new one.
@@ -170,9 +170,9 @@ class IdentityStore:
         """
         with self._lock:
             folder = self._folder / purpose.value
-            held = self._read_pending(folder, label=label)
-            if held is not None and isinstance(held.key, TpmKey) is in_tpm:
-                return held
+            current = self._read_pending(folder, label=label)
+            if current is not None and isinstance(current.key, TpmKey) is in_tpm:
+                return current
             key = TpmKey(self.tpm, self.tpm.create_key()) if in_tpm else certificates.generate_key()
             csr_der = certificates.make_csr(key)
             durable_files.make_folders(self._disk, self._folder)
@@ -182,7 +182,7 @@ class IdentityStore:
             return PendingRequest(key=key, csr_der=csr_der)
 
     def drop_pending(self, purpose: RequestPurpose) -> None:
-        """Delete a request that was refused for good."""
+        """Delete a request that was permanently refused."""
         with self._lock:
             durable_files.remove_folder_with_files(self._disk, self._folder / purpose.value)
 
@@ -200,11 +200,11 @@ class IdentityStore:
         `replacing` is the serial of the expected present identity. Another one is kept, and CONFLICT is raised.
         """
         with self._lock:
-            held = self._load_or_none()
-            if replacing is not None and (held is None or held.record.certificate_serial != replacing):
+            current = self._load_or_none()
+            if replacing is not None and (current is None or current.record.certificate_serial != replacing):
                 raise refuse(Reason.CONFLICT, "this node was given another identity meanwhile: that one is kept")
-            identity = _identity(request.key, issued, held=held, machine=machine)
-            self._place(identity, serving_ca_pem=issued.serving_ca_pem)
+            identity = _build_identity(request.key, issued, current=current, machine=machine)
+            self._write_identity(identity, serving_ca_pem=issued.serving_ca_pem)
             durable_files.remove_folder_with_files(self._disk, self._folder / purpose.value)
             self._disk.sync_folder(self._folder)
             return identity
@@ -218,35 +218,35 @@ class IdentityStore:
             found = _read_identity(self._disk, folder, record, tpm=self.tpm)
             carried = _carry_marks(record, found.node, self._load_or_none(), found.trust)
             identity = replace(found, record=replace(carried, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid))
-            self._place(identity, serving_ca_pem=self._disk.read(folder / SERVING_CA_FILE))
+            self._write_identity(identity, serving_ca_pem=self._disk.read(folder / SERVING_CA_FILE))
             return identity
 
     def raise_marks(self, *, applied_generation: int = 0, server_time_ms: int = 0) -> IdentityRecord:
-        """Raise the marks. A lower value changes nothing."""
+        """Advance the high-water marks for generation and server time. A lower value is ignored."""
         with self._lock:
-            held = self._required().record
+            current = self._load_required().record
             raised = replace(
-                held,
-                applied_generation=max(held.applied_generation, applied_generation),
-                server_time_mark_ms=max(held.server_time_mark_ms, server_time_ms),
+                current,
+                applied_generation=max(current.applied_generation, applied_generation),
+                server_time_mark_ms=max(current.server_time_mark_ms, server_time_ms),
             )
-            self._write_record(raised, held=held)
+            self._write_record(raised, current=current)
             return raised
 
     def reset_clock(self, *, server_time_ms: int) -> IdentityRecord:
         """Set the server time mark, even backwards. Only for `bcd clock reset`."""
         with self._lock:
-            held = self._required().record
-            record = replace(held, server_time_mark_ms=server_time_ms)
-            self._write_record(record, held=held)
+            current = self._load_required().record
+            record = replace(current, server_time_mark_ms=server_time_ms)
+            self._write_record(record, current=current)
             return record
 
     def adopt(self, machine: Machine) -> IdentityRecord:
         """Store this machine's ids as those of the identity."""
         with self._lock:
-            held = self._required().record
-            adopted = replace(held, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid)
-            self._write_record(adopted, held=held)
+            current = self._load_required().record
+            adopted = replace(current, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid)
+            self._write_record(adopted, current=current)
             return adopted
 
     def take_trust(self, signed: bytes) -> TakenTrust | None:
@@ -255,13 +255,13 @@ class IdentityStore:
         The approver set is stored first. A bundle on disk without its approver set would not be sent again.
         """
         with self._lock:
-            held = self._required()
-            taken = trust.take(signed, held=held.trust, approvers=held.record.approvers)
-            if taken is not None:
-                self._write_record(replace(held.record, approvers=taken.approvers), held=held.record)
-                folder = self._folder / held.record.certificate_serial
-                durable_files.replace_file(self._disk, folder / TRUST_FILE, taken.trust.signed)
-            return taken
+            current = self._load_required()
+            accepted = trust.take(signed, held=current.trust, approvers=current.record.approvers)
+            if accepted is not None:
+                self._write_record(replace(current.record, approvers=accepted.approvers), current=current.record)
+                folder = self._folder / current.record.certificate_serial
+                durable_files.replace_file(self._disk, folder / TRUST_FILE, accepted.trust.signed)
+            return accepted
 
     def _load(self) -> LoadedIdentity | None:
         record = _read_record(self._disk, self.state_dir / IDENTITY_FILE)
@@ -278,39 +278,39 @@ class IdentityStore:
         except Refused:
             return None
 
-    def _required(self) -> LoadedIdentity:
+    def _load_required(self) -> LoadedIdentity:
         identity = self._load()
         if identity is None:
             raise refuse(Reason.NOT_JOINED, f"{self.state_dir} holds no identity: join first, with `bcd join TOKEN`")
         return identity
 
-    def _place(self, identity: LoadedIdentity, *, serving_ca_pem: bytes | None) -> None:
+    def _write_identity(self, identity: LoadedIdentity, *, serving_ca_pem: bytes | None) -> None:
         serial = identity.record.certificate_serial
         files = {KEY_FILE: identity.key_pem, CHAIN_FILE: identity.chain_pem, TRUST_FILE: identity.trust.signed}
         if serving_ca_pem is not None:
             files[SERVING_CA_FILE] = serving_ca_pem
         durable_files.make_folders(self._disk, self._folder)
-        held = self._load_or_none()
-        if held is None or held.record.certificate_serial != serial:
+        current = self._load_or_none()
+        if current is None or current.record.certificate_serial != serial:
             # A folder of this name was left by a crash, or is damaged. No identity uses it.
             durable_files.remove_folder_with_files(self._disk, self._folder / serial)
             durable_files.place_folder(self._disk, self._folder / serial, files)
         durable_files.replace_file(self._disk, self.state_dir / IDENTITY_FILE, identity_file.encode(identity.record))
-        self._point_and_prune(serial)
+        self._relink_and_prune(serial)
 
-    def _point_and_prune(self, serial: str) -> None:
+    def _relink_and_prune(self, serial: str) -> None:
         if self._disk.link_target(self._folder / _CURRENT) != serial:
             durable_files.replace_link(self._disk, self._folder / _CURRENT, serial)
-        kept = {serial, _CURRENT, *(purpose.value for purpose in RequestPurpose)}
+        in_use = {serial, _CURRENT, *(purpose.value for purpose in RequestPurpose)}
         for name in self._disk.names(self._folder):
-            if name not in kept:
+            if name not in in_use:
                 if self._disk.is_folder(self._folder / name):
                     durable_files.remove_folder_with_files(self._disk, self._folder / name)
                 else:
                     self._disk.remove(self._folder / name)
 
-    def _write_record(self, record: IdentityRecord, *, held: IdentityRecord) -> None:
-        if record != held:
+    def _write_record(self, record: IdentityRecord, *, current: IdentityRecord) -> None:
+        if record != current:
             durable_files.replace_file(self._disk, self.state_dir / IDENTITY_FILE, identity_file.encode(record))
 
     def _read_pending(self, folder: Path, *, label: str) -> PendingRequest | None:
@@ -328,8 +328,8 @@ class IdentityStore:
         return PendingRequest(key=key, csr_der=csr_der) if matches else None
 
 
-def _identity(
-    key: ec.EllipticCurvePrivateKey, issued: Issued, *, held: LoadedIdentity | None, machine: Machine
+def _build_identity(
+    key: ec.EllipticCurvePrivateKey, issued: Issued, *, current: LoadedIdentity | None, machine: Machine
 ) -> LoadedIdentity:
     leaf = certificates.load_certificate(issued.chain_der[0])
     node = identity_of(leaf)
@@ -347,28 +347,30 @@ def _identity(
         machine_id=machine.machine_id,
         dmi_uuid=machine.dmi_uuid,
     )
-    newest = issued.trust if held is None else trust.newer_of(held.trust, issued.trust)
-    carried = _carry_marks(record, node, held, newest)
+    newest = issued.trust if current is None else trust.newer_of(current.trust, issued.trust)
+    carried = _carry_marks(record, node, current, newest)
     return LoadedIdentity(record=carried, node=node, key=key, chain_der=issued.chain_der, trust=newest)
 
 
 def _carry_marks(
-    record: IdentityRecord, node: NodeIdentity, held: LoadedIdentity | None, newest: Trust
+    record: IdentityRecord, node: NodeIdentity, current: LoadedIdentity | None, newest: Trust
 ) -> IdentityRecord:
     """Return `record` with the marks of the previous identity if it is of the same node, even after a re-join.
 
     The approvers stay even under another node name. Otherwise an attacker who controls the control plane could replace
     them by forcing a re-join.
     """
-    same_domain = held is not None and held.node.trust_domain == node.trust_domain
-    approvers, _ = trust.enforced_approvers(held.record.approvers if held and same_domain else NO_APPROVERS, newest)
+    same_domain = current is not None and current.node.trust_domain == node.trust_domain
+    approvers, _ = trust.enforced_approvers(
+        current.record.approvers if current and same_domain else NO_APPROVERS, newest
+    )
     record = replace(record, approvers=approvers)
-    if held is None or held.node.spiffe_id != node.spiffe_id:
+    if current is None or current.node.spiffe_id != node.spiffe_id:
         return record
     return replace(
         record,
-        applied_generation=max(record.applied_generation, held.record.applied_generation),
-        server_time_mark_ms=max(record.server_time_mark_ms, held.record.server_time_mark_ms),
+        applied_generation=max(record.applied_generation, current.record.applied_generation),
+        server_time_mark_ms=max(record.server_time_mark_ms, current.record.server_time_mark_ms),
     )
 
 
@@ -377,27 +379,27 @@ def _read_identity(disk: DurableFiles, folder: Path, record: IdentityRecord, *, 
     chain_pem, key_pem, trust_bundle = (
         _required_file(disk, folder / name) for name in (CHAIN_FILE, KEY_FILE, TRUST_FILE)
     )
-    with _naming(folder / CHAIN_FILE):
+    with _report_as_damaged(folder / CHAIN_FILE):
         chain_der = certificates.chain_from_pem(chain_pem)
         leaf = certificates.load_certificate(chain_der[0])
         node = identity_of(leaf)
-    with _naming(folder / KEY_FILE):
+    with _report_as_damaged(folder / KEY_FILE):
         key = read_key(key_pem, name=KEY_FILE, tpm=tpm)
-    with _naming(folder / TRUST_FILE):
-        held_trust = trust.read_own(trust_bundle)
+    with _report_as_damaged(folder / TRUST_FILE):
+        stored_trust = trust.read_own(trust_bundle)
     if leaf.public_key() != key.public_key():
         raise damaged(str(folder / KEY_FILE), f"it is not the key of {CHAIN_FILE}")
     expected = (record.certificate_serial, record.trust_domain, record.site, record.node_id, record.role)
     found = (certificates.serial_text(leaf), node.trust_domain, node.site, node.node_id, node.role)
     if expected != found:
         raise damaged(str(folder / CHAIN_FILE), f"it is not the certificate that {IDENTITY_FILE} describes")
-    if held_trust.content.trust_domain != node.trust_domain:
-        raise damaged(str(folder / TRUST_FILE), f"it is of another trust domain than {node.trust_domain}")
-    return LoadedIdentity(record=record, node=node, key=key, chain_der=chain_der, trust=held_trust)
+    if stored_trust.content.trust_domain != node.trust_domain:
+        raise damaged(str(folder / TRUST_FILE), f"it is not for the trust domain {node.trust_domain}")
+    return LoadedIdentity(record=record, node=node, key=key, chain_der=chain_der, trust=stored_trust)
 
 
 @contextlib.contextmanager
-def _naming(path: Path) -> Iterator[None]:
+def _report_as_damaged(path: Path) -> Iterator[None]:
     """Add the file's name and the cure to an error about its content."""
     try:
         yield

@@ -4,7 +4,7 @@ It speaks the few commands of the TPM 2.0 Library Specification, part 3, that a 
 device. tpm2-pytss has no wheels: each node would need a compiler and the headers of tpm2-tss to install it.
 
 The parent of each stored key is the storage key of the owner hierarchy. Storage key, endorsement key and attestation
-key are primary keys: the TPM derives them from its seeds when they are needed, so nothing of them is on disk. See
+key are primary keys: the TPM derives them from its seeds when they are needed, so they are never stored on disk. See
 docs/joining.md, "Machines with a TPM".
 """
 
@@ -38,7 +38,7 @@ CERTIFICATE_INDEX = 0x01C00002
 
 OWNER = 0x40000001
 ENDORSEMENT = 0x4000000B
-_NOBODY = 0x40000007
+_NULL_HANDLE = 0x40000007
 _PASSWORD = 0x40000009
 
 _PLAIN = 0x8001  # TPM_ST_NO_SESSIONS
@@ -47,7 +47,7 @@ _HASH_CHECK = 0x8024  # TPM_ST_HASHCHECK
 _POLICY_SESSION = 0x01
 _HEADER_BYTES = 10
 _RESPONSE_BYTES_MAX = 4096
-_ASK_AGAIN = frozenset({0x908, 0x90A, 0x922})  # TPM_RC_YIELDED, TPM_RC_TESTING, TPM_RC_RETRY
+_RETRYABLE = frozenset({0x908, 0x90A, 0x922})  # TPM_RC_YIELDED, TPM_RC_TESTING, TPM_RC_RETRY
 _ATTEMPTS_MAX = 5
 _NV_PART_BYTES = 512  # every TPM can read this much at once
 
@@ -148,7 +148,7 @@ class Tpm:
 
     def sign(self, key: KeyBlob, digest: bytes) -> tuple[int, int]:
         """Sign a SHA-256 and return r and s."""
-        no_ticket = _uint16(_HASH_CHECK) + _uint32(_NOBODY) + sized(b"")
+        no_ticket = _uint16(_HASH_CHECK) + _uint32(_NULL_HANDLE) + sized(b"")
         with self._commands() as commands, commands.loaded(key) as handle:
             reader = commands.run(_SIGN, [handle], sized(digest) + _uint16(Algorithm.NULL) + no_ticket)
             reader.expect(Algorithm.ECDSA, Algorithm.SHA256)
@@ -204,14 +204,14 @@ class Tpm:
             public.sized()  # the policy for its use
             size_bytes = public.uint16()
             data = b""
-            for at in range(0, size_bytes, _NV_PART_BYTES):
-                part = _uint16(min(_NV_PART_BYTES, size_bytes - at), at)
+            for offset in range(0, size_bytes, _NV_PART_BYTES):
+                part = _uint16(min(_NV_PART_BYTES, size_bytes - offset), offset)
                 data += commands.run(_NV_READ, [CERTIFICATE_INDEX] * 2, part, sessions=[_PASSWORD]).sized()
         return _without_padding(data)
 
     @contextmanager
     def _commands(self) -> Iterator[_Commands]:
-        with self._lock, _opened(self.device) as channel:
+        with self._lock, _open_channel(self.device) as channel:
             yield _Commands(channel, self.device)
 
 
@@ -242,7 +242,7 @@ class _Commands:
         """Provide a primary key."""
         parameters = _NO_AUTHORIZATION_VALUE + sized(template) + sized(b"") + _NO_PCRS
         handle, reader = self._run(_CREATE_PRIMARY, [hierarchy], parameters, returns_handle=True)
-        with self._kept(handle):
+        with self._flush_on_exit(handle):
             yield _Primary(handle, reader.sized())
 
     @contextmanager
@@ -251,7 +251,7 @@ class _Commands:
         with self.primary(OWNER, _STORAGE_KEY) as parent:
             parameters = sized(key.private) + sized(key.public)
             handle, _ = self._run(_LOAD, [parent.handle], parameters, returns_handle=True)
-        with self._kept(handle):
+        with self._flush_on_exit(handle):
             yield handle
 
     @contextmanager
@@ -259,13 +259,15 @@ class _Commands:
         """Provide a session that may use the endorsement key."""
         nonce = sized(os.urandom(16))
         parameters = nonce + sized(b"") + bytes([_POLICY_SESSION]) + _uint16(Algorithm.NULL, Algorithm.SHA256)
-        session, _ = self._run(_START_AUTH_SESSION, [_NOBODY, _NOBODY], parameters, sessions=[], returns_handle=True)
-        with self._kept(session):
+        session, _ = self._run(
+            _START_AUTH_SESSION, [_NULL_HANDLE, _NULL_HANDLE], parameters, sessions=[], returns_handle=True
+        )
+        with self._flush_on_exit(session):
             self.run(_POLICY_SECRET, [ENDORSEMENT, session], sized(b"") * 3 + _uint32(0), sessions=[_PASSWORD])
             yield session
 
     @contextmanager
-    def _kept(self, handle: int) -> Iterator[None]:
+    def _flush_on_exit(self, handle: int) -> Iterator[None]:
         try:
             yield
         finally:
@@ -297,18 +299,18 @@ class _Commands:
         try:
             tag, _, result = reader.uint16(), reader.uint32(), reader.uint32()
             if result:
-                raise unusable(f"{self._device} refuses command {code:#x} with code {result:#x}{_meaning(result)}")
+                raise unusable(f"{self._device} refuses command {code:#x} with code {result:#x}{_explain_code(result)}")
             handle = reader.uint32() if returns_handle else 0
             if tag == _AUTHORIZED:
                 return handle, Reader(reader.take(reader.uint32()))
         except ValueError as error:
-            raise unusable(f"{self._device} gives an answer that is no TPM 2.0's: {error}") from error
+            raise unusable(f"{self._device} sent an invalid TPM 2.0 response: {error}") from error
         return handle, reader
 
     def _exchange(self, command: bytes) -> bytes:
         for _ in range(_ATTEMPTS_MAX - 1):
             response = self._channel.exchange(command)
-            if int.from_bytes(response[6:_HEADER_BYTES], "big") not in _ASK_AGAIN:
+            if int.from_bytes(response[6:_HEADER_BYTES], "big") not in _RETRYABLE:
                 return response
         return self._channel.exchange(command)
 
@@ -340,21 +342,19 @@ class _Socket:
 
 
 @contextmanager
-def _opened(device: Path) -> Iterator[_Channel]:
+def _open_channel(device: Path) -> Iterator[_Channel]:
     try:
         mode = device.stat().st_mode
         if stat.S_ISSOCK(mode):
             yield _Socket(device)
             return
         if not stat.S_ISCHR(mode):  # a command would overwrite the start of a file or a disk
-            raise unusable(f"{device} is not a TPM's device: name one as {DEFAULT_DEVICE} in `device` under [tpm]")
+            raise unusable(f"{device} is not a TPM device: set `device` under [tpm] to one, such as {DEFAULT_DEVICE}")
         descriptor = os.open(device, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:
-        raise unusable(
-            f"there is no {device}: switch the TPM 2.0 on in the firmware, or name its `device` under [tpm]"
-        ) from None
+        raise unusable(f"there is no {device}: enable TPM 2.0 in the firmware, or set `device` under [tpm]") from None
     except OSError as error:
-        raise unusable(f"{device} cannot be opened: {error.strerror}; run bcd as root, or as a user who may") from None
+        raise unusable(f"{device} cannot be opened: {error.strerror}; run bcd as root, or grant it access") from None
     try:
         yield _DeviceFile(descriptor)
     finally:
@@ -366,7 +366,7 @@ def unusable(why: str) -> Refused:
     return refuse(Reason.TPM_UNUSABLE, f"this machine's TPM cannot be used: {why}")
 
 
-def _meaning(result: int) -> str:
+def _explain_code(result: int) -> str:
     """Explain the codes that an operator can do something about."""
     if result & 0xFF in {0x8E, 0xA2}:  # TPM_RC_AUTH_FAIL, TPM_RC_BAD_AUTH
         return ": a hierarchy has a password; bcd needs the owner and endorsement hierarchies without one"

@@ -1,7 +1,7 @@
 """A node key held by the TPM, as a drop-in replacement for a key in memory.
 
 It signs wherever `cryptography` takes a private key. Its file has the form `TSS2 PRIVATE KEY` (ASN.1 Specification for
-TPM 2.0 Key Files), which tpm2-openssl reads for TLS. The file is of use only with the TPM that made it.
+TPM 2.0 Key Files), which tpm2-openssl reads for TLS. The file works only with the TPM that made it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class TpmKey(ec.EllipticCurvePrivateKey):
         return self._tpm.attest(self._blob, csr_der=csr_der)
 
     def sign(self, data: Buffer, signature_algorithm: ec.EllipticCurveSignatureAlgorithm) -> bytes:
-        """Sign by ECDSA with SHA-256."""
+        """Sign with ECDSA and SHA-256."""
         algorithm = signature_algorithm.algorithm
         prehashed = isinstance(algorithm, Prehashed)
         assert prehashed or isinstance(algorithm, hashes.SHA256), "all our signatures use SHA-256"
@@ -78,7 +78,7 @@ class TpmKey(ec.EllipticCurvePrivateKey):
     def private_bytes(
         self,
         encoding: serialization.Encoding,
-        format: serialization.PrivateFormat,  # noqa: A002 - the name of the class above
+        format: serialization.PrivateFormat,  # noqa: A002 - the base class's parameter name
         encryption_algorithm: serialization.KeySerializationEncryption,
     ) -> bytes:
         """Return the content of the key's file, whose private part only the TPM can read."""
@@ -96,7 +96,7 @@ class TpmKey(ec.EllipticCurvePrivateKey):
 
     def exchange(
         self,
-        algorithm: ec.ECDH,  # noqa: ARG002 - the interface's
+        algorithm: ec.ECDH,  # noqa: ARG002 - required by the base class
         peer_public_key: ec.EllipticCurvePublicKey,  # noqa: ARG002 - as above
     ) -> NoReturn:
         """Refuse: the key only signs."""
@@ -114,7 +114,7 @@ class TpmKey(ec.EllipticCurvePrivateKey):
 
 
 def attestation_of(key: ec.EllipticCurvePrivateKey, csr_der: bytes) -> bytes:
-    """Return the serialized KeyAttestation of a certificate request's key. Empty: the key is in no TPM."""
+    """Return the serialized KeyAttestation of a certificate request's key. Empty for a key outside a TPM."""
     return key.attest(csr_der).SerializeToString() if isinstance(key, TpmKey) else b""
 
 
@@ -130,7 +130,7 @@ def read_key(data: bytes, *, name: str, tpm: Tpm) -> ec.EllipticCurvePrivateKey:
         public, private = (Reader(_content(content, _OCTETS)).sized() for _ in range(2))
         return TpmKey(tpm, KeyBlob(public=public, private=private))
     except ValueError as error:
-        raise damaged(name, f"it is no key of a TPM: {error}") from None
+        raise damaged(name, f"it is not a TPM key: {error}") from None
 
 
 def _element(tag: int, content: bytes) -> bytes:

@@ -28,14 +28,14 @@ from bettercompute.pki import certificates, keyfiles
 from bettercompute.transport import tls
 from bettercompute.transport.calls import TlsIdentity
 
-_INSTEAD = "or join by a token without a TPM (`better-compute token create`)"
-_CURE = f"run bcd by the Python of Debian 13 or newer with the package tpm2-openssl, {_INSTEAD}"
+_ALTERNATIVE = "or join with a token that needs no TPM (`better-compute token create`)"
+_CURE = f"run bcd with the Python of Debian 13 or newer and the package tpm2-openssl, {_ALTERNATIVE}"
 
 
 def prepare(key: ec.EllipticCurvePrivateKey) -> None:
     """Let OpenSSL read the file of this key, if it is in a TPM. Refuse TPM_UNUSABLE if that TPM cannot use it."""
     if isinstance(key, TpmKey):
-        # Each TLS context keeps its key loaded, also that of a failed dial, and a TPM has room for three keys.
+        # Each TLS context keeps its key loaded, even after a failed dial, and a TPM has room for three keys.
         gc.collect()
         key.check()  # OpenSSL would give no reason
         _load_provider(key.device)
@@ -56,9 +56,9 @@ def check(tpm: Tpm) -> None:
             certificate = _self_signed(own)
             tls.load_identity(context, TlsIdentity(certificate, keyfiles.key_to_pem(own)))
             peer.load_verify_locations(cadata=certificate.decode("ascii"))
-        _shake_hands(client, server)
+        _handshake(client, server)
     except (ssl.SSLError, OSError) as error:
-        raise unusable(f"{ssl.OPENSSL_VERSION} makes no TLS connection with a key in it: {_CURE}") from error
+        raise unusable(f"{ssl.OPENSSL_VERSION} cannot use a TPM key for TLS: {_CURE}") from error
 
 
 @functools.cache
@@ -70,14 +70,14 @@ def _load_provider(device: Path) -> None:
     try:
         load = ctypes.CDLL(_ssl.__file__).OSSL_PROVIDER_load
     except (AttributeError, OSError):
-        raise unusable(f"this Python has an OpenSSL of its own, which loads no tpm2-openssl: {_CURE}") from None
+        raise unusable(f"this Python bundles its own OpenSSL, which cannot load tpm2-openssl: {_CURE}") from None
     load.argtypes, load.restype = [ctypes.c_void_p, ctypes.c_char_p], ctypes.c_void_p
     # OpenSSL loads its default provider automatically only if no other provider is loaded.
     if not all(load(None, name) for name in (b"default", b"tpm2")):
-        raise unusable(f"{ssl.OPENSSL_VERSION} finds no provider tpm2: {_CURE}")
+        raise unusable(f"{ssl.OPENSSL_VERSION} cannot find the tpm2 provider: {_CURE}")
 
 
-def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
+def _handshake(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)]
     while ends:

@@ -55,36 +55,36 @@ def parse_answer(datagram: bytes, names: Mapping[int, str]) -> tuple[list[Interf
             return found, True
         if kind == _ERROR:
             code = int.from_bytes(body[:4], sys.byteorder, signed=True)
-            raise OSError(-code, "the kernel does not tell the addresses")
+            raise OSError(-code, "the kernel refused to list the addresses")
         if kind != _NEW_ADDRESS or len(body) < _ADDRESS.size:
             continue
         family, prefix_length, _, _, index = _ADDRESS.unpack_from(body)
         attributes = dict(_attributes(body[_ADDRESS.size :]))
         address = attributes.get(_OWN) or attributes.get(_PEER_OR_OWN, b"")
         if family == socket.AF_INET and len(address) == 4 and prefix_length <= 32 and index in names:
-            written = ipaddress.IPv4Interface((address, prefix_length))
-            found.append(InterfaceAddress(interface=names[index], address=str(written)))
+            with_prefix = ipaddress.IPv4Interface((address, prefix_length))
+            found.append(InterfaceAddress(interface=names[index], address=str(with_prefix)))
     return found, False
 
 
 def _messages(datagram: bytes) -> Iterator[tuple[int, bytes]]:
-    at = 0
-    while at + _MESSAGE.size <= len(datagram):
-        length, kind, _, _, _ = _MESSAGE.unpack_from(datagram, at)
+    offset = 0
+    while offset + _MESSAGE.size <= len(datagram):
+        length, kind, _, _, _ = _MESSAGE.unpack_from(datagram, offset)
         if length < _MESSAGE.size:
             return
-        yield kind, datagram[at + _MESSAGE.size : at + length]
-        at += _aligned(length)
+        yield kind, datagram[offset + _MESSAGE.size : offset + length]
+        offset += _aligned(length)
 
 
 def _attributes(body: bytes) -> Iterator[tuple[int, bytes]]:
-    at = 0
-    while at + _ATTRIBUTE.size <= len(body):
-        length, kind = _ATTRIBUTE.unpack_from(body, at)
+    offset = 0
+    while offset + _ATTRIBUTE.size <= len(body):
+        length, kind = _ATTRIBUTE.unpack_from(body, offset)
         if length < _ATTRIBUTE.size:
             return
-        yield kind, body[at + _ATTRIBUTE.size : at + length]
-        at += _aligned(length)
+        yield kind, body[offset + _ATTRIBUTE.size : offset + length]
+        offset += _aligned(length)
 
 
 def _aligned(length: int) -> int:

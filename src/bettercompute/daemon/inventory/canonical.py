@@ -1,7 +1,7 @@
 """The canonical encoding of an inventory section, from which its hash is computed (docs/inventory.md).
 
 Every list of every section is sorted, so that two collections of one machine give the same bytes whatever the kernel's
-order is. Then comes protobuf's deterministic serialization, and its SHA-256.
+order is. The section is then serialized deterministically and hashed with SHA-256.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class CanonicalSection:
 
 
 class SectionTooLarge(ValueError):
-    """The canonical encoding is over the bound of one section."""
+    """The canonical encoding exceeds the size limit of a section."""
 
 
 def canonical_section(name: str, section: messages.ProtoMessage) -> CanonicalSection:
@@ -97,15 +97,15 @@ def bounded_section(name: str, section: messages.ProtoMessage) -> CanonicalSecti
     `section` is cut in place.
     """
     _sort_lists(section)
-    while (over := section.ByteSize() - MAX_INVENTORY_SECTION_BYTES) > 0:
+    while (excess_bytes := section.ByteSize() - MAX_INVENTORY_SECTION_BYTES) > 0:
         longest, members = max(
             ((field.name, value) for field, value in section.ListFields() if field.is_repeated),
             key=lambda entry: sum(map(_member_bytes, entry[1])),
         )
-        counted, freed_bytes = len(members), -_GAP_BYTES
-        while members and freed_bytes < over:
+        total, freed_bytes = len(members), -_GAP_BYTES
+        while members and freed_bytes < excess_bytes:
             freed_bytes += _member_bytes(members.pop())
-        reason = f"{TOO_LARGE}: {counted - len(members)} of {counted} are left out"
+        reason = f"{TOO_LARGE}: {total - len(members)} of {total} are left out"
         getattr(section, _GAPS_FIELD).add(what=longest, reason=reason)
     return canonical_section(name, section)
 
@@ -122,7 +122,7 @@ def section_of_body(name: str, body: bytes) -> CanonicalSection:
 def changed_sections(
     before: Mapping[str, CanonicalSection], after: Mapping[str, CanonicalSection]
 ) -> dict[str, CanonicalSection]:
-    """Return the sections of `after` that `before` does not hold in the same form."""
+    """Return the sections of `after` that are new or differ from `before`."""
     return {name: section for name, section in after.items() if before.get(name) != section}
 
 

@@ -1,4 +1,4 @@
-"""What this daemon claims in Hello, judged by its inventory (docs/protocol.md, "Versions and capabilities")."""
+"""The capabilities for Hello, derived from the inventory (docs/protocol.md, "Versions and capabilities")."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DEVICE_KIND = "device"
 
 @dataclass(frozen=True, slots=True)
 class RebootSettings:
-    """How this node is rebooted where the daemon cannot tell by itself: the `[reboot]` table.
+    """The `[reboot]` table: whether and how this node may be rebooted.
 
     `command` and `boot_id_file` go together: a custom reboot command also needs a file that identifies the boot.
     """

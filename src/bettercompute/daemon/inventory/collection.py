@@ -59,7 +59,7 @@ def collect_all(
 ) -> dict[str, CanonicalSection]:
     """Return the named sections (None: all but `facts`) in NodeInventory's order. Blocks: call it in a thread.
 
-    Never raises for what the host does; a collector's failure is the content of its section.
+    Never raises for a problem on the host. A collector's failure is recorded in its section.
     """
     wanted = COLLECTORS.keys() if sections is None else sections
     deadline = budget or Budget()
@@ -74,8 +74,8 @@ def collect_without_programs(
     Blocks: call it in a thread.
     """
     sections = collect_all(root, budget=budget)
-    kept = kept_facts(state_dir) if facts.facts_dir is not None else None
-    return sections if kept is None else {**sections, FACTS: kept}
+    stored = kept_facts(state_dir) if facts.facts_dir is not None else None
+    return sections if stored is None else {**sections, FACTS: stored}
 
 
 class _Collection(threading.Thread):
@@ -90,30 +90,30 @@ class _Collection(threading.Thread):
     def run(self) -> None:
         try:
             self.collected = bounded_section(self._section, COLLECTORS[self._section](self._root))
-        except Exception as error:  # noqa: BLE001 - whatever a strange host does to one collector, the others go on
-            self.collected = _only_reason(self._section, COLLECTOR_FAILED, f"{type(error).__name__}: {error}")
+        except Exception as error:  # noqa: BLE001 - one failed collector must not stop the others
+            self.collected = _failed_section(self._section, COLLECTOR_FAILED, f"{type(error).__name__}: {error}")
 
 
-_left_behind: dict[tuple[str, Path], _Collection] = {}
+_hung_collections: dict[tuple[str, Path], _Collection] = {}
 
 
 def _collect(root: HostRoot, name: str, budget: Budget) -> CanonicalSection:
     key = (name, root.folder)
-    still = f"its reading has not ended after {budget.collector_ms} ms"
-    earlier = _left_behind.get(key)
+    detail = f"the collector has not finished after {budget.collector_ms} ms"
+    earlier = _hung_collections.get(key)
     if earlier is not None:
         if earlier.is_alive():
-            return _only_reason(name, TIMED_OUT, still)
-        del _left_behind[key]
+            return _failed_section(name, TIMED_OUT, detail)
+        del _hung_collections[key]
     collection = _Collection(root, name)
     collection.start()
     collection.join(budget.collector_ms / 1000)
     if collection.collected is None:
-        _left_behind[key] = collection
-        return _only_reason(name, TIMED_OUT, still)
+        _hung_collections[key] = collection
+        return _failed_section(name, TIMED_OUT, detail)
     return collection.collected
 
 
-def _only_reason(name: str, reason: Reason, detail: str) -> CanonicalSection:
+def _failed_section(name: str, reason: Reason, detail: str) -> CanonicalSection:
     gap = messages.Unreadable(what=name, reason=f"{reason}: {detail}"[:_FAILURE_CHARACTERS])
     return canonical_section(name, SECTION_CLASSES[name](unreadable=[gap]))

@@ -17,7 +17,7 @@ from bettercompute.protocol import messages
 
 CPUS = "sys/devices/system/cpu"
 _VIRTUALIZATION_FLAGS = ("vmx", "svm")
-# Cores of servers and boards by maker and part number (MIDR_EL1), as lscpu names them.
+# ARM cores by implementer and part number (MIDR_EL1), as lscpu names them.
 _ARM_CORES = {
     (0x41, 0xD03): "Cortex-A53",
     (0x41, 0xD05): "Cortex-A55",
@@ -42,22 +42,22 @@ _ARM_CORES = {
 def collect(root: HostRoot) -> messages.CpuInventory:
     """Return the processors."""
     findings = Findings(root)
-    online = _listed(findings, f"{CPUS}/online")
-    places = {number: _socket_and_core(findings, number) for number in online}
-    first_of_socket = {place[0]: number for number, place in reversed(places.items())}
+    online = _read_cpu_list(findings, f"{CPUS}/online")
+    locations = {number: _socket_and_core(findings, number) for number in online}
+    first_of_socket = {location[0]: number for number, location in reversed(locations.items())}
     processors = _processors(findings.lines("proc/cpuinfo", expected=True), {*first_of_socket.values()})
     section = messages.CpuInventory(
         architecture=findings.optional("proc/sys/kernel/arch") or root.calls.architecture,
         online=len(online) or processors.counted,
-        possible=len(_listed(findings, f"{CPUS}/possible")),
+        possible=len(_read_cpu_list(findings, f"{CPUS}/possible")),
         isolated=findings.optional(f"{CPUS}/isolated"),
     )
     for socket in sorted(first_of_socket):
-        members = [number for number, place in places.items() if place[0] == socket]
-        section.sockets.append(_socket(findings, socket, members, places, processors))
-    section.cores = len(set(places.values()))
+        members = [number for number, location in locations.items() if location[0] == socket]
+        section.sockets.append(_socket(findings, socket, members, locations, processors))
+    section.cores = len(set(locations.values()))
     # On hybrid processors, only the fast cores may have two threads.
-    section.threads_per_core = max(Counter(places.values()).values(), default=0)
+    section.threads_per_core = max(Counter(locations.values()).values(), default=0)
     flags = processors.first.get("flags") or processors.first.get("Features", "")
     section.flags.extend(set(fields(flags)))
     section.virtualization = next((flag for flag in _VIRTUALIZATION_FLAGS if flag in section.flags), "")
@@ -96,7 +96,7 @@ def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _Processors:
     return found
 
 
-def _listed(findings: Findings, path: str) -> list[int]:
+def _read_cpu_list(findings: Findings, path: str) -> list[int]:
     text = findings.expected(path)
     try:
         return listed_numbers(text)
@@ -124,7 +124,7 @@ def _socket(
     findings: Findings,
     socket: int,
     members: list[int],
-    places: dict[int, tuple[int, str]],
+    locations: dict[int, tuple[int, str]],
     processors: _Processors,
 ) -> messages.CpuSocket:
     # A container may see its processors under other numbers here.
@@ -137,7 +137,7 @@ def _socket(
         model=_parse_int(keys.get("model") or keys.get("CPU part", "")),
         stepping=_parse_int(keys.get("stepping") or keys.get("CPU revision", "")),
         microcode=keys.get("microcode", ""),
-        cores=len({places[number] for number in members}),
+        cores=len({locations[number] for number in members}),
         threads=len(members),
         frequency_max_khz=findings.number(f"{CPUS}/cpu{members[0]}/cpufreq/cpuinfo_max_freq") or 0,
     )

@@ -18,7 +18,7 @@ BLOCK = "sys/block"
 # sysfs counts 512-byte sectors, whatever the disk's block size.
 SECTOR_BYTES = 512
 # The last patterns match ZFS and network volumes, which belong to guests, and the boot and key partitions of an eMMC.
-_NO_DISKS = re.compile(r"(?:loop|ram|zram|dm-|fd|zd|nbd|rbd|drbd|ublkb)\d+|mmcblk\d+(?:boot\d+|rpmb)")
+_IGNORED_DEVICES = re.compile(r"(?:loop|ram|zram|dm-|fd|zd|nbd|rbd|drbd|ublkb)\d+|mmcblk\d+(?:boot\d+|rpmb)")
 # The size, in sectors, that an empty optical drive reports.
 _NO_MEDIUM = ("sr", 0x1FFFFF)
 # With native multipath, `nvme0n1` is a namespace of subsystem 0 and `nvme0c1n1` the path to it by controller 1.
@@ -37,7 +37,7 @@ _TRANSPORTS = (
     ("/vbd-", "xen"),
 )
 # Mounts below these paths come and go with guests, images and sessions.
-_MOUNTS_OF_GUESTS = re.compile(
+_GUEST_MOUNTS = re.compile(
     r"(?:/run|/snap|/var/run|/var/snap|/var/lib/(?:docker|containerd|containers|snapd|lxc|lxd|incus|flatpak))/"
     r"|/kubelet/(?:pods|plugins)/|^/var/lib/kubelet/"
 )
@@ -51,12 +51,12 @@ def collect(root: HostRoot) -> messages.DisksInventory:
     section = messages.DisksInventory()
     names = findings.entries(BLOCK)
     for name in names:
-        if _NO_DISKS.fullmatch(name) or findings.number(f"{BLOCK}/{name}/hidden"):
+        if _IGNORED_DEVICES.fullmatch(name) or findings.number(f"{BLOCK}/{name}/hidden"):
             continue
         size_sectors = findings.number(f"{BLOCK}/{name}/size", largest=MAX_COUNT) or 0
         if size_sectors > 0 and (name.rstrip("0123456789"), size_sectors) != _NO_MEDIUM:
             disk = _disk(
-                findings, name, way=_device_path(findings, name, names), size_bytes=size_sectors * SECTOR_BYTES
+                findings, name, sysfs_path=_device_path(findings, name, names), size_bytes=size_sectors * SECTOR_BYTES
             )
             disk.by_id = by_id.get(name, "")
             disk.partitions.extend(_partitions(findings, name, by_uuid))
@@ -76,20 +76,20 @@ def _links(findings: Findings, folder: str) -> dict[str, str]:
 
 def _device_path(findings: Findings, name: str, names: list[str]) -> str:
     """Return a disk's sysfs device path. With native NVMe multipath, use the disk's first path."""
-    way = findings.root.device_path(f"{BLOCK}/{name}")
+    sysfs_path = findings.root.device_path(f"{BLOCK}/{name}")
     namespace = _NVME_NAMESPACE.fullmatch(name)
-    if namespace is None or "/nvme-subsystem/" not in f"/{way}":
-        return way
+    if namespace is None or "/nvme-subsystem/" not in f"/{sysfs_path}":
+        return sysfs_path
     path = re.compile(rf"nvme{namespace[1]}c\d+n{namespace[2]}")
     paths = [f"{BLOCK}/{other}" for other in names if path.fullmatch(other)]
     device = f"{BLOCK}/{name}/device"
     # A kernel that does not list the paths still links the subsystem's controllers.
     controllers = [f"{device}/{entry}" for entry in findings.entries(device) if _NVME_CONTROLLER.fullmatch(entry)]
-    ways = sorted(findings.root.device_path(found) for found in paths or controllers)
-    return ways[0] if ways else way
+    sysfs_paths = sorted(findings.root.device_path(found) for found in paths or controllers)
+    return sysfs_paths[0] if sysfs_paths else sysfs_path
 
 
-def _disk(findings: Findings, name: str, *, way: str, size_bytes: int) -> messages.Disk:
+def _disk(findings: Findings, name: str, *, sysfs_path: str, size_bytes: int) -> messages.Disk:
     folder = f"{BLOCK}/{name}"
     device = f"{folder}/device"
     disk = messages.Disk(
@@ -103,11 +103,11 @@ def _disk(findings: Findings, name: str, *, way: str, size_bytes: int) -> messag
         rotational=findings.number(f"{folder}/queue/rotational") == 1,
         removable=findings.number(f"{folder}/removable") == 1,
         read_only=findings.number(f"{folder}/ro") == 1,
-        transport=_transport(findings, name, way),
+        transport=_transport(findings, name, sysfs_path),
         logical_block_bytes=findings.number(f"{folder}/queue/logical_block_size") or 0,
         physical_block_bytes=findings.number(f"{folder}/queue/physical_block_size") or 0,
-        pci_address=pci_address(way),
-        numa_node=numa_node(findings, way),
+        pci_address=pci_address(sysfs_path),
+        numa_node=numa_node(findings, sysfs_path),
     )
     level = findings.optional(f"{folder}/md/level")
     if level:
@@ -137,13 +137,13 @@ def _serial(findings: Findings, name: str) -> str:
         return ""
 
 
-def _transport(findings: Findings, name: str, way: str) -> str:
+def _transport(findings: Findings, name: str, sysfs_path: str) -> str:
     if name.startswith("nvme"):
         # The controller is a sibling or an ancestor of the namespace's path.
-        beside = (f"{BLOCK}/{name}/device", way, f"{way}/device", way.rpartition("/")[0])
-        fabric = next(filter(None, (findings.optional(f"{folder}/transport") for folder in beside)), "")
+        candidates = (f"{BLOCK}/{name}/device", sysfs_path, f"{sysfs_path}/device", sysfs_path.rpartition("/")[0])
+        fabric = next(filter(None, (findings.optional(f"{folder}/transport") for folder in candidates)), "")
         return "nvme" if fabric in ("", "pcie") else f"nvme-{fabric}"
-    return next((transport for mark, transport in _TRANSPORTS if mark in f"/{way}"), "")
+    return next((transport for mark, transport in _TRANSPORTS if mark in f"/{sysfs_path}"), "")
 
 
 def _partitions(findings: Findings, disk: str, by_uuid: dict[str, str]) -> list[messages.Partition]:
@@ -170,7 +170,7 @@ def _partitions(findings: Findings, disk: str, by_uuid: dict[str, str]) -> list[
 
 
 def _mounts(findings: Findings) -> list[messages.Mount]:
-    """Return the file systems of this machine, each once: binds, images and what guests mount are left out.
+    """Return the file systems of this machine, each once. Bind mounts, images and guests' mounts are left out.
 
     A file system is identified by its source, and a btrfs subvolume also by its name. The root is always included, even
     if it is an overlay, a deployment's folder, or in memory.
@@ -180,15 +180,15 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
     for mount in mount_points(findings.byte_lines(MOUNTINFO)):
         if mount.path == "/":
             root = mount  # the last one hides those before
-        elif _is_whole(mount) and not _MOUNTS_OF_GUESTS.search(mount.path):
+        elif _is_whole(mount) and not _GUEST_MOUNTS.search(mount.path):
             key = (mount.source, mount.top)
             if key not in found or mount.path < found[key].path:
                 found[key] = mount
     if root is not None:
-        shown_twice = (root.source, root.top if root.kind == "btrfs" else "/")
-        found.pop(shown_twice, None)
+        duplicate = (root.source, root.top if root.kind == "btrfs" else "/")
+        found.pop(duplicate, None)
         found["/", "/"] = root
-    return [stated for mount in found.values() if (stated := _mount(findings, mount)) is not None]
+    return [entry for mount in found.values() if (entry := _mount(findings, mount)) is not None]
 
 
 def _is_whole(mount: MountPoint) -> bool:
@@ -204,11 +204,11 @@ def _mount(findings: Findings, mount: MountPoint) -> messages.Mount | None:
     if (shown := as_text(mount.path)) != mount.path:
         findings.gap(shown, MALFORMED, "its name is not UTF-8")
         return None
-    stated = messages.Mount(
+    entry = messages.Mount(
         mount_point=mount.path, source=as_text(mount.source), type=mount.kind, read_only=mount.read_only
     )
     try:
-        stated.size_bytes = findings.root.calls.file_system_bytes(mount.path)
+        entry.size_bytes = findings.root.calls.file_system_bytes(mount.path)
     except OSError as error:
         findings.state(unreadable(mount.path.lstrip("/"), error))
-    return stated
+    return entry

@@ -43,7 +43,7 @@ MAX_VALUE_BYTES = 1024
 MAX_REASON_CHARACTERS = 200
 _FILE_NAME_BYTES = 255
 assert MAX_FACTS * (MAX_NAME_CHARACTERS + MAX_VALUE_BYTES + _FILE_NAME_BYTES + 16) < MAX_INVENTORY_SECTION_BYTES, (
-    "any facts that are taken fit in a section"
+    "all accepted facts fit in a section"
 )
 DEFAULT_PROGRAM_TIMEOUT_MS = 10_000
 MAX_PROGRAM_TIMEOUT_MS = 600_000
@@ -87,7 +87,7 @@ async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
     for file in files:
         try:
             content = await run(file.path) if file.content is None else file.content
-            _add_facts(facts, _parsed(content, file.path.name), file.path.name)
+            _add_facts(facts, _parse_facts(content, file.path.name), file.path.name)
         except Unreadable as error:
             gaps[file.path.name] = error.stated
     section.facts.extend(facts.values())
@@ -121,7 +121,7 @@ def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
     gaps: dict[str, str] = {}
     files: list[_FactFile] = []
     try:
-        _refuse_foreign_writers(folder, shown=str(folder), wanted=stat.S_ISDIR)
+        _refuse_foreign_writers(folder, shown=str(folder), is_expected_type=stat.S_ISDIR)
         listed = sorted(name for name in os.listdir(folder) if not name.startswith("."))  # noqa: PTH208 - names only
     except OSError as error:
         return files, {as_text(str(folder)): unreadable(str(folder), error).stated}
@@ -135,9 +135,9 @@ def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
     for name in names[:MAX_FACT_FILES]:
         path = folder / name
         try:
-            mode = _refuse_foreign_writers(path, shown=name, wanted=stat.S_ISREG)
-            runs = mode & (stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH)
-            content = None if runs else read_file(path, shown=name, limit_bytes=MAX_FACT_OUTPUT_BYTES)
+            mode = _refuse_foreign_writers(path, shown=name, is_expected_type=stat.S_ISREG)
+            executable = mode & (stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH)
+            content = None if executable else read_file(path, shown=name, limit_bytes=MAX_FACT_OUTPUT_BYTES)
         except Unreadable as error:
             gaps[name] = error.stated
         else:
@@ -145,13 +145,13 @@ def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
     return files, gaps
 
 
-def _refuse_foreign_writers(path: Path, *, shown: str, wanted: Callable[[int], bool]) -> int:
+def _refuse_foreign_writers(path: Path, *, shown: str, is_expected_type: Callable[[int], bool]) -> int:
     """Return the mode of a file or folder of the wanted type that only root or the daemon's user may write."""
     try:
         found = path.lstat()
     except OSError as error:
         raise unreadable(shown, error) from None
-    if not wanted(found.st_mode):
+    if not is_expected_type(found.st_mode):
         raise Unreadable(shown, MALFORMED, "a link or a special file")
     if found.st_uid not in (0, os.geteuid()):
         raise Unreadable(shown, PERMISSION_DENIED, f"owned by user {found.st_uid}, not by root or the daemon's user")
@@ -161,19 +161,19 @@ def _refuse_foreign_writers(path: Path, *, shown: str, wanted: Callable[[int], b
     return found.st_mode
 
 
-def _parsed(content: bytes, name: str) -> Mapping[str, str]:
+def _parse_facts(content: bytes, name: str) -> Mapping[str, str]:
     """Return the facts of one file: a JSON object, or lines `name=value` among blank ones and comments."""
     try:
         text = text_files.decode(content)
         lines = [line.strip(kernel_text.BLANKS) for line in kernel_text.lines(text)]
-        stated = [line for line in lines if line and not line.startswith("#")]
+        content_lines = [line for line in lines if line and not line.startswith("#")]
         # JSON has no comments, but people write them above it.
-        first = next((line for line in stated if not line.startswith("//")), "")
+        first = next((line for line in content_lines if not line.startswith("//")), "")
         if first.startswith("{"):
             return {key: _as_text(value) for key, value in _json_object(text).items()}
     except ValueError as error:
         raise Unreadable(name, MALFORMED, str(error)[:MAX_REASON_CHARACTERS]) from None
-    pairs = [line.partition("=") for line in stated]
+    pairs = [line.partition("=") for line in content_lines]
     broken = next((key for key, middle, _ in pairs if not middle), None)
     if broken is not None:
         raise Unreadable(name, MALFORMED, f"line {broken[:40]!r} is not of the form name=value")
@@ -197,21 +197,23 @@ def _as_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, separators=(",", ":"))
 
 
-def _add_facts(facts: dict[str, messages.Fact], stated: Mapping[str, str], source: str) -> None:
+def _add_facts(facts: dict[str, messages.Fact], new_facts: Mapping[str, str], source: str) -> None:
     """Add a file's facts, all or none; raises `Unreadable`."""
-    if len(facts) + len(stated) > MAX_FACTS:
-        raise Unreadable(source, TOO_LARGE, f"with its {len(stated)} facts there are more than {MAX_FACTS}")
-    for name, value in stated.items():
+    if len(facts) + len(new_facts) > MAX_FACTS:
+        raise Unreadable(source, TOO_LARGE, f"with its {len(new_facts)} facts there are more than {MAX_FACTS}")
+    for name, value in new_facts.items():
         if not _NAME.fullmatch(name):
             raise Unreadable(source, MALFORMED, f"fact name {name[:80]!r} does not match {_NAME.pattern}")
         if name in facts:
-            raise Unreadable(source, MALFORMED, f"fact {name} is already stated by {facts[name].source}")
+            raise Unreadable(source, MALFORMED, f"fact {name} is already defined by {facts[name].source}")
         try:
             size_bytes = len(value.encode())
         except UnicodeEncodeError:
-            raise Unreadable(source, MALFORMED, f"the value of {name} is no text") from None
+            raise Unreadable(source, MALFORMED, f"the value of {name} is not valid Unicode") from None
         if size_bytes > MAX_VALUE_BYTES:
-            raise Unreadable(source, TOO_LARGE, f"the value of {name} has {size_bytes} of {MAX_VALUE_BYTES} bytes")
+            raise Unreadable(
+                source, TOO_LARGE, f"the value of {name} has {size_bytes} bytes; the limit is {MAX_VALUE_BYTES}"
+            )
         if "\0" in value:
-            raise Unreadable(source, MALFORMED, f"the value of {name} holds a NUL")
-    facts.update((name, messages.Fact(name=name, value=value, source=source)) for name, value in stated.items())
+            raise Unreadable(source, MALFORMED, f"the value of {name} contains a NUL")
+    facts.update((name, messages.Fact(name=name, value=value, source=source)) for name, value in new_facts.items())

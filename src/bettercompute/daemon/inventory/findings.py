@@ -23,7 +23,7 @@ from bettercompute.daemon.inventory.host import (
 )
 from bettercompute.protocol import messages
 
-# More gaps than this have a common cause, which the first ones show.
+# So many gaps must have a common cause, and the first ones are enough to show it.
 MAX_STATED_GAPS = 128
 # A server with 2,048 processors and one with 4,096 PCI functions still fit.
 MAX_FOLDER_ENTRIES = 16_384
@@ -86,20 +86,20 @@ class Findings:
 
     def unreadable(self) -> list[messages.Unreadable]:
         """Return the gaps, sorted and limited. The last entry counts the omitted ones."""
-        stated = [messages.Unreadable(what=what, reason=reason) for what, reason in sorted(self._gaps.items())]
-        left_out = len(stated) - MAX_STATED_GAPS
+        gaps = [messages.Unreadable(what=what, reason=reason) for what, reason in sorted(self._gaps.items())]
+        left_out = len(gaps) - MAX_STATED_GAPS
         if left_out > 0:
             rest = messages.Unreadable(what="the rest", reason=f"{TOO_LARGE}: {left_out} more entries are left out")
-            stated = [*stated[:MAX_STATED_GAPS], rest]
-        return stated
+            gaps = [*gaps[:MAX_STATED_GAPS], rest]
+        return gaps
 
     def expected(self, path: str) -> str:
         """Return a file's text. If it cannot be read, record a gap and return an empty text."""
-        return self._text(path, state_missing=True)
+        return self._text(path, report_missing=True)
 
     def optional(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> str:
         """Return a file's text, or "". A file that is missing, or that this device does not support, is not a gap."""
-        return self._text(path, state_missing=False, limit_bytes=limit_bytes)
+        return self._text(path, report_missing=False, limit_bytes=limit_bytes)
 
     def firmware(self, path: str) -> str:
         """Return a firmware field. For a placeholder, record a gap and return an empty text."""
@@ -145,14 +145,14 @@ class Findings:
         try:
             yield from self.root.lines(path)
         except Unreadable as error:
-            self._state_failure(error, state_missing=expected)
+            self._record_failure(error, report_missing=expected)
 
     def byte_lines(self, path: str) -> Iterator[bytes]:
         """Yield the raw lines of a file that most machines have."""
         try:
             yield from self.root.byte_lines(path)
         except Unreadable as error:
-            self._state_failure(error, state_missing=True)
+            self._record_failure(error, report_missing=True)
 
     def _is_text(self, path: str, name: str) -> bool:
         shown = as_text(name)
@@ -160,15 +160,15 @@ class Findings:
             self.gap(f"/{path}/{shown}", MALFORMED, "its name is not UTF-8")
         return shown == name
 
-    def _state_failure(self, error: Unreadable, *, state_missing: bool) -> None:
-        if state_missing or error.reason not in (NOT_FOUND, UNSUPPORTED):
+    def _record_failure(self, error: Unreadable, *, report_missing: bool) -> None:
+        if report_missing or error.reason not in (NOT_FOUND, UNSUPPORTED):
             self.state(error)
 
-    def _text(self, path: str, *, state_missing: bool, limit_bytes: int = MAX_FILE_BYTES) -> str:
+    def _text(self, path: str, *, report_missing: bool, limit_bytes: int = MAX_FILE_BYTES) -> str:
         try:
             return self.root.text(path, limit_bytes=limit_bytes)
         except Unreadable as error:
-            self._state_failure(error, state_missing=state_missing)
+            self._record_failure(error, report_missing=report_missing)
             return ""
 
 

@@ -25,7 +25,7 @@ NVIDIA = 0x10DE
 _VENDORS = {NVIDIA: "nvidia", 0x1002: "amd", 0x8086: "intel"}
 _AMD_DRIVER = "amdgpu"
 _CLASS_DISPLAY = 0x03
-_CLASSES_WITHOUT_SCREEN = (0x0302, 0x0380, 0x1200)  # 3D controller, other display controller, processing accelerator
+_HEADLESS_CLASSES = (0x0302, 0x0380, 0x1200)  # 3D controller, other display controller, processing accelerator
 _INTEGRATED_BUS = "0000:00:"
 
 
@@ -40,7 +40,7 @@ def collect(root: HostRoot) -> messages.GpusInventory:
     else:
         _from_nvml(findings, section, nvml)
     known = {gpu.pci_address for gpu in section.gpus}
-    section.gpus.extend(gpu for gpu in _on_the_bus(findings) if gpu.pci_address not in known)
+    section.gpus.extend(gpu for gpu in _pci_gpus(findings) if gpu.pci_address not in known)
     for gpu in section.gpus:
         node = findings.number(f"{PCI}/{gpu.pci_address}/numa_node")
         if node is not None:
@@ -49,16 +49,16 @@ def collect(root: HostRoot) -> messages.GpusInventory:
     return section
 
 
-def _on_the_bus(findings: Findings) -> list[messages.Gpu]:
+def _pci_gpus(findings: Findings) -> list[messages.Gpu]:
     """Return the GPUs on the PCI bus, without integrated graphics and the displays of management controllers."""
     found: list[messages.Gpu] = []
     kinds: list[tuple[int, int]] = []
     for address in findings.entries(PCI, expected=False):
         vendor = findings.number(f"{PCI}/{address}/vendor", radix=16) or 0
         class_code = findings.number(f"{PCI}/{address}/class", radix=16) or 0
-        without_screen = class_code >> 8 in _CLASSES_WITHOUT_SCREEN and not address.startswith(_INTEGRATED_BUS)
+        headless = class_code >> 8 in _HEADLESS_CLASSES and not address.startswith(_INTEGRATED_BUS)
         any_display = vendor == NVIDIA and class_code >> 16 == _CLASS_DISPLAY
-        if vendor in _VENDORS and (without_screen or any_display):
+        if vendor in _VENDORS and (headless or any_display):
             device = findings.number(f"{PCI}/{address}/device", radix=16) or 0
             kinds.append((vendor, device))
             gpu = messages.Gpu(pci_address=address, vendor=_VENDORS[vendor])
@@ -120,7 +120,7 @@ def _fabric_manager_version(findings: Findings) -> str:
 
 
 class _GpuReader:
-    """Queries NVML for one GPU. A failed query is a gap and does not stop the others; an unsupported one is no gap."""
+    """Queries NVML for one GPU. A failed query is a gap and does not stop the others; unsupported ones are skipped."""
 
     def __init__(self, nvml: Any, index: int) -> None:
         self._nvml = nvml
@@ -137,14 +137,14 @@ class _GpuReader:
             # This GPU fell off the bus. The others are still collected.
             gpu.unreadable.add(what=f"{NVML} index {self._index}", reason=f"{nvml_reason(nvml, error)}: {error}")
             return gpu
-        gpu.uuid = self._ask(nvml.nvmlDeviceGetUUID, handle) or ""
-        gpu.name = self._ask(nvml.nvmlDeviceGetName, handle) or ""
-        gpu.serial = self._ask(nvml.nvmlDeviceGetSerial, handle) or ""
-        gpu.part_number = self._ask(nvml.nvmlDeviceGetBoardPartNumber, handle) or ""
-        gpu.firmware = self._ask(nvml.nvmlDeviceGetVbiosVersion, handle) or ""
-        memory = self._ask(nvml.nvmlDeviceGetMemoryInfo, handle)
+        gpu.uuid = self._query(nvml.nvmlDeviceGetUUID, handle) or ""
+        gpu.name = self._query(nvml.nvmlDeviceGetName, handle) or ""
+        gpu.serial = self._query(nvml.nvmlDeviceGetSerial, handle) or ""
+        gpu.part_number = self._query(nvml.nvmlDeviceGetBoardPartNumber, handle) or ""
+        gpu.firmware = self._query(nvml.nvmlDeviceGetVbiosVersion, handle) or ""
+        memory = self._query(nvml.nvmlDeviceGetMemoryInfo, handle)
         gpu.memory_bytes = memory.total if memory is not None else 0
-        capability = self._ask(nvml.nvmlDeviceGetCudaComputeCapability, handle)
+        capability = self._query(nvml.nvmlDeviceGetCudaComputeCapability, handle)
         gpu.compute_capability = ".".join(map(str, capability)) if capability is not None else ""
         self._modes(gpu, handle)
         if gpu.mig:
@@ -155,33 +155,33 @@ class _GpuReader:
 
     def _modes(self, gpu: messages.Gpu, handle: Any) -> None:
         nvml = self._nvml
-        # The current mode; the pending one holds from the next reset on.
-        ecc = self._ask(nvml.nvmlDeviceGetEccMode, handle)
+        # The current mode; the pending mode applies after the next reset.
+        ecc = self._query(nvml.nvmlDeviceGetEccMode, handle)
         if ecc is not None:
             gpu.ecc = ecc[0] == nvml.NVML_FEATURE_ENABLED
-        mig = self._ask(nvml.nvmlDeviceGetMigMode, handle)
+        mig = self._query(nvml.nvmlDeviceGetMigMode, handle)
         if mig is not None:
             gpu.mig = mig[0] == nvml.NVML_DEVICE_MIG_ENABLE
-        persistence = self._ask(nvml.nvmlDeviceGetPersistenceMode, handle)
+        persistence = self._query(nvml.nvmlDeviceGetPersistenceMode, handle)
         if persistence is not None:
             gpu.persistence = persistence == nvml.NVML_FEATURE_ENABLED
-        power_limit_milliwatts = self._ask(nvml.nvmlDeviceGetPowerManagementDefaultLimit, handle)
+        power_limit_milliwatts = self._query(nvml.nvmlDeviceGetPowerManagementDefaultLimit, handle)
         if power_limit_milliwatts is not None:
             gpu.power_limit_milliwatts = power_limit_milliwatts
 
     def _mig_devices(self, handle: Any) -> list[messages.MigDevice]:
         nvml = self._nvml
         found = []
-        for index in range(min(self._ask(nvml.nvmlDeviceGetMaxMigDeviceCount, handle) or 0, MAX_MIG_DEVICES)):
+        for index in range(min(self._query(nvml.nvmlDeviceGetMaxMigDeviceCount, handle) or 0, MAX_MIG_DEVICES)):
             try:
                 device = nvml.nvmlDeviceGetMigDeviceHandleByIndex(handle, index)
             except nvml.NVMLError:
                 continue  # an unused slot
-            memory = self._ask(nvml.nvmlDeviceGetMemoryInfo, device)
+            memory = self._query(nvml.nvmlDeviceGetMemoryInfo, device)
             found.append(
                 messages.MigDevice(
-                    uuid=self._ask(nvml.nvmlDeviceGetUUID, device) or "",
-                    name=self._ask(nvml.nvmlDeviceGetName, device) or "",
+                    uuid=self._query(nvml.nvmlDeviceGetUUID, device) or "",
+                    name=self._query(nvml.nvmlDeviceGetName, device) or "",
                     memory_bytes=memory.total if memory is not None else 0,
                 )
             )
@@ -197,13 +197,13 @@ class _GpuReader:
                 break
         return up
 
-    def _ask(self, question: Callable[[Any], Any], handle: Any) -> Any:
+    def _query(self, function: Callable[[Any], Any], handle: Any) -> Any:
         nvml = self._nvml
         try:
-            return question(handle)
+            return function(handle)
         except nvml.NVMLError as error:
             if error.value not in (nvml.NVML_ERROR_NOT_SUPPORTED, nvml.NVML_ERROR_FUNCTION_NOT_FOUND):
-                what = f"{NVML} {question.__name__}"
+                what = f"{NVML} {function.__name__}"
                 self._gaps.append(messages.Unreadable(what=what, reason=f"{nvml_reason(nvml, error)}: {error}"))
             return None
 

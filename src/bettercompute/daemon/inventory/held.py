@@ -45,13 +45,13 @@ class HeldInventory:
         try:
             found: dict[str, CanonicalSection] = await run_blocking(partial(collect_all, self._root()))
         except Unavailable as error:
-            log.warning("the inventory stays as it was", why=error.message)
+            log.warning("the inventory could not be refreshed", why=error.message)
             return
         facts = await asyncio.to_thread(kept_facts, self._state_dir)
         if facts is not None:
             found[facts.name] = facts
         await self.hold(changed_sections(self.sections, found))
-        _give_memory_back()
+        _trim_heap()
 
     async def hold(self, changed: Mapping[str, CanonicalSection]) -> None:
         """Replace these sections, and call `on_change` with their names."""
@@ -76,7 +76,7 @@ class HeldInventory:
         ]
 
 
-def _give_memory_back() -> None:
+def _trim_heap() -> None:
     """Return freed memory to the kernel: package databases alone take a quarter of an idle daemon's size."""
     with contextlib.suppress(AttributeError):  # C libraries other than glibc do this themselves
         ctypes.CDLL(None).malloc_trim(0)

@@ -57,7 +57,7 @@ class Unreadable(Exception):
 
     @property
     def stated(self) -> str:
-        """The reason as a section states it."""
+        """The reason with its detail, as it appears in a section's `unreadable` list."""
         return f"{self.reason}: {self.detail}" if self.detail else self.reason
 
 
@@ -153,7 +153,7 @@ class HostRoot:
     def text(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> str:
         """Return a file's stripped text. NULs become spaces, and invalid UTF-8 becomes U+FFFD.
 
-        No section holds a NUL: PostgreSQL stores none.
+        Sections must not contain NULs, because PostgreSQL cannot store them.
         """
         return self.data(path, limit_bytes=limit_bytes).decode(errors="replace").replace("\0", " ").strip(BLANKS)
 
@@ -164,11 +164,11 @@ class HostRoot:
         """
         try:
             with os.fdopen(_open_regular(self.folder / path, path), "rb") as opened:
-                whole = True
+                at_line_start = True
                 while line := opened.readline(MAX_LINE_BYTES):
-                    if whole:
+                    if at_line_start:
                         yield line
-                    whole = line.endswith(b"\n")
+                    at_line_start = line.endswith(b"\n")
         except OSError as error:
             raise unreadable(path, error) from None
 
@@ -185,13 +185,13 @@ class HostRoot:
             raise unreadable(path, error) from None
 
     def exists(self, path: str) -> bool:
-        """Return whether something readable is there, links followed."""
-        return os.path.exists(self.folder / path)  # noqa: PTH110 - Path.exists raises where this says no
+        """Return whether the path exists and is accessible, following symlinks."""
+        return os.path.exists(self.folder / path)  # noqa: PTH110 - Path.exists raises on a permission error
 
     def link_target(self, path: str) -> str:
         """Return a symlink's target without resolving it. Empty if the path is not a symlink."""
         try:
-            target = os.readlink(self.folder / path)  # noqa: PTH115 - a path would lose how it is written
+            target = os.readlink(self.folder / path)  # noqa: PTH115 - Path would normalize the target
             return os.fsencode(target).decode(errors="replace")
         except OSError:
             return ""
@@ -209,10 +209,10 @@ class HostRoot:
 def _read_bounded(read: Callable[[int], bytes | None], path: str, limit_bytes: int) -> bytes:
     """Read to the end: sysfs and procfs files report no size, and give short reads."""
     pieces = []
-    left = limit_bytes + 1
-    while left > 0 and (piece := read(left)):
+    remaining = limit_bytes + 1
+    while remaining > 0 and (piece := read(remaining)):
         pieces.append(piece)
-        left -= len(piece)
-    if left <= 0:
+        remaining -= len(piece)
+    if remaining <= 0:
         raise Unreadable(path, TOO_LARGE, f"more than {limit_bytes} bytes")
     return b"".join(pieces)

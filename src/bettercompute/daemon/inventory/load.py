@@ -1,4 +1,4 @@
-"""How busy the host is, coarsely: `NodeLoad` of a heartbeat. It changes by itself, so none of it is inventory."""
+"""The host's load, as sent in heartbeats (`NodeLoad`). It changes constantly, so it is not part of the inventory."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def collect(root: HostRoot) -> messages.MemoryInventory:
         total_bytes=kilobytes(meminfo.get("MemTotal", "")),
         swap_total_bytes=kilobytes(meminfo.get("SwapTotal", "")),
         page_size_bytes=root.calls.page_size_bytes,
-        transparent_huge_pages=_chosen(findings.optional("sys/kernel/mm/transparent_hugepage/enabled")),
+        transparent_huge_pages=_selected_option(findings.optional("sys/kernel/mm/transparent_hugepage/enabled")),
         cgroup_limit_bytes=_cgroup_limit_bytes(findings),
     )
     section.huge_pages.extend(_huge_pages(findings, HUGE_PAGES))
@@ -47,7 +47,7 @@ def collect(root: HostRoot) -> messages.MemoryInventory:
     return section
 
 
-def _chosen(text: str) -> str:
+def _selected_option(text: str) -> str:
     """Return the bracketed word of `always [madvise] never`."""
     return text.partition("[")[2].partition("]")[0]
 
@@ -96,8 +96,8 @@ def _modules(findings: Findings) -> list[messages.MemoryModule]:
     except BrokenTable as error:
         findings.gap(f"/{DMI_TABLE}", MALFORMED, str(error))
         return []
-    named = Counter(slot.locator for slot in slots)
-    return [_module(slot, ambiguous=named[slot.locator] > 1) for slot in slots]
+    locator_counts = Counter(slot.locator for slot in slots)
+    return [_module(slot, ambiguous=locator_counts[slot.locator] > 1) for slot in slots]
 
 
 def _module(slot: MemorySlot, *, ambiguous: bool) -> messages.MemoryModule:

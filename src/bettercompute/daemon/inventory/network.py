@@ -30,7 +30,7 @@ _ADDRESS_TEMPORARY = 0x01
 _ADDRESS_TENTATIVE = 0x40
 _ROUTE_UP = 0x1
 _ROUTE_REJECT = 0x200
-_FOR_GUESTS = ("veth", "tap")
+_GUEST_KINDS = ("veth", "tap")
 
 
 def collect(root: HostRoot) -> messages.NetworkInventory:
@@ -45,7 +45,7 @@ def collect(root: HostRoot) -> messages.NetworkInventory:
         if not findings.root.exists(f"{NET}/{name}/ifindex"):
             continue  # it was removed while being read
         interface.addresses.extend(addresses.get(name, set()))
-        if interface.addresses or interface.kind not in _FOR_GUESTS:
+        if interface.addresses or interface.kind not in _GUEST_KINDS:
             section.interfaces.append(interface)
     section.default_routes.extend(_default_routes(findings))
     for line in findings.lines("etc/resolv.conf"):
@@ -59,7 +59,7 @@ def collect(root: HostRoot) -> messages.NetworkInventory:
 def _interface(findings: Findings, name: str) -> messages.NetworkInterface:
     folder = f"{NET}/{name}"
     device = f"{folder}/device"
-    way = findings.root.device_path(folder)
+    sysfs_path = findings.root.device_path(folder)
     mac_address = findings.optional(f"{folder}/address").lower()
     permanent = findings.optional(f"{folder}/bonding_slave/perm_hwaddr").lower()
     speed_mbps = findings.number(f"{folder}/speed")
@@ -69,8 +69,8 @@ def _interface(findings: Findings, name: str) -> messages.NetworkInterface:
         permanent_mac_address="" if permanent == mac_address else permanent,
         kind=_kind(findings, name),
         driver=findings.root.link_name(f"{device}/driver"),
-        pci_address=pci_address(way),
-        numa_node=numa_node(findings, way),
+        pci_address=pci_address(sysfs_path),
+        numa_node=numa_node(findings, sysfs_path),
         mtu_bytes=findings.number(f"{folder}/mtu") or 0,
         # Some drivers write 2^32 - 1 for "no link".
         speed_mbps=speed_mbps if speed_mbps is not None and speed_mbps < 0xFFFF_FFFF else None,
@@ -94,7 +94,7 @@ def _kind(findings: Findings, name: str) -> str:
         return "tap" if tunnel_flags & 0x2 else "tun"
     if findings.root.exists(f"{folder}/device"):
         return {_LINK_ETHERNET: "ethernet", _LINK_INFINIBAND: "infiniband"}.get(link or 0, "other")
-    # A veth's peer is not among its own links: it is in another namespace, or a link of equal rank.
+    # Unlike a stacked device, a veth has an `iflink` to its peer but no `lower_*` link.
     peer = findings.number(f"{folder}/iflink")
     lower = any(entry.startswith("lower_") for entry in findings.entries(folder, expected=False))
     if link == _LINK_ETHERNET and not lower and peer not in (None, 0, findings.number(f"{folder}/ifindex")):
@@ -115,11 +115,11 @@ def _addresses(findings: Findings) -> dict[str, set[str]]:
         try:
             digits, _, prefix, _, flags, interface = fields(line)
             address = ipaddress.IPv6Interface((int(digits, 16), int(prefix, 16)))
-            unsteady = int(flags, 16) & (_ADDRESS_TEMPORARY | _ADDRESS_TENTATIVE)
+            transient = int(flags, 16) & (_ADDRESS_TEMPORARY | _ADDRESS_TENTATIVE)
         except ValueError:
             findings.gap(f"/{IPV6_ADDRESSES}", MALFORMED, repr(line[:80]))
             continue
-        if not address.is_link_local and not unsteady:
+        if not address.is_link_local and not transient:
             found[interface].add(str(address))
     return found
 

@@ -11,7 +11,7 @@ _PCI_ADDRESS = re.compile(r"(?<=/)[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7](?
 
 
 def pci_address(way: str) -> str:
-    """Return the address of the last PCI function in the path: the device's own controller. Empty if there is none."""
+    """Return the last PCI address in the sysfs path `way`: the device's own controller. Empty if there is none."""
     found: list[str] = _PCI_ADDRESS.findall(f"/{way}")
     return found[-1] if found else ""
 

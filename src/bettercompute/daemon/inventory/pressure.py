@@ -1,4 +1,4 @@
-"""The shortage of processors, memory and disks on the host: `HostPressure` of a status report.
+"""CPU, memory and I/O pressure on the host: `HostPressure` of a status report.
 
 Pressure is the kernel's average over 10 seconds (PSI, `some`). Steal is the time that the hypervisor gave to other
 guests. The kernel has no average of it, so it is a share of all processor time since the last reading.

@@ -62,20 +62,22 @@ def memory_slots(table: bytes) -> list[MemorySlot]:
 
 def _structures(table: bytes) -> Iterator[tuple[int, bytes, list[str]]]:
     """Yield type, formatted area and strings of each structure until the end mark."""
-    at = 0
-    while at + 4 <= len(table):
-        kind, length = table[at], table[at + 1]
-        if length < 4 or at + length > len(table):
-            raise BrokenTable(f"structure of type {kind} at byte {at} claims {length} of {len(table) - at} bytes")
-        end = table.find(b"\0\0", at + length)
+    offset = 0
+    while offset + 4 <= len(table):
+        kind, length = table[offset], table[offset + 1]
+        if length < 4 or offset + length > len(table):
+            raise BrokenTable(
+                f"structure of type {kind} at byte {offset} claims {length} of {len(table) - offset} bytes"
+            )
+        end = table.find(b"\0\0", offset + length)
         if end < 0:
-            raise BrokenTable(f"the strings of the structure of type {kind} at byte {at} have no end")
-        text = table[at + length : end]
+            raise BrokenTable(f"the strings of the structure of type {kind} at byte {offset} have no end")
+        text = table[offset + length : end]
         strings = [piece.decode("latin-1").strip() for piece in text.split(b"\0")] if text else []
-        yield kind, table[at : at + length], strings
+        yield kind, table[offset : offset + length], strings
         if kind == END_OF_TABLE:
             return
-        at = end + 2
+        offset = end + 2
 
 
 def _memory_slot(formatted: bytes, strings: list[str]) -> MemorySlot | None:

@@ -17,7 +17,7 @@ from bettercompute.daemon.inventory.packages import installed_versions
 from bettercompute.protocol import messages
 
 FOLDERS = ("usr/bin", "usr/sbin", "bin", "sbin", "usr/local/bin", "usr/local/sbin")
-_FOLDER_BY_HAND = "usr/local/"
+_UNPACKAGED_FOLDER = "usr/local/"
 # Each program with the packages that provide it, as the distributions name them. `*` stands for a version in the name.
 PROGRAMS: dict[str, tuple[str, ...]] = {
     "chronyd": ("chrony",),
@@ -140,6 +140,6 @@ def _programs(findings: Findings, versions: dict[str, str]) -> Iterator[messages
     for name, packages in PROGRAMS.items():
         path = next((f"{folder}/{name}" for folder in FOLDERS if findings.root.exists(f"{folder}/{name}")), "")
         if path:
-            packaged = () if path.startswith(_FOLDER_BY_HAND) else packages
+            packaged = () if path.startswith(_UNPACKAGED_FOLDER) else packages
             version = next(filter(None, (_version(versions, package) for package in packaged)), "")
             yield messages.Program(name=name, path=f"/{path}", version=version)

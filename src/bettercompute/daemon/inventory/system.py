@@ -1,4 +1,4 @@
-"""The `system` section: which machine this is, by DMI, the machine id and the boot id, and what it runs inside of."""
+"""The `system` section: DMI data, machine id, boot id, and the container or hypervisor, if any."""
 
 from __future__ import annotations
 
@@ -70,11 +70,11 @@ def container(root: HostRoot) -> str:
     if root.link_name("proc/self/ns/pid") == FIRST_PID_NAMESPACE:
         return ""
     try:
-        named = root.text("run/systemd/container")
+        declared = root.text("run/systemd/container")
     except Unreadable:
-        named = ""
+        declared = ""
     marked = (name for mark, name in _CONTAINER_MARKS if root.exists(mark))
-    return named or next(marked, "") or _wsl_or_lxc(root) or UNNAMED_CONTAINER
+    return declared or next(marked, "") or _wsl_or_lxc(root) or UNNAMED_CONTAINER
 
 
 def _wsl_or_lxc(root: HostRoot) -> str:
@@ -84,7 +84,7 @@ def _wsl_or_lxc(root: HostRoot) -> str:
             return "wsl"
     with contextlib.suppress(Unreadable):  # only root may read it
         variables = fields(root.text("proc/1/environ"))
-        return next((one.removeprefix(_LXC_VARIABLE) for one in variables if one.startswith(_LXC_VARIABLE)), "")
+        return next((entry.removeprefix(_LXC_VARIABLE) for entry in variables if entry.startswith(_LXC_VARIABLE)), "")
     return ""
 
 
@@ -94,16 +94,16 @@ def is_container(technology: str) -> bool:
 
 
 def virtualization(findings: Findings, *, vendor: str, product: str) -> str:
-    """Return the innermost technology around the daemon, empty on bare metal."""
-    if inside := container(findings.root):
-        return inside
+    """Return the innermost container or hypervisor that the daemon runs in, empty on bare metal."""
+    if technology := container(findings.root):
+        return technology
     if findings.optional("sys/hypervisor/type") == "xen":
         return "xen"
-    named = f"{vendor} {product}".lower()
+    dmi_text = f"{vendor} {product}".lower()
     for mark, name in _HYPERVISORS_BY_DMI:
-        if mark in named:
+        if mark in dmi_text:
             return name
-    if "microsoft" in named and "virtual machine" in named:
+    if "microsoft" in dmi_text and "virtual machine" in dmi_text:
         return "hyperv"
     flags = next((line for line in findings.lines("proc/cpuinfo") if line.startswith("flags")), "")
     return UNNAMED_HYPERVISOR if "hypervisor" in fields(flags) else ""

@@ -2,7 +2,7 @@
 
 It is synchronous and belongs to one thread (`journal.Journal`). When `apply` has returned, the writes survive a power
 cut. `open` checks the CRC of every row, the row counts, and the commit number against the seal beside the file. After
-any mismatch the journal is set aside and a new one starts under a new id, because an older state that looks sound would
+any mismatch the journal is set aside and a new one starts under a new id, because an older state that looks valid would
 run commands twice. See docs/delivery.md, "On the node".
 """
 
@@ -56,7 +56,7 @@ _META_COLUMNS = tuple(column.name for column in fields(JournalMeta))
 _meta_columns = attrgetter(*_META_COLUMNS)
 # SQLite's integrity check misses a flipped bit in a table or column name. Every statement would then fail, even after a
 # restart.
-_NAMES_FOUND = """
+_SCHEMA_QUERY = """
 SELECT t.name, c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' ORDER BY t.name, c.cid
 """
 
@@ -70,7 +70,7 @@ class JournalDatabase:
         self.meta: JournalMeta
         self._seal = Seal(self.path.with_name(self.path.name + "-seal"))
         self._connection: sqlite3.Connection
-        self._counted: Counter[str] = Counter()  # rows that the current transaction has added, by table
+        self._row_deltas: Counter[str] = Counter()  # rows that the current transaction has added, by table
 
     def open(self, *, new_journal_id: Callable[[], str], new_birth: Callable[[], bytes], stamp: str) -> JournalContents:
         """Open and check the journal, or set a damaged one aside as `stamp` and create a new one.
@@ -128,12 +128,12 @@ class JournalDatabase:
 
     def apply(self, writes: Sequence[Write]) -> None:
         """Make `writes` durable in one transaction, all or none; raise `JournalFullError` or `JournalDamagedError`."""
-        before, self._counted = self.meta, Counter()
+        before, self._row_deltas = self.meta, Counter()
         try:
             self._begin()
             for write in writes:
                 self._apply_one(write)
-            counts = {table: getattr(before, table) + change for table, change in self._counted.items()}
+            counts = {table: getattr(before, table) + change for table, change in self._row_deltas.items()}
             self.meta = replace(self.meta, commits=before.commits + 1, **counts)
             self._write_meta()
             self._commit()
@@ -220,7 +220,7 @@ class JournalDatabase:
         return JournalContents(meta=self.meta)
 
     def _load(self) -> JournalContents:
-        promised = self._seal.read()
+        seal = self._seal.read()
         # The seal is created last and atomically. Without one, creation was interrupted or the seal was lost.
         sealed = self._seal.path.exists()
         if not self.path.exists() or not self.path.stat().st_size:  # SQLite would remove the log of an empty database
@@ -231,30 +231,30 @@ class JournalDatabase:
         if problem != "ok":
             raise JournalDamagedError(f"SQLite's check says: {problem}")
         if not sealed and not self._pragma("schema_version"):
-            raise JournalUnfinishedError("it has no tables, and never had a seal: it was killed while it was made")
+            raise JournalUnfinishedError("it has no tables, and never had a seal: its creation was interrupted")
         found_format = self._pragma("user_version")
-        known = self._connection.execute(_NAMES_FOUND).fetchall() == NAMES
+        known = self._connection.execute(_SCHEMA_QUERY).fetchall() == NAMES
         if found_format > max(READABLE_FORMATS) and not known:
             raise refuse(
                 Reason.INVALID_CONFIG,
-                f"the journal {self.path} is of format {found_format}, and this bcd reads {FORMAT}: run the newer bcd "
-                "that wrote it; the journal is as it was",
+                f"the journal {self.path} has format {found_format}, but this bcd reads {FORMAT}: run the newer bcd "
+                "that wrote it; the journal was not changed",
             )
         if found_format not in READABLE_FORMATS:
-            raise JournalDamagedError(f"it is of format {found_format}, and this bcd reads {FORMAT}")
+            raise JournalDamagedError(f"it has format {found_format}, but this bcd reads {FORMAT}")
         if not known:
-            raise JournalDamagedError("its tables have other names or columns than they were made with")
+            raise JournalDamagedError("its table or column names do not match the schema")
         row = self._connection.execute("SELECT * FROM meta WHERE id = 1").fetchone()
         if row is None:
             raise JournalDamagedError("the meta row is missing")
-        self.meta = meta = JournalMeta(*self._checked("meta", row[1:]))  # type: ignore[arg-type]  # the CRC covers them
-        if promised is None and meta.commits == 0 and not sealed:
+        self.meta = meta = JournalMeta(*self._verify_row("meta", row[1:]))  # type: ignore[arg-type]  # the CRC covers them
+        if seal is None and meta.commits == 0 and not sealed:
             self._seal.create(meta.birth, 0)  # `_create` was interrupted halfway, before any write was confirmed
-        elif promised is None or promised[0] != meta.birth:
-            raise JournalDamagedError("the seal is missing, damaged or of another journal")
-        elif meta.commits < promised[1]:
-            lost = promised[1] - meta.commits
-            raise JournalDamagedError(f"the last {lost} commits, which were promised, are gone")
+        elif seal is None or seal[0] != meta.birth:
+            raise JournalDamagedError("the seal is missing, damaged or belongs to another journal")
+        elif meta.commits < seal[1]:
+            lost = seal[1] - meta.commits
+            raise JournalDamagedError(f"the last {lost} confirmed commits are missing")
         contents = JournalContents(
             meta=meta,
             commands=tuple(without_acked_update(entry_of(row)) for row in self._rows("commands")),
@@ -267,7 +267,7 @@ class JournalDatabase:
         found = (*map(len, others), events, len(documents))
         expected = (meta.commands, meta.cancelled, meta.processes, meta.events, meta.documents)
         if found != expected:
-            names = ", ".join(f"{name} {was} of {of}" for name, was, of in zip(TABLES, found, expected, strict=True))
+            names = ", ".join(f"{name} {n} of {total}" for name, n, total in zip(TABLES, found, expected, strict=True))
             raise JournalDamagedError(f"rows are missing: {names}")
         return contents
 
@@ -275,26 +275,26 @@ class JournalDatabase:
 
     def _rows(self, table: str, rest: str = "", parameters: tuple[int, ...] = ()) -> Iterator[tuple[Value, ...]]:
         for row in self._connection.execute(f"SELECT * FROM {table} {rest}", parameters):  # noqa: S608 - our own names
-            yield self._checked(table, row)
+            yield self._verify_row(table, row)
 
     def _row(self, table: str, key: Value) -> tuple[Value, ...] | None:
         query = f"SELECT * FROM {table} WHERE {TABLES[table][0]} = ?"  # noqa: S608 - our own names
         row = self._connection.execute(query, (key,)).fetchone()
-        return None if row is None else self._checked(table, row)
+        return None if row is None else self._verify_row(table, row)
 
     @staticmethod
-    def _checked(table: str, row: tuple[Value, ...]) -> tuple[Value, ...]:
+    def _verify_row(table: str, row: tuple[Value, ...]) -> tuple[Value, ...]:
         try:
-            sound = row[-1] == row_crc(table, row[:-1])
+            valid = row[-1] == row_crc(table, row[:-1])
         except TypeError:  # a column that turned into a NULL or a float
-            sound = False
-        if not sound:
+            valid = False
+        if not valid:
             raise JournalDamagedError(f"a row of {table} does not match its checksum: key {row[0]!r}")
         return row[:-1]
 
     def _insert(self, table: str, values: tuple[Value, ...]) -> None:
-        marks = ",".join("?" * (len(values) + 1))
-        query = f"INSERT OR IGNORE INTO {table} VALUES ({marks})"  # noqa: S608 - our own names
+        placeholders = ",".join("?" * (len(values) + 1))
+        query = f"INSERT OR IGNORE INTO {table} VALUES ({placeholders})"  # noqa: S608 - our own names
         self._count(table, self._connection.execute(query, (*values, row_crc(table, values))).rowcount)
 
     def _change(self, table: str, key: Value, changes: dict[str, Value]) -> None:
@@ -302,8 +302,8 @@ class JournalDatabase:
         if row is None:
             return
         values = tuple(changes.get(column, value) for column, value in zip(TABLES[table], row, strict=True))
-        marks = ",".join("?" * (len(values) + 1))
-        query = f"REPLACE INTO {table} VALUES ({marks})"  # noqa: S608 - our own names
+        placeholders = ",".join("?" * (len(values) + 1))
+        query = f"REPLACE INTO {table} VALUES ({placeholders})"  # noqa: S608 - our own names
         self._connection.execute(query, (*values, row_crc(table, values)))
 
     def _delete(self, table: str, key: Value, *, comparison: str = "=") -> None:
@@ -311,12 +311,12 @@ class JournalDatabase:
         self._count(table, -self._connection.execute(query, (key,)).rowcount)
 
     def _count(self, table: str, change: int) -> None:
-        self._counted[table] += change
+        self._row_deltas[table] += change
 
     def _write_meta(self) -> None:
         values: tuple[Value, ...] = _meta_columns(self.meta)
-        marks = ",".join("?" * (len(values) + 1))
-        query = f"REPLACE INTO meta VALUES (1,{marks})"  # noqa: S608 - our own names
+        placeholders = ",".join("?" * (len(values) + 1))
+        query = f"REPLACE INTO meta VALUES (1,{placeholders})"  # noqa: S608 - our own names
         self._connection.execute(query, (*values, row_crc("meta", values)))
 
     # Writes.
@@ -326,8 +326,8 @@ class JournalDatabase:
             case node_effects.AcceptCommand(entry, command):
                 self._insert("commands", entry_values(entry, command=command))
             case node_effects.TakeUpCommand(command_id, attempt, process_id, command):
-                taken: dict[str, Value] = {"attempt": attempt, "process_id": process_id, "command": command}
-                self._change("commands", command_id, taken)
+                columns: dict[str, Value] = {"attempt": attempt, "process_id": process_id, "command": command}
+                self._change("commands", command_id, columns)
             case node_effects.StartCommand(command_id, boot_id, role, daemon_version):
                 started: dict[str, Value] = {"state": int(CommandState.RUNNING), "started": 1}
                 started |= {"start_boot_id": boot_id, "start_role": role, "start_version": daemon_version}

@@ -24,8 +24,8 @@ _UNWRITABLE = frozenset({_FULL, _IOERR, _READONLY, _CANTOPEN, _PERM, _AUTH, _NOM
 
 _FREE_SPACE = "free space on its disk"
 _MAKE_WRITABLE = "make the folder and the files in it writable for bcd's user, and its file system too"
-_CHECK_DISK = "look at the disk and the kernel's log; what is there is left as it is"
-_END_OTHER = "end the other process that has it open"
+_CHECK_DISK = "check the disk and the kernel log; the existing files were not changed"
+_END_OTHER = "stop the other process that has it open"
 _MORE_MEMORY = "give bcd more memory"
 
 _CURES: Mapping[int, str] = MappingProxyType(
@@ -83,7 +83,7 @@ def is_full(code: int | None) -> bool:
 
 
 def cure_of(code: int | None) -> str:
-    """Return the cure for an error of SQLite that is no damage."""
+    """Return the cure for an SQLite error that does not indicate damage."""
     return _CHECK_DISK if code is None else _CURES.get(code & _PRIMARY, _CHECK_DISK)
 
 

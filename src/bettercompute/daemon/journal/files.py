@@ -1,7 +1,7 @@
 """The journal's files beside its database: the seal, the ballast, and damaged journals that were set aside.
 
 One flipped bit in the write-ahead log can cut off the last commits. To SQLite that looks like a crash before them: both
-lead to an older, sound state. The *seal* shows the difference. It is a counter of commits, fsynced after each commit
+lead to an older, valid state. The *seal* shows the difference. It is a counter of commits, fsynced after each commit
 and before the commit is reported. A database behind its seal has lost commits. See docs/delivery.md, "On the node";
 docs/daemon.md, "The state folder".
 """
@@ -55,13 +55,13 @@ class Seal:
     def create(self, birth: bytes, commits: int) -> None:
         """Create the file with both slots, so that later writes need no space. A crash leaves no partial file."""
         self.close()
-        unnamed = self.path.with_name(self.path.name + ".new")
-        self._descriptor = os.open(unnamed, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        temporary = self.path.with_name(self.path.name + ".new")
+        self._descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         os.pwrite(self._descriptor, bytes(2 * _SEAL_SLOT_BYTES), 0)
         for slot in (commits, commits + 1):
             os.pwrite(self._descriptor, self._record(birth, commits), slot % 2 * _SEAL_SLOT_BYTES)
         os.fsync(self._descriptor)
-        unnamed.rename(self.path)
+        temporary.rename(self.path)
         sync_folder(self.path.parent)
 
     def write(self, birth: bytes, commits: int) -> None:
@@ -160,7 +160,7 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
     for path in companions(database):
         if path.exists():
             target = path.with_name(f"{path.name}.damaged-{stamp}")
-            if path != database or not _copied(path, target):
+            if path != database or not _try_copy(path, target):
                 path.rename(target)
             kept.append(target)
     for path in companions(database):
@@ -171,7 +171,7 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
     return kept
 
 
-def _copied(path: Path, target: Path) -> bool:
+def _try_copy(path: Path, target: Path) -> bool:
     """Copy a file, or leave no copy if the disk is full. In that case the log still holds every change."""
     try:
         _copy(path, target)

@@ -3,8 +3,8 @@
 All writes that arrive during a commit share the next one (490 entries/s alone, 36,000/s with 64 waiting). On a full
 disk or at the size limit, new commands and events are refused. The ballast, a file that reserves space, is freed for
 writes that must succeed. Other writes wait. The journal checks for room every second. The space of the log is allocated
-in advance, so that cursors
-and results can be written when other programs have filled the disk. See docs/delivery.md, "On the node".
+in advance, so that cursors and results can be written when other programs have filled the disk. See docs/delivery.md,
+"On the node".
 """
 
 from __future__ import annotations
@@ -90,12 +90,12 @@ class Journal:
         self._accepting = True
         self._waits_for_room = True
         self._recover_at_ms = 0
-        self._gate = threading.Lock()
+        self._queue_lock = threading.Lock()
         self._ended = False
         self._opened: asyncio.Future[JournalContents] = self._loop.create_future()
         self._thread: threading.Thread | None = None
         self._task: asyncio.Task[None] | None = None
-        self._woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._lock: FolderLock | None = None
 
     @classmethod
@@ -170,31 +170,31 @@ class Journal:
         return await future
 
     def _enqueue(self, item: _Submission | _Read) -> None:
-        with self._gate:
+        with self._queue_lock:
             if self._ended:
                 raise self._closed_error()
             self._push(item)
 
     def _push(self, item: _Item) -> None:
         self._queue.put(item)
-        self._woken.set()
+        self._wakeup.set()
 
     def _start(self, *, in_thread: bool) -> None:
         if in_thread:
             self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
             self._thread.start()
         else:
-            self._task = asyncio.create_task(self._run_in_turns(), name="journal")
+            self._task = asyncio.create_task(self._run_on_loop(), name="journal")
 
-    async def _run_in_turns(self) -> None:
+    async def _run_on_loop(self) -> None:
         """Do the work of the thread on the event loop."""
-        going_on = self._begin()
-        while going_on:
+        running = self._begin()
+        while running:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if self._accepting else RECOVERY_INTERVAL_S):
-                    await self._woken.wait()
-            self._woken.clear()
-            going_on = await asyncio.to_thread(self._turn, block=False)
+                    await self._wakeup.wait()
+            self._wakeup.clear()
+            running = await asyncio.to_thread(self._turn, block=False)
 
     def _closed_error(self) -> Exception:
         if self.damage and self.failure is None:
@@ -204,9 +204,9 @@ class Journal:
     # From here on: the journal's thread.
 
     def _run(self) -> None:
-        going_on = self._begin()
-        while going_on:
-            going_on = self._turn(block=True)
+        running = self._begin()
+        while running:
+            running = self._turn(block=True)
 
     def _begin(self) -> bool:
         """Open the database and pass its contents to `open`. Return whether that succeeded."""
@@ -225,15 +225,15 @@ class Journal:
         return True
 
     def _turn(self, *, block: bool) -> bool:
-        """Commit one group of writes and then do the reads. Return whether to go on."""
+        """Commit one group of writes and then do the reads. Return whether to continue."""
         submissions, reads, ended = self._gather(block=block)
-        waited = self._waiting + submissions
+        pending = self._waiting + submissions
         try:
             self._serve(submissions, reads)
         except Exception as error:  # noqa: BLE001 - the callers would wait forever
             self.failure = error
             self.damage = f"the journal's thread failed: {error!r}"
-            for future in [item.future for item in waited] + [item.future for item in reads]:
+            for future in [item.future for item in pending] + [item.future for item in reads]:
                 self._settle(future, error=self._closed_error())
             self._loop.call_soon_threadsafe(self.damaged.set)
         if not ended and not self.damage:
@@ -244,7 +244,7 @@ class Journal:
     def _serve(self, submissions: list[_Submission], reads: list[_Read]) -> None:
         if not self._accepting and self._world.clock.monotonic_ms() >= self._recover_at_ms:
             self._recover()
-        admitted = self._admitted(submissions)
+        admitted = self._admit(submissions)
         if admitted:
             group, self._waiting = self._waiting + admitted, []
             self._commit(group)
@@ -299,7 +299,7 @@ class Journal:
                 self._loop.call_soon_threadsafe(_resolve_all, group)
                 return
 
-    def _admitted(self, submissions: list[_Submission]) -> list[_Submission]:
+    def _admit(self, submissions: list[_Submission]) -> list[_Submission]:
         """Refuse the new entries for which there is no room, and return the other submissions."""
         if not any(submission.refusable for submission in submissions):
             return submissions
@@ -359,15 +359,15 @@ class Journal:
         try:
             self._settle(read.future, read.action())
         except Exception as error:  # noqa: BLE001 - the caller gets it
-            judged = self._database.judged(error)
-            if isinstance(judged, JournalDamagedError):
-                self._abandon([], judged)
-            elif isinstance(judged, JournalFullError):
-                judged = Unavailable(f"the journal cannot be read: {error}", reason="journal-unreadable")
-            self._settle(read.future, error=judged)
+            classified = self._database.judged(error)
+            if isinstance(classified, JournalDamagedError):
+                self._abandon([], classified)
+            elif isinstance(classified, JournalFullError):
+                classified = Unavailable(f"the journal cannot be read: {error}", reason="journal-unreadable")
+            self._settle(read.future, error=classified)
 
     def _end(self) -> None:
-        with self._gate:
+        with self._queue_lock:
             self._ended = True
         left: list[_Item] = [*self._waiting]
         while not self._queue.empty():

@@ -1,4 +1,4 @@
-"""The node name that a journal belongs to. Under another name the journal goes on with a new id.
+"""The node name that a journal belongs to. If the node is renamed, the journal gets a new id.
 
 See docs/daemon.md, "After a crash".
 """
@@ -29,13 +29,13 @@ async def settle(journal: Journal, *, name: str, new_journal_id: Callable[[], st
     owner = contents.documents.get(OWNER, b"").decode()
     if owner == name:
         return
-    stored: Write = PutDocument(OWNER, name.encode())
+    owner_write: Write = PutDocument(OWNER, name.encode())
     if not owner:
-        await journal.write(stored)
+        await journal.write(owner_write)
         return
     journal_id = new_journal_id()
-    log.warning("the journal is of another name of this machine: it goes on under a new id", name=owner)
-    await journal.write(stored, RenewJournal(journal_id), PutDocument(SPEC_DOCUMENT, b""))
+    log.warning("the journal belongs to a previous name of this node: assigning a new journal id", name=owner)
+    await journal.write(owner_write, RenewJournal(journal_id), PutDocument(SPEC_DOCUMENT, b""))
     last_seq = await journal.last_event_seq()
     meta = replace(contents.meta, journal_id=journal_id, last_event_seq=last_seq, acked_event_seq=0)
     journal.contents = replace(contents, meta=meta)

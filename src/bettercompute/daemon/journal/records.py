@@ -49,7 +49,7 @@ class JournalMeta:
 
     journal_id: str
     birth: bytes
-    """16 random bytes of this file, which tie it to its seal even when the journal takes a new id."""
+    """16 random bytes, chosen at creation, that tie the file to its seal even if the journal id changes."""
     commits: int = 0
     commands: int = 0
     cancelled: int = 0
@@ -94,7 +94,7 @@ class JournalFullError(Exception):
     @classmethod
     def at_bound(cls, path: Path, limits: JournalLimits) -> JournalFullError:
         """Return the error of a journal at its size limit."""
-        return cls(f"{path} has reached its bound of {limits.max_bytes} bytes", disk=False)
+        return cls(f"{path} has reached its limit of {limits.max_bytes} bytes", disk=False)
 
 
 # Conditions of a node whose journal accepts no new entries.
@@ -137,7 +137,7 @@ class JournalContents:
     processes: tuple[ProcessMark, ...] = ()
     documents: dict[str, bytes] = field(default_factory=dict)
     set_aside: str = ""
-    """Why the previous journal was set aside, and under which name; empty if it was sound."""
+    """Why the previous journal was set aside, and under which name; empty if it was intact."""
 
 
 # The tables with their columns in order. The first column is the key. A row of `commands` is a `JournalEntry`; its
@@ -162,7 +162,7 @@ NAMES = [
     for table, columns in sorted({"meta": ("id", *(column.name for column in fields(JournalMeta))), **TABLES}.items())
     for column in (*columns, "crc")
 ]
-"""All tables and columns of a sound file."""
+"""All tables and columns of an intact journal."""
 
 
 _ENTRY_COLUMNS = tuple(column.name for column in fields(JournalEntry))

@@ -1,9 +1,9 @@
 """Joining again with an expired certificate: a Join with the attestor `x509pop`, without an operator.
 
 The new key and its request are on disk before they are sent. After a crash or a lost answer the daemon sends the same
-request again and gets the same certificate. Each attempt makes a new proof. It is dated by the server's time, from a
-refusal or the session, or by the host's clock if that is ahead of the stored time mark. The keys and addresses are
-those of the expired identity. See docs/joining.md, "Renewal and return".
+request again and gets the same certificate. Each attempt makes a new proof. Its timestamp is the server's time, from a
+refusal or the session, or the host's clock if that is ahead of the stored time mark. The keys and addresses are those
+of the expired identity. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -48,21 +48,21 @@ class X509PopEvidence:
     def show(self, request: messages.JoinRequest) -> None:
         """Prove possession of the key for this request."""
         at_ms = self.server_time_ms(self.reported.now_ms())
-        proven = x509pop_input(csr=request.csr, node_id=self.identity.record.node_id, client_time_ms=at_ms)
+        signing_input = x509pop_input(csr=request.csr, node_id=self.identity.record.node_id, client_time_ms=at_ms)
         evidence = messages.X509PopEvidence(
             certificate_chain=self.identity.chain_der,
             client_time_ms=at_ms,
-            proof=signatures.sign(self.identity.key, proven),
+            proof=signatures.sign(self.identity.key, signing_input),
             key_attestation=self.key_attestation,
         )
         request.attestor, request.evidence = self.attestor, evidence.SerializeToString()
 
-    def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - the port's
+    def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - interface
         """Refuse: this attestor sends no challenge."""
         raise unanswerable(self.attestor)
 
     def cures(self, error: BetterComputeError) -> bool:
-        """Return whether the proof had a wrong date and the refusal contains the right one."""
+        """Return whether the proof had a wrong timestamp and the refusal contains the right one."""
         return error.reason == Reason.BAD_PROOF and self.reported.read(error)
 
 
@@ -82,10 +82,10 @@ class RejoinParts:
 async def rejoin(identity: LoadedIdentity, parts: RejoinParts) -> LoadedIdentity:
     """Join again with the expired `identity`, store the new one and return it.
 
-    Waits as long as no gateway can be reached. Raises errors that waiting does not cure.
+    Waits as long as no gateway can be reached. Raises permanent errors.
     """
     record, settings = identity.record, parts.settings()
-    log.warning("the certificate has expired: joining again by it", serial=record.certificate_serial)
+    log.warning("the certificate has expired: re-joining with it", serial=record.certificate_serial)
     request = await asyncio.to_thread(
         parts.identities.pending, RequestPurpose.REJOIN, label=record.certificate_serial, in_tpm=identity.in_tpm
     )

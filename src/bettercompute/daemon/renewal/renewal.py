@@ -34,7 +34,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.renewal")
 
-# The longest delay, as a share of the certificate's life. Nodes that joined at once must not renew at once.
+# The longest delay, as a share of the certificate's last third. Nodes that joined together must not renew together.
 JITTER_SHARE = 0.05
 # The range of waits before a failed renewal is tried again. A certificate leaves 8 h for that.
 RETRY_MS = (60_000, 300_000)
@@ -44,7 +44,7 @@ WAKE_MAX_MS = 60_000
 # The range of waits after a refused re-join. It is tried again because a gateway may have forged the refusal.
 REFUSED_RETRY_MS = (600_000, 1_200_000)
 
-# Refusals by JoinService after which this certificate is of no use.
+# Refusals by JoinService after which this certificate is unusable.
 _FINAL = frozenset(
     {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED, Status.INVALID_ARGUMENT, Status.UNIMPLEMENTED, Status.NOT_FOUND}
 )
@@ -78,13 +78,13 @@ class CertificateRenewal:
         self._reported = ReportedServerTime(parts.world.clock)
         self._expired_serial = ""
         """The serial of the certificate that has expired according to a gateway."""
-        self._woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._replaced = asyncio.Event()
 
     def expired(self, serial: str) -> None:
         """Join again with this certificate, if it is the current one, because a gateway says that it has expired."""
         self._expired_serial = serial
-        self._woken.set()
+        self._wakeup.set()
 
     def replaced(self) -> None:
         """Start again with the identity on disk, because an operator has replaced it."""
@@ -94,27 +94,27 @@ class CertificateRenewal:
         """Keep the certificate valid until cancelled."""
         while True:
             self._replaced.clear()
-            keeping = asyncio.ensure_future(self._keep())
+            renewal_loop = asyncio.ensure_future(self._renew_forever())
             replaced = asyncio.ensure_future(self._replaced.wait())
             try:
-                await asyncio.wait({keeping, replaced}, return_when=asyncio.FIRST_COMPLETED)
-                if keeping.done():
-                    keeping.result()
+                await asyncio.wait({renewal_loop, replaced}, return_when=asyncio.FIRST_COMPLETED)
+                if renewal_loop.done():
+                    renewal_loop.result()
             finally:
-                keeping.cancel()
+                renewal_loop.cancel()
                 replaced.cancel()
-                await asyncio.gather(keeping, replaced, return_exceptions=True)
+                await asyncio.gather(renewal_loop, replaced, return_exceptions=True)
 
-    async def _keep(self) -> None:
+    async def _renew_forever(self) -> None:
         identity = await self._parts.load_identity()
         while True:
-            life_ms = identity.not_after_ms - identity.renew_at_ms
-            due_ms = identity.renew_at_ms + int(self._parts.world.dice.uniform(0, JITTER_SHARE * life_ms))
+            window_ms = identity.not_after_ms - identity.renew_at_ms
+            due_ms = identity.renew_at_ms + int(self._parts.world.dice.uniform(0, JITTER_SHARE * window_ms))
             wait_ms = due_ms - self._parts.server_time_ms(None)
             while wait_ms > 0 and not self._has_expired(identity):
                 await self._pause(min(wait_ms, WAKE_MAX_MS))
                 wait_ms = due_ms - self._parts.server_time_ms(None)
-            identity = await self._replacement(identity)
+            identity = await self._replace_identity(identity)
             self._parts.renewed(identity)
             await self._pause_after_success(identity)
 
@@ -133,7 +133,7 @@ class CertificateRenewal:
         refused = self._expired_serial == identity.record.certificate_serial
         return refused or self._parts.server_time_ms(None) >= identity.not_after_ms
 
-    async def _replacement(self, identity: LoadedIdentity) -> LoadedIdentity:
+    async def _replace_identity(self, identity: LoadedIdentity) -> LoadedIdentity:
         """Renew the certificate or join again with it. Tries until that succeeds."""
         while True:
             expired = self._has_expired(identity)
@@ -161,20 +161,20 @@ class CertificateRenewal:
         elif expired and isinstance(error, CallRefused) and error.status in _FINAL and error.reason != Reason.BAD_PROOF:
             self._parts.needs_rejoin(error.reason, error.message)
             wait_ms = int(uniform(*REFUSED_RETRY_MS))
-        what = "this node could not join again by its certificate" if expired else "the certificate was not renewed"
-        log.warning(what, why=error.message, reason=error.reason, retry_ms=wait_ms)
+        event = "this node could not re-join with its certificate" if expired else "the certificate was not renewed"
+        log.warning(event, why=error.message, reason=error.reason, retry_ms=wait_ms)
         return wait_ms
 
     async def _pause(self, wait_ms: int) -> None:
         """Wait until the time is over or a gateway says that the certificate has expired."""
-        self._woken.clear()
-        sleeping = asyncio.ensure_future(asyncio.sleep(wait_ms / 1000))
-        woken = asyncio.ensure_future(self._woken.wait())
+        self._wakeup.clear()
+        timer = asyncio.ensure_future(asyncio.sleep(wait_ms / 1000))
+        wakeup = asyncio.ensure_future(self._wakeup.wait())
         try:
-            await asyncio.wait({sleeping, woken}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({timer, wakeup}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            sleeping.cancel()
-            woken.cancel()
+            timer.cancel()
+            wakeup.cancel()
 
     async def renew(self, identity: LoadedIdentity) -> LoadedIdentity:
         """Renew the certificate once, store the new identity and return it."""
@@ -186,11 +186,11 @@ class CertificateRenewal:
             in_tpm=identity.in_tpm,
         )
         at_ms = parts.server_time_ms(self._reported.now_ms())
-        proven = renew_pop_input(csr=pending.csr_der, node_id=identity.record.node_id, client_time_ms=at_ms)
+        signing_input = renew_pop_input(csr=pending.csr_der, node_id=identity.record.node_id, client_time_ms=at_ms)
         request = messages.RenewRequest(
             csr=pending.csr_der,
             client_time_ms=at_ms,
-            proof=signatures.sign(identity.key, proven),
+            proof=signatures.sign(identity.key, signing_input),
             certificate_chain=identity.chain_der,
             key_attestation=await asyncio.to_thread(attestation_of, pending.key, pending.csr_der),
         )
@@ -208,9 +208,7 @@ class CertificateRenewal:
         if isinstance(issued, Deferred):
             raise Unavailable(f"the renewal is deferred: {issued.message}", pushback_ms=issued.retry_after_ms)
         if isinstance(issued, Challenged):
-            raise Unavailable(
-                "the renewal asks for the answer to a challenge, which this bcd does not know: upgrade bcd"
-            )
+            raise Unavailable("the renewal requires a challenge that this bcd does not support: upgrade bcd")
         renewed = await asyncio.to_thread(
             parts.identities.install,
             RequestPurpose.RENEW,

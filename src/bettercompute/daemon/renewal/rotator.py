@@ -1,6 +1,6 @@
 """The identity of a running node. A renewal, a re-join after expiry or an operator's token replaces it.
 
-After each replacement the session is dialed again under the new identity, and commands go on running. See
+After each replacement the session is dialed again under the new identity, and commands keep running. See
 docs/joining.md, "Renewal and return".
 """
 
@@ -63,11 +63,11 @@ class IdentityRotator:
         """Keep the identity valid until cancelled."""
         self._driver, self._stream, self._link = driver, stream, link
         parts = self._parts
-        here = machine.read_machine(parts.root())
-        rejoining = RejoinParts(
+        this_machine = machine.read_machine(parts.root())
+        rejoin_parts = RejoinParts(
             world=parts.world,
             identities=parts.identities,
-            machine=here,
+            machine=this_machine,
             hardware=lambda: machine.hardware_claims(parts.root(), boot_id=parts.boot_id),
             settings=parts.settings,
             server_time_ms=self._rejoin_time_ms,
@@ -78,11 +78,11 @@ class IdentityRotator:
                 world=parts.world,
                 link=link,
                 identities=parts.identities,
-                machine=here,
+                machine=this_machine,
                 load_identity=self.load,
                 server_time_ms=self._proof_time_ms,
-                renewed=self._renewed,
-                rejoin=lambda identity: self._rejoin(identity, rejoining),
+                renewed=self._on_renewed,
+                rejoin=lambda identity: self._rejoin(identity, rejoin_parts),
                 needs_rejoin=stream.require_rejoin,
                 refused=lambda reason: driver.submit(RelayRefused(Relayed.IDENTITY, reason)),
             )
@@ -91,17 +91,17 @@ class IdentityRotator:
         await self._renewal.run()
 
     def replaced(self, identity: LoadedIdentity) -> None:
-        """Use another identity of the same node, which came by an operator's token."""
+        """Use another identity of the same node, obtained with an operator's token."""
         self._rejoined_serial = identity.record.certificate_serial
         self._renewal.replaced()
-        self._renewed(identity)
+        self._on_renewed(identity)
 
     async def _rejoin(self, identity: LoadedIdentity, parts: RejoinParts) -> LoadedIdentity:
         rejoined = await rejoin(identity, parts)
         self._rejoined_serial = rejoined.record.certificate_serial
         return rejoined
 
-    def _renewed(self, identity: LoadedIdentity) -> None:
+    def _on_renewed(self, identity: LoadedIdentity) -> None:
         self.present, record = identity, identity.record
         rejoined = record.certificate_serial == self._rejoined_serial
         if rejoined:

@@ -1,4 +1,4 @@
-"""The reconcilers of the spec's sections, a file each. A section without one is reported as unsupported.
+"""The reconcilers of the spec's sections, one per file. A section without one is reported as unsupported.
 
 To add one, write a class with `converge`, and construct it in `daemon/spec/node_spec.py`. See docs/extending.md, "A
 spec section".
@@ -22,7 +22,7 @@ class SectionFailed(Exception):
 
 
 class SectionPending(SectionFailed):
-    """A section is not reconciled yet, and work on it goes on in the background."""
+    """A section is not reconciled yet, and work on it continues in the background."""
 
     def __init__(self, message: str) -> None:
         super().__init__("", message)
@@ -42,6 +42,6 @@ class SpecSection(Protocol):
 
 def require_sound(spec: messages.NodeSpec, section: str) -> None:
     """Raise `SectionFailed` for values that this daemon does not accept, even if the control plane did."""
-    wrong = faults(spec, section)
-    if wrong:
-        raise SectionFailed("bad-value", "; ".join(fault.sentence() for fault in wrong[:3]))
+    errors = faults(spec, section)
+    if errors:
+        raise SectionFailed("bad-value", "; ".join(fault.sentence() for fault in errors[:3]))

@@ -18,7 +18,7 @@ class AccessSection:
     def converge(self, spec: messages.NodeSpec) -> str:
         """Replace the rules. A section with an invalid value allows no tunnel until it is corrected.
 
-        Tunnels are judged while this runs in its thread, so the rules are replaced in one step.
+        Tunnels are authorized while this runs in its thread, so the rules are replaced in one step.
         """
         try:
             require_sound(spec, "access")

@@ -38,4 +38,4 @@ class DaemonSection:
         self.pinned_version = section.pinned_version
         if not self.pinned_version:
             return ""
-        return f"held at version {self.pinned_version}; this is {__version__}"
+        return f"pinned to version {self.pinned_version}; this is {__version__}"

@@ -35,16 +35,16 @@ class HostSection:
         A size that is not in the section stays as it is; `count` 0 frees its pages.
         """
         require_sound(spec, "host")
-        failed: list[SectionFailed] = []
+        failures: list[SectionFailed] = []
         for entry in spec.host.huge_pages:
             try:
                 self._reserve(entry)
             except SectionFailed as failure:
-                failed.append(failure)
+                failures.append(failure)
         problems = list(self._unit_problems())
-        failed += [problem for problem in problems if not isinstance(problem, SectionPending)]
-        if failed:
-            raise SectionFailed(failed[0].reason, "; ".join(failure.message for failure in failed))
+        failures += [problem for problem in problems if not isinstance(problem, SectionPending)]
+        if failures:
+            raise SectionFailed(failures[0].reason, "; ".join(failure.message for failure in failures))
         if problems:
             raise SectionPending("; ".join(problem.message for problem in problems))
         return ""
@@ -58,16 +58,18 @@ class HostSection:
             if _read(file) == entry.count:
                 return
             file.write_text(f"{entry.count}\n", encoding="ascii")
-            held = _read(file)
+            reserved = _read(file)
         except OSError as error:
-            raise self._explained(error, entry, where=where) from None
+            raise self._explain_error(error, entry, where=where) from None
         except ValueError:
-            raise SectionFailed("read-failed", f"{where}: {file} holds no number") from None
-        if held != entry.count:
-            short = "the kernel found no more memory in one piece: free some, or reboot"
-            why = short if held < entry.count else "the others are in use: stop what uses them"
-            raise SectionFailed("not-enough-memory", f"{where}: asked for {entry.count}, the host has {held}; {why}")
-        log.info("huge pages reserved", size_bytes=entry.size_bytes, pages=held)
+            raise SectionFailed("read-failed", f"{where}: {file} does not contain a number") from None
+        if reserved != entry.count:
+            shortage = "the kernel found no more contiguous memory: free some, or reboot"
+            why = shortage if reserved < entry.count else "the others are in use: stop the processes that use them"
+            raise SectionFailed(
+                "not-enough-memory", f"{where}: asked for {entry.count}, the host has {reserved}; {why}"
+            )
+        log.info("huge pages reserved", size_bytes=entry.size_bytes, pages=reserved)
 
     def _file(self, entry: messages.HugePageReservation) -> Path:
         folder = f"hugepages-{entry.size_bytes // 1024}kB"
@@ -75,7 +77,7 @@ class HostSection:
             return self._root / NUMA_NODES / f"node{entry.numa_node}" / "hugepages" / folder / "nr_hugepages"
         return self._root / WHOLE_HOST / folder / "nr_hugepages"
 
-    def _explained(self, error: OSError, entry: messages.HugePageReservation, *, where: str) -> SectionFailed:
+    def _explain_error(self, error: OSError, entry: messages.HugePageReservation, *, where: str) -> SectionFailed:
         if error.errno in _DENIED:
             cure = "run bcd as root, or on a host that lets it write there"
             return SectionFailed("not-permitted", f"{where}: bcd may not write {error.filename}; {cure}")

@@ -18,12 +18,12 @@ class Answers(Generic[Answer]):
         self._waiting: dict[str, asyncio.Future[Answer]] = {}
 
     async def wait(self, request_id: str, *, ask: Callable[[], None]) -> Answer | None:
-        """Send a request and return its answer. None: none came in time."""
-        waiting = self._waiting[request_id] = asyncio.get_running_loop().create_future()
+        """Send a request and return its answer. Return None on a timeout."""
+        future = self._waiting[request_id] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(ANSWER_S):
                 ask()
-                answer: Answer = await waiting
+                answer: Answer = await future
                 return answer
         except TimeoutError:
             return None
@@ -32,6 +32,6 @@ class Answers(Generic[Answer]):
 
     def deliver(self, request_id: str, answer: Answer) -> None:
         """Deliver an answer to its request. An unsolicited answer is ignored."""
-        waiting = self._waiting.get(request_id)
-        if waiting is not None and not waiting.done():
-            waiting.set_result(answer)
+        future = self._waiting.get(request_id)
+        if future is not None and not future.done():
+            future.set_result(answer)

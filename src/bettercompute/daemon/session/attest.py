@@ -33,7 +33,7 @@ class NodeAttestor:
         inventory: Callable[[], Mapping[str, bytes]],
         now_ms: Callable[[], int],
     ) -> None:
-        """`now_ms` is confirmed server time where there is any."""
+        """`now_ms` returns the confirmed server time, if available."""
         self._boot_id = boot_id
         self._identity = identity
         self._spec = spec
@@ -46,9 +46,9 @@ class NodeAttestor:
         """Sign the result of a command; None for a kind that is not attested."""
         if not kind.attested:
             return None
-        covered = command_update_input(command_id=command_id, state=state, result=result)
+        signing_input = command_update_input(command_id=command_id, state=state, result=result)
         identity = self._identity()
-        return signatures.sign(identity.key, covered, chain_der=identity.chain_der[:LEAF])
+        return signatures.sign(identity.key, signing_input, chain_der=identity.chain_der[:LEAF])
 
     def report(self) -> messages.AttestedReport:
         """Return the signed statement: node, boot, version, desired state and inventory."""

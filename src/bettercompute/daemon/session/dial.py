@@ -31,7 +31,7 @@ class DialSettings:
     """The settings of the configuration and the environment for dialing."""
 
     gateway_url: tuple[str, ...] = ()
-    """Empty: the identity's."""
+    """If empty, the URLs stored with the identity are used."""
     server_name: str = ""
     environment: Mapping[str, str] | None = None
     """The environment variables, which name the proxies."""
@@ -74,14 +74,14 @@ class GatewayLink:
         self._server_time_ms = server_time_ms
         self.reported = ReportedServerTime(world.clock)
         """The time in the gateway's last refusal of a proof."""
-        self._left: list[Connection] = []
+        self._draining: list[Connection] = []
         """Earlier connections that still carry tunnels."""
         self._untried: list[str] = []
-        self._dialing = asyncio.Lock()
+        self._dial_lock = asyncio.Lock()
 
     @property
     def last_heard_ms(self) -> int:
-        """When the connection last gave a sign of life, on the monotonic clock; 0 without one."""
+        """When the connection last received data, on the monotonic clock; 0 without one."""
         return 0 if self.connection is None else self.connection.last_heard_ms
 
     async def open_stream(self, *, redial: Redial, attempt: int) -> Stream:
@@ -97,7 +97,7 @@ class GatewayLink:
 
     async def connected(self) -> Connection:
         """Return the connection, dialing one when there is none; concurrent callers share it."""
-        async with self._dialing:
+        async with self._dial_lock:
             return await self._connected()
 
     async def _connected(self) -> Connection:
@@ -112,7 +112,7 @@ class GatewayLink:
             self.connection = self._by_websocket(identity, settings)
             return self.connection
         self.url = self._next_url(settings.gateway_url or identity.record.gateway_urls)
-        self.connection = await (self._dial_by_tpm if identity.in_tpm else self._dial_pinned)(identity, settings)
+        self.connection = await (self._dial_with_tpm if identity.in_tpm else self._dial_pinned)(identity, settings)
         pem = self.connection.serving_ca_pem
         if pem is not None and pem != self.serving_ca_pem:
             self.serving_ca_pem = pem
@@ -120,28 +120,28 @@ class GatewayLink:
         return self.connection
 
     def leave(self) -> None:
-        """Let the next call dial. The present connection closes after the last tunnel on it has ended.
+        """Make the next call open a new connection. The current one closes after the last tunnel on it has ended.
 
         So a terminal or a copy outlives a new certificate, a new trust bundle and a drain. A node has at most 16
         tunnels, and so at most 16 such lingering connections.
         """
         if self.connection is not None:
             self.connection.close_when_unused()
-            self._left = [left for left in (*self._left, self.connection) if not left.closed.is_set()]
+            self._draining = [old for old in (*self._draining, self.connection) if not old.closed.is_set()]
             self.connection = None
 
     def close(self) -> None:
         """Close all connections."""
         self.leave()
-        for connection in self._left:
+        for connection in self._draining:
             connection.close()
-        self._left.clear()
+        self._draining.clear()
 
     def _by_websocket(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
         if not identity.trust.content.command_roots:
             raise Unavailable(
-                "this control plane signs no commands, and a node that connects by WebSocket obeys nothing else: set "
-                "command_signing = true under [pki] there, or empty url under [websocket] here",
+                "this control plane does not sign commands, but a WebSocket node accepts only signed ones: set "
+                "command_signing = true under [pki] there, or clear url under [websocket] here",
                 reason="signing-off",
             )
         # Imported late, because most nodes need no WebSocket.
@@ -161,7 +161,7 @@ class GatewayLink:
             world=self._world,
         )
 
-    async def _dial_by_tpm(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
+    async def _dial_with_tpm(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
         """Dial with a key in the TPM. Each connection keeps its key loaded there, and two leave no room for a third."""
         from bettercompute.daemon.identity import tpm, tpm_tls
 

@@ -10,7 +10,7 @@ from bettercompute.transport.streams import DialKind
 
 # Reasons after which the node joins again with its expired certificate.
 EXPIRED = frozenset({Reason.CERTIFICATE_EXPIRED, DialKind.CERTIFICATE_EXPIRED})
-# Reasons after which this identity is of no use.
+# Reasons after which this identity is unusable.
 IDENTITY_LOST = frozenset(
     {
         *(Reason.REVOKED, Reason.QUARANTINED, Reason.OLD_GENERATION),
@@ -28,11 +28,11 @@ def status_of(number: int | None) -> Status:
 
 
 def refusal_text(status: Status, message: str) -> str:
-    """Return who refused what, followed by the gateway's own message."""
-    who = {
+    """Return a summary of the refusal, followed by the gateway's own message."""
+    summary = {
         Status.UNAUTHENTICATED: "the gateway refused this node's certificate",
         Status.PERMISSION_DENIED: "the gateway refused this node",
         Status.INVALID_ARGUMENT: "the gateway refused what this node sent",
         Status.ABORTED: "another session of this node took over",
     }.get(status, "the gateway ended the session")
-    return f"{who}: {message}" if message else who
+    return f"{summary}: {message}" if message else summary

@@ -1,4 +1,4 @@
-"""Drives the session: one input after the other goes through the rules, and their effects are run in order.
+"""Drives the session: feeds inputs to the state machine one at a time, and runs the effects in order.
 
 `session.node.state_machine` decides. The journal writes of a step are durable before its other effects are run, so that
 nothing is sent or started that a crash could undo. See docs/architecture.md, "Layers".
@@ -89,7 +89,7 @@ class Driver:
         self._journal = journal
         self._effects: SessionEffects
         self._inputs: asyncio.Queue[DaemonInput | _NewEvent] = asyncio.Queue()
-        self._first: deque[DaemonInput] = deque()
+        self._priority_inputs: deque[DaemonInput] = deque()
         self._room = asyncio.Event()
         self._event_seq = state.last_event_seq
 
@@ -98,8 +98,8 @@ class Driver:
         self._inputs.put_nowait(item)
 
     def submit_first(self, item: DaemonInput) -> None:
-        """Queue an input ahead of all others, because they must be judged by it."""
-        self._first.append(item)
+        """Queue an input ahead of all others, because it affects how they are handled."""
+        self._priority_inputs.append(item)
 
     async def submit_when_room(self, item: DaemonInput) -> None:
         """Queue an input of the gateway when there is room, so that its own flow control limits a flood."""
@@ -144,8 +144,8 @@ class Driver:
                 self.record_event(EVENTS_DROPPED, json.dumps({"dropped": self.dropped_events}))
 
     async def _next(self) -> DaemonInput | _NewEvent:
-        if self._first:
-            return self._first.popleft()
+        if self._priority_inputs:
+            return self._priority_inputs.popleft()
         now_ms = self._world.clock.monotonic_ms()
         try:
             async with asyncio.timeout(node_state_machine.next_tick_ms(self.state, now_ms=now_ms) / 1000):
@@ -157,24 +157,24 @@ class Driver:
 
     async def _step(self, item: DaemonInput) -> None:
         try:
-            self.state, produced = node_state_machine.step(self.state, item, self._world.clock.monotonic_ms())
+            self.state, effects = node_state_machine.step(self.state, item, self._world.clock.monotonic_ms())
         except Exception as error:
             if not isinstance(item, ServerFrameReceived):
                 raise
             # A frame triggered a bug in the daemon. The frame had no effect, so end only the session.
-            log.exception("a frame could not be judged")
-            produced = (node_effects.EndSession(Reason.BUG, f"{type(error).__name__}: {error}"),)
-        refused = await self._run_all(produced)
+            log.exception("unexpected error while handling a frame")
+            effects = (node_effects.EndSession(Reason.BUG, f"{type(error).__name__}: {error}"),)
+        refused = await self._run_all(effects)
         self.on_step(item)
         if refused is not None:
             await self._step(JournalRefused(refused))
 
-    async def _run_all(self, produced: tuple[DaemonEffect, ...]) -> str | None:
+    async def _run_all(self, effects: tuple[DaemonEffect, ...]) -> str | None:
         """Run the effects of a step.
 
         If the journal has no room for the step's new command, run none and return the command's id.
         """
-        writes = [effect for effect in produced if isinstance(effect, JournalWrite)]
+        writes = [effect for effect in effects if isinstance(effect, JournalWrite)]
         renewed = any(isinstance(write, node_effects.TakeNewJournalId) for write in writes)
         journal_id = self._world.ids.uuid7() if renewed else ""
         if writes:
@@ -185,7 +185,7 @@ class Driver:
                 if not accepted:
                     raise
                 return accepted[0].entry.command_id
-        for effect in produced:
+        for effect in effects:
             if not isinstance(effect, JournalWrite):
                 await self._run(effect)
             elif isinstance(effect, node_effects.StoreTime):
@@ -214,7 +214,7 @@ class Driver:
                 await self._effects.run(effect)
 
     async def _run_relayed(self, effect: node_effects.ApplyTrust | node_effects.ApplyDesired) -> None:
-        """Apply relayed state. A bug of the daemon, or a disk without room, ends the session only."""
+        """Apply relayed state. A bug or a full disk ends only the session."""
         try:
             await self._effects.run(effect)
         except JournalDamagedError:
@@ -266,7 +266,7 @@ class Driver:
 
     async def _renumber(self, journal_id: str) -> None:
         self._event_seq = await self._journal.last_event_seq()
-        log.warning("the journal goes on under a new id: it is older than what the control plane has seen of it")
+        log.warning("the journal is behind the control plane's record of it: assigning a new journal id")
         await self._step(JournalRenewed(journal_id=journal_id, last_event_seq=self._event_seq))
 
 

@@ -91,9 +91,9 @@ class EffectRunner:
                 raise AssertionError(f"the driver runs this effect itself: {effect!r}")
 
     async def _store_time(self, mark_ms: int) -> None:
-        """Raise the time mark beside the identity, which outlives the journal."""
+        """Advance the time mark in identity.json, which outlives the journal."""
         try:
             await asyncio.to_thread(self._parts.identities.raise_marks, server_time_ms=mark_ms)
         except OSError as error:
             # The journal has the mark, too, and the next one follows within a minute.
-            log.warning("the mark of time beside the identity cannot be raised", error=error.strerror)
+            log.warning("the time mark in identity.json could not be updated", error=error.strerror)

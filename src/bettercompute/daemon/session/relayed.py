@@ -51,31 +51,31 @@ class RelayedState:
     async def apply_trust(self, bundle: messages.SignedTrustBundle) -> None:
         """Verify a trust bundle and put it into force."""
         try:
-            taken = await asyncio.to_thread(self._identities.take_trust, bundle.SerializeToString())
+            accepted = await asyncio.to_thread(self._identities.take_trust, bundle.SerializeToString())
         except Refused as refusal:
             log.warning("a trust bundle was refused", why=refusal.message, reason=refusal.reason)
             self._conditions.set(TRUST_REFUSED, holds=True, reason=refusal.reason, message=refusal.message)
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, refusal.reason))
             return
-        if taken is None:
+        if accepted is None:
             # No fault of the gateway: the bundle may have crossed the Hello that names the current version.
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, "not-newer"))
             return
         # A new stream on the same connection takes its authority from the identity in memory.
         await self._reload_identity()
-        version, change = taken.trust.version, taken.change
+        version, change = accepted.trust.version, accepted.change
         log.info("a newer trust bundle is in force", version=version, approver_set=change.value)
-        kept = change not in (SetChange.SAME, SetChange.TAKE)
-        if kept:
+        rejected = change not in (SetChange.SAME, SetChange.TAKE)
+        if rejected:
             self._driver.submit(RelayRefused(Relayed.APPROVER_SET, change.value))
         self._conditions.set(
             APPROVERS_KEPT,
-            holds=kept,
+            holds=rejected,
             reason=change.value,
-            message="the bundle's approver set was not taken; this node goes on enforcing its own" if kept else "",
+            message="the bundle's approver set was rejected; this node still enforces its own" if rejected else "",
         )
-        # Ahead of the frames that have arrived meanwhile: they must be judged by this bundle.
-        self._driver.submit_first(TrustHeld(version, CommandAuthority.of(taken.trust.content, taken.approvers)))
+        # Ahead of the frames that have arrived meanwhile: they must be verified against this bundle.
+        self._driver.submit_first(TrustHeld(version, CommandAuthority.of(accepted.trust.content, accepted.approvers)))
 
     async def apply_desired(self, desired: messages.DesiredState) -> messages.SpecRequest | None:
         """Verify a desired state and store it. Return a request for the full state if this one cannot be used."""
@@ -111,13 +111,13 @@ class RelayedState:
             "SectionUnsupported",
             holds=bool(unsupported),
             reason=",".join(unsupported),
-            message="this bcd does not converge these sections of the desired state: upgrade it" if unsupported else "",
+            message="this bcd does not support these sections of the desired state: upgrade it" if unsupported else "",
         )
         refused = self._desired.refused
         self._conditions.set(
             "SpecRefused",
             holds=refused is not None,
             reason="" if refused is None else refused[0].value,
-            message="" if refused is None else f"generation {refused[1]} of the desired state was not taken",
+            message="" if refused is None else f"generation {refused[1]} of the desired state was rejected",
         )
         self._conditions.changed()

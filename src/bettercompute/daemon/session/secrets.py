@@ -25,17 +25,17 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.references import HOST_UNITS
 from bettercompute.world import World
 
-# The session may be between two gateways when a command begins.
+# The node may be switching gateways when a command starts.
 ATTEMPTS: Final = 3
-# An API that restarts, or a Vault that elects its leader, refuses at once.
+# Pause between attempts: a restarting API, or a Vault in a leader election, refuses immediately.
 RETRY_S: Final = 2.0
 
-_WHY: Final[Mapping[str, str]] = MappingProxyType(
+_ERROR_TEXTS: Final[Mapping[str, str]] = MappingProxyType(
     {
         "not-found": "does not exist: the log of the API says what is missing",
         "not-bound": "was not signed for this use on this node",
         "access-denied": "may not be read: the log of the API says why",
-        "unavailable": "cannot be had now: the log of the API or the gateway says why",
+        "unavailable": "is unavailable: the log of the API or the gateway says why",
     }
 )
 
@@ -73,28 +73,28 @@ class SecretClient:
         for attempt in range(ATTEMPTS):
             if attempt:
                 await asyncio.sleep(RETRY_S)
-            one_use_key = certificates.generate_key()
-            request = self._request(ref, one_use_key, workflow_id=workflow_id, step_id=step_id)
+            ephemeral_key = certificates.generate_key()
+            request = self._request(ref, ephemeral_key, workflow_id=workflow_id, step_id=step_id)
             response = await self._ask(request)
             if response is not None and not response.error:
-                return self._opened(request, response, one_use_key, kind=kind)
+                return self._unseal(request, response, ephemeral_key, kind=kind)
             error = "unavailable" if response is None else response.error
             if error != "unavailable":
                 break
-        raise HandlerFailed(f"secret-{error}", f"the secret {ref} {_WHY.get(error, f'was refused: {error}')}")
+        raise HandlerFailed(f"secret-{error}", f"the secret {ref} {_ERROR_TEXTS.get(error, f'was refused: {error}')}")
 
     def deliver(self, response: messages.SecretResponse) -> None:
         """Deliver an answer to its request. An unsolicited answer is ignored."""
         self._answers.deliver(response.request_id, response)
 
     def _request(
-        self, ref: str, one_use_key: ec.EllipticCurvePrivateKey, *, workflow_id: str, step_id: str
+        self, ref: str, ephemeral_key: ec.EllipticCurvePrivateKey, *, workflow_id: str, step_id: str
     ) -> messages.SecretRequest:
         request = messages.SecretRequest(
             ref=ref,
             workflow_id=workflow_id,
             step_id=step_id,
-            epk=write_point(one_use_key.public_key()),
+            epk=write_point(ephemeral_key.public_key()),
             request_id=self._world.ids.uuid7(),
         )
         request.node_sig.CopyFrom(signatures.sign(self._node_key(), secret_request_input(request)))
@@ -104,7 +104,7 @@ class SecretClient:
         frame = messages.AgentFrame(secret_request=request)
         return await self._answers.wait(request.request_id, ask=lambda: self._send(frame))
 
-    def _opened(
+    def _unseal(
         self,
         request: messages.SecretRequest,
         response: messages.SecretResponse,
@@ -122,6 +122,7 @@ class SecretClient:
             intent.check_secret(request, value, signature, kind=kind, roots=self._command_roots(), now_ms=now_ms)
         except (BetterComputeError, ValueError) as error:
             raise HandlerFailed(
-                "secret-unavailable", f"the answer about the secret {request.ref} is not the control plane's: {error}"
+                "secret-unavailable",
+                f"the response for the secret {request.ref} is not from the control plane: {error}",
             ) from None
         return value

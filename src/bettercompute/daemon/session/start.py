@@ -1,4 +1,4 @@
-"""The state in which the session of a node starts: what the journal holds, and what this process is."""
+"""Build the initial session state from the journal and the identity of this process."""
 
 from __future__ import annotations
 

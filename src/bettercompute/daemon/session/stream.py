@@ -97,7 +97,7 @@ class SessionStream:
 
     @property
     def last_heard_ms(self) -> int:
-        """When the gateway last gave a sign of life, on the monotonic clock; 0 without a stream."""
+        """When data last arrived from the gateway, on the monotonic clock; 0 without a stream."""
         return self._link.last_heard_ms if self._stream is not None else 0
 
     @property
@@ -199,8 +199,8 @@ class SessionStream:
             self._report_end(reason=error.reason, message=error.message)
             return
         except Exception as error:
-            # A bug of the daemon must not keep it from dialing again.
-            log.exception("dialing failed in a way it should not", gateway=self._link.url)
+            # A bug in the daemon must not keep it from dialing again.
+            log.exception("unexpected error while dialing", gateway=self._link.url)
             self._report_end(reason=Reason.BUG, message=f"{type(error).__name__}: {error}")
             return
         self._begin(stream)
@@ -221,11 +221,11 @@ class SessionStream:
     # Reading.
 
     async def _read(self, stream: Stream) -> None:
-        call, dated = stream.call, stream.connection.server_certificate is not None
+        call, has_certificate = stream.call, stream.connection.server_certificate is not None
         try:
             while (data := await call.receive()) is not None:
-                if not dated and (leaf := stream.connection.server_certificate) is not None:
-                    dated = True
+                if not has_certificate and (leaf := stream.connection.server_certificate) is not None:
+                    has_certificate = True
                     self._driver.submit(GatewayProven(leaf.not_before_ms, leaf.not_after_ms))
                 frame = decode_message(messages.ServerFrame, data)
                 if frame.WhichOneof("frame") == "welcome":
@@ -239,7 +239,7 @@ class SessionStream:
             self._end(stream, reason=error.reason, message=error.message)
             return
         except Exception as error:
-            log.exception("a frame could not be obeyed", gateway=stream.url)
+            log.exception("unexpected error while reading a frame", gateway=stream.url)
             self._end(stream, reason=Reason.BUG, message=f"{type(error).__name__}: {error}")
             return
         status = status_of(call.status)

@@ -21,7 +21,7 @@ from bettercompute.world import World
 
 @dataclass(frozen=True, slots=True)
 class WorkloadToken:
-    """A token and its expiry. With an error there is none."""
+    """A token and its expiry. The token is empty if `error` is set."""
 
     token: str = field(default="", repr=False)
     expires_at_ms: int = 0
@@ -47,12 +47,12 @@ class WorkloadTokenClient:
 
     async def fetch(self, instance_id: str, audience: str) -> WorkloadToken:
         """Return a token of an instance. An empty audience is the control plane's default."""
-        one_use_key = certificates.generate_key()
+        ephemeral_key = certificates.generate_key()
         request = messages.WorkloadTokenRequest(
             request_id=self._world.ids.uuid7(),
             instance_id=instance_id,
             audience=audience,
-            epk=write_point(one_use_key.public_key()),
+            epk=write_point(ephemeral_key.public_key()),
         )
         request.node_sig.CopyFrom(signatures.sign(self._node_key(), workload_token_input(request)))
         frame = messages.AgentFrame(workload_token_request=request)
@@ -60,7 +60,7 @@ class WorkloadTokenClient:
         if response is None or response.error:
             return WorkloadToken(error="unavailable" if response is None else response.error)
         try:
-            claims = jwe.unseal(one_use_key, jwe.WORKLOAD_TOKEN, response.jwe, now_ms=self._server_time_ms())
+            claims = jwe.unseal(ephemeral_key, jwe.WORKLOAD_TOKEN, response.jwe, now_ms=self._server_time_ms())
         except Refused:
             return WorkloadToken(error="unavailable")
         if (claims.get("instance_id"), claims.get("request_id")) != (instance_id, request.request_id):

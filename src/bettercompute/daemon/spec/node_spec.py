@@ -68,7 +68,7 @@ class NodeSpec:
     def tunnel_access(self) -> messages.AccessSection:
         """Return the section `access` if a command root has signed it. Otherwise return an empty one.
 
-        A gateway could have made an unsigned section, with keys of its own.
+        A gateway could have forged an unsigned section, with keys of its own.
         """
         return self.access.current if self.desired.signed else messages.AccessSection()
 
@@ -101,7 +101,7 @@ class NodeSpec:
             if name in wanted and name not in self._units:
                 self._units[name] = self._start_unit(name)
         for name, unit in self._units.items():
-            unit.want(host if name in wanted else None)
+            unit.set_desired(host if name in wanted else None)
 
     def _unit_problems(self) -> list[SectionFailed]:
         return [problem for unit in self._units.values() if (problem := unit.problem) is not None]

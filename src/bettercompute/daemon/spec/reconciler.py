@@ -1,6 +1,6 @@
 """The desired state of this node: accepting and storing a generation, and reconciling its sections periodically.
 
-`delivery.desired_state` judges whether a generation is accepted. It is stored in the journal before it has any effect,
+`delivery.desired_state` decides whether a generation is accepted. It is stored in the journal before it has any effect,
 and is enforced offline and after a restart. Once every section has converged, its number is stored in identity.json and
 then reported. Sections are reconciled in a thread, because the kernel may be slow. See docs/desired-state.md, "Why it
 works this way".
@@ -69,7 +69,7 @@ class DesiredState:
         self.on_reconcile: Callable[[messages.DesiredStateBody], None] = lambda _: None
         """Called on the event loop before each reconciliation."""
         self.applied_generation = owner.floor_generation
-        """The highest generation of which every section converged. It never decreases, even if the journal is lost."""
+        """The highest generation whose sections all converged. It never decreases, even if the journal is lost."""
         self._owner = owner
         self._write = write
         self._raise_floor = raise_floor
@@ -125,21 +125,21 @@ class DesiredState:
             log.warning("the signature of a desired state is not valid", why=refusal.message)
             self._refuse(SpecVerdict.BAD_SIGNATURE, body.generation)
             return None
-        verdict = self._judged(body)
+        verdict = self._evaluate(body)
         # The signature of a patch covers the rest of the spec by its hash.
         signed = bool(roots) and (body.HasField("full") or bool(body.spec_sha256) or self.signed)
         if verdict is SpecVerdict.TAKE and body.HasField("patch"):
-            body, verdict = self._patched(body)
+            body, verdict = self._apply_patch(body)
         if verdict is SpecVerdict.TAKE:
-            kept = body.SerializeToString()
+            document = body.SerializeToString()
             if signed:
-                await self._write(PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(kept).digest()))
-            await self._write(PutDocument(SPEC_DOCUMENT, kept))
+                await self._write(PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(document).digest()))
+            await self._write(PutDocument(SPEC_DOCUMENT, document))
             self._body, self.signed, self.refused = body, signed, None
             self._due.set()
-            log.info("desired state taken", generation=body.generation)
+            log.info("desired state accepted", generation=body.generation)
         elif verdict is SpecVerdict.HELD:
-            self._due.set()  # sent again: try a generation that has not converged again
+            self._due.set()  # a duplicate: retry, in case this generation has not converged
         else:
             self._refuse(verdict, body.generation)
         if verdict in ASK_FOR_FULL:
@@ -177,7 +177,7 @@ class DesiredState:
                 await self._raise_floor(body.generation)
             except (BetterComputeError, OSError) as error:
                 # It is not stored, so it is not reported. The next reconciliation tries again.
-                log.warning("the applied generation cannot be kept", generation=body.generation, error=str(error))
+                log.warning("the applied generation could not be stored", generation=body.generation, error=str(error))
                 return changed
             self.applied_generation = body.generation
             log.info("desired state applied", generation=body.generation)
@@ -187,7 +187,7 @@ class DesiredState:
             log.warning("desired state does not converge", generation=body.generation, sections=stuck)
         return changed
 
-    def _judged(self, body: messages.DesiredStateBody) -> SpecVerdict:
+    def _evaluate(self, body: messages.DesiredStateBody) -> SpecVerdict:
         return judge(
             HeldSpec(
                 node_id=self._owner.node_id,
@@ -204,7 +204,7 @@ class DesiredState:
             patch_base_generation=body.patch.base_generation if body.HasField("patch") else None,
         )
 
-    def _patched(self, body: messages.DesiredStateBody) -> tuple[messages.DesiredStateBody, SpecVerdict]:
+    def _apply_patch(self, body: messages.DesiredStateBody) -> tuple[messages.DesiredStateBody, SpecVerdict]:
         """Apply a patch. The result must have the hash that the sender computed."""
         patched = messages.DesiredStateBody()
         patched.CopyFrom(body)
@@ -215,7 +215,7 @@ class DesiredState:
 
     def _refuse(self, verdict: SpecVerdict, generation: int) -> None:
         self.refused = (verdict, generation)
-        log.warning("a desired state was not taken", generation=generation, reason=verdict.value)
+        log.warning("a desired state was rejected", generation=generation, reason=verdict.value)
 
     def _reconcile_sections(self, body: messages.DesiredStateBody) -> list[messages.SectionState]:
         spec = body.full
@@ -228,7 +228,7 @@ class DesiredState:
                 if present:
                     states.append(_unsupported(name, number))
                 continue
-            state = _state_after(section, spec, name=name, number=number)
+            state = _converge_section(section, spec, name=name, number=number)
             if present:
                 states.append(state)
         states += [_unsupported("", number) for number in unknown_field_numbers(spec)]
@@ -237,7 +237,9 @@ class DesiredState:
         return states
 
 
-def _state_after(section: SpecSection, spec: messages.NodeSpec, *, name: str, number: int) -> messages.SectionState:
+def _converge_section(
+    section: SpecSection, spec: messages.NodeSpec, *, name: str, number: int
+) -> messages.SectionState:
     state = messages.SectionState(section=name, field_number=number)
     try:
         state.message = section.converge(spec)[:MAX_SENTENCE_CHARS]
@@ -262,5 +264,5 @@ def _unsupported(name: str, number: int) -> messages.SectionState:
         field_number=number,
         convergence=messages.SECTION_CONVERGENCE_UNSUPPORTED,
         reason=str(number),
-        message=f"this bcd does not converge section {name or number}: upgrade it",
+        message=f"this bcd does not support section {name or number}: upgrade it",
     )

@@ -27,7 +27,7 @@ PRESSURE_INTERVAL_S = 60.0
 
 
 @dataclass(slots=True)
-class _Held:
+class _ActiveCondition:
     reason: str
     message: str
     since_ms: int
@@ -39,45 +39,45 @@ class Conditions:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.changed: Callable[[], None] = lambda: None
         self._now_ms = now_ms
-        self._held: dict[str, _Held] = {}
+        self._active: dict[str, _ActiveCondition] = {}
 
     def set(self, name: str, *, holds: bool, reason: str = "", message: str = "") -> None:
         """Raise or clear a condition. A new reason or message keeps its start time."""
-        held = self._held.get(name)
+        condition = self._active.get(name)
         if not holds:
-            if held is None:
+            if condition is None:
                 return
-            del self._held[name]
+            del self._active[name]
             log.info("condition ended", condition=name)
-        elif held is None:
-            if len(self._held) >= MAX_CONDITIONS:
+        elif condition is None:
+            if len(self._active) >= MAX_CONDITIONS:
                 return  # the limit of a report; the daemon has fewer names
-            self._held[name] = _Held(reason, message[:MAX_SENTENCE_CHARS], self._now_ms())
+            self._active[name] = _ActiveCondition(reason, message[:MAX_SENTENCE_CHARS], self._now_ms())
             log.warning("condition began", condition=name, why=message or reason)
-        elif (held.reason, held.message) != (reason, message[:MAX_SENTENCE_CHARS]):
-            held.reason, held.message = reason, message[:MAX_SENTENCE_CHARS]
+        elif (condition.reason, condition.message) != (reason, message[:MAX_SENTENCE_CHARS]):
+            condition.reason, condition.message = reason, message[:MAX_SENTENCE_CHARS]
         else:
             return
         self.changed()
 
     def reported(self) -> list[messages.Condition]:
-        """Return the conditions that hold, as a status report carries them."""
+        """Return the active conditions, as a status report carries them."""
         return [
             messages.Condition(
                 type=name,
                 status=messages.CONDITION_STATUS_TRUE,
-                reason=held.reason,
-                message=held.message,
-                since_ms=held.since_ms,
+                reason=condition.reason,
+                message=condition.message,
+                since_ms=condition.since_ms,
             )
-            for name, held in sorted(self._held.items())
+            for name, condition in sorted(self._active.items())
         ]
 
     def shown(self) -> tuple[ConditionStatus, ...]:
-        """Return the conditions that hold, as `bcd status` shows them."""
+        """Return the active conditions, as `bcd status` shows them."""
         return tuple(
-            ConditionStatus(type=name, reason=held.reason, message=held.message)
-            for name, held in sorted(self._held.items())
+            ConditionStatus(type=name, reason=condition.reason, message=condition.message)
+            for name, condition in sorted(self._active.items())
         )
 
 

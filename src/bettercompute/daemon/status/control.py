@@ -60,8 +60,8 @@ class ControlServer:
         self._state_dir = state_dir
         self._rejoin = rejoin
         self._server: asyncio.Server | None = None
-        self._serving: set[asyncio.Task[None]] = set()
-        self._joining: set[asyncio.Future[Rejoined]] = set()
+        self._client_tasks: set[asyncio.Task[None]] = set()
+        self._join_tasks: set[asyncio.Future[Rejoined]] = set()
 
     async def start(self) -> None:
         """Listen; the folder's lock is held."""
@@ -72,51 +72,51 @@ class ControlServer:
         if self._server is None:
             return
         self._server.close()
-        for joining in list(self._joining):
-            joining.cancel()
-        if self._serving:
-            _, hanging = await asyncio.wait(set(self._serving), timeout=FAREWELL_S)
-            for task in hanging:
+        for join_task in list(self._join_tasks):
+            join_task.cancel()
+        if self._client_tasks:
+            _, pending = await asyncio.wait(set(self._client_tasks), timeout=FAREWELL_S)
+            for task in pending:
                 task.cancel()
-            await asyncio.gather(*hanging, return_exceptions=True)
+            await asyncio.gather(*pending, return_exceptions=True)
         await self._server.wait_closed()
         (self._state_dir / SOCKET_NAME).unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None, "a connection is served in a task of its own"
-        self._serving.add(task)
+        self._client_tasks.add(task)
         try:
             with contextlib.suppress(ConnectionError, TimeoutError, ValueError):
                 async with asyncio.timeout(ASKED_TIMEOUT_S):
                     line = await reader.readuntil()
-                writer.write(json.dumps(await self._answered(line, reader)).encode() + b"\n")
+                writer.write(json.dumps(await self._handle_request(line, reader)).encode() + b"\n")
                 await writer.drain()
         except asyncio.IncompleteReadError:
             log.debug("a client of the control socket sent no request")
         finally:
-            self._serving.discard(task)
+            self._client_tasks.discard(task)
             writer.close()
 
-    async def _answered(self, line: bytes, reader: asyncio.StreamReader) -> dict[str, Any]:
+    async def _handle_request(self, line: bytes, reader: asyncio.StreamReader) -> dict[str, Any]:
         """Run the request, and cancel it if the client disconnects."""
         try:
             request = parse_request(line)
-            doing = asyncio.ensure_future(self._rejoin(request))
-            self._joining.add(doing)
-            gone = asyncio.ensure_future(reader.read())
+            join_task = asyncio.ensure_future(self._rejoin(request))
+            self._join_tasks.add(join_task)
+            disconnect = asyncio.ensure_future(reader.read())
             try:
-                await asyncio.wait({doing, gone}, return_when=asyncio.FIRST_COMPLETED)
-                if not doing.done():
+                await asyncio.wait({join_task, disconnect}, return_when=asyncio.FIRST_COMPLETED)
+                if not join_task.done():
                     raise ConnectionError("the client has disconnected")
-                if doing.cancelled():
-                    raise Unavailable("bcd is stopping: hand it the token again when it runs")
-                return asdict(doing.result())
+                if join_task.cancelled():
+                    raise Unavailable("bcd is stopping: try again once it is running")
+                return asdict(join_task.result())
             finally:
-                self._joining.discard(doing)
-                doing.cancel()
-                gone.cancel()
-                await asyncio.gather(doing, gone, return_exceptions=True)
+                self._join_tasks.discard(join_task)
+                join_task.cancel()
+                disconnect.cancel()
+                await asyncio.gather(join_task, disconnect, return_exceptions=True)
         except BetterComputeError as error:
             return {"error": error.message, "status": int(error.status), "reason": str(error.reason)}
 
@@ -126,12 +126,12 @@ def parse_request(line: bytes) -> RejoinRequest:
     try:
         values = json.loads(line)["rejoin"]
         if not all(isinstance(value, str) for value in values.values()):
-            raise TypeError("every part of a request is a text")
+            raise TypeError("every field of a request must be a string")
         request = RejoinRequest(**values)
         bytes.fromhex(request.evidence_hex)
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise refuse(
-            Reason.BAD_REQUEST, "the running bcd does not understand the request: is it of another version? Restart it"
+            Reason.BAD_REQUEST, "the running bcd does not understand the request: is it a different version? Restart it"
         ) from error
     return request
 
@@ -139,18 +139,18 @@ def parse_request(line: bytes) -> RejoinRequest:
 def ask(state_dir: Path, request: RejoinRequest) -> Rejoined:
     """Pass a token to the daemon of `state_dir`. Return the node's names, or raise the daemon's error."""
     try:
-        with local_socket.connect(state_dir, SOCKET_NAME, timeout_s=ANSWER_TIMEOUT_S) as asking:
-            asking.sendall(json.dumps({"rejoin": asdict(request)}).encode() + b"\n")
-            answer = json.loads(local_socket.received(asking, limit=ANSWER_BYTES_MAX))
+        with local_socket.connect(state_dir, SOCKET_NAME, timeout_s=ANSWER_TIMEOUT_S) as connection:
+            connection.sendall(json.dumps({"rejoin": asdict(request)}).encode() + b"\n")
+            answer = json.loads(local_socket.received(connection, limit=ANSWER_BYTES_MAX))
             if "error" in answer:
                 raise Refused(str(answer["error"]), status=int(answer["status"]), reason=str(answer["reason"]))
             return Rejoined(**answer)
     except (FileNotFoundError, ConnectionRefusedError):
-        problem = "it takes no token now: it is starting, stopping, or of an older version; try again"
+        problem = "it is not accepting tokens: it is starting, stopping, or an older version; try again"
     except TimeoutError:
-        problem = f"it did not answer within {ANSWER_TIMEOUT_S:g} s; look at its log"
+        problem = f"it did not answer within {ANSWER_TIMEOUT_S:g} s; check its log"
     except PermissionError:
-        problem = "only its owner may: run this as the user that bcd runs as, or as root"
+        problem = "permission denied: run this as the user that bcd runs as, or as root"
     except (OSError, LookupError, ValueError, TypeError, AttributeError) as error:
-        problem = f"its answer cannot be read ({error}); look at its log"
+        problem = f"its answer cannot be read ({error}); check its log"
     raise Unavailable(f"the bcd that holds {state_dir} was not given the token: {problem}", reason="not-handed-over")

@@ -36,15 +36,15 @@ async def serve(state_dir: Path, name: str, handle: Serve, *, limit: int = 65_53
 @contextlib.contextmanager
 def connect(state_dir: Path, name: str, *, timeout_s: float) -> Iterator[socket.socket]:
     """Connect to the daemon's socket `name`. Raises the OSError if no daemon listens."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as asking:
-        asking.settimeout(timeout_s)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as connection:
+        connection.settimeout(timeout_s)
         with _address(state_dir, name) as address:
-            asking.connect(address)
-        yield asking
+            connection.connect(address)
+        yield connection
 
 
 def received(asking: socket.socket, *, limit: int) -> bytes:
-    """Read until the other side closes the connection. Raises ValueError over `limit` bytes."""
+    """Read until the other side closes the connection. Raises ValueError after more than `limit` bytes."""
     pieces: list[bytes] = []
     size_bytes = 0
     while piece := asking.recv(65_536):

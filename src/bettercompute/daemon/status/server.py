@@ -20,13 +20,13 @@ from bettercompute.errors import Unavailable
 SOCKET_NAME = "bcd.sock"
 ANSWER_TIMEOUT_S = 3.0
 ANSWER_BYTES_MAX = 1 << 20
-# `pki.identity_file.IDENTITY_FILE`: not imported, because its module loads the cryptography, which is slow.
+# `pki.identity_file.IDENTITY_FILE`: not imported, because its module loads `cryptography`, which is slow.
 _IDENTITY_FILE = "identity.json"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConditionStatus:
-    """A condition that holds."""
+    """An active condition."""
 
     type: str
     reason: str
@@ -109,25 +109,25 @@ def ask(state_dir: Path, *, identity_import: Path | None = None) -> DaemonStatus
     `identity_import` is where a daemon that has not joined finds its identity.
     """
     try:
-        with local_socket.connect(state_dir, SOCKET_NAME, timeout_s=ANSWER_TIMEOUT_S) as asking:
-            return _parsed(json.loads(local_socket.received(asking, limit=ANSWER_BYTES_MAX)))
+        with local_socket.connect(state_dir, SOCKET_NAME, timeout_s=ANSWER_TIMEOUT_S) as connection:
+            return _parse_status(json.loads(local_socket.received(connection, limit=ANSWER_BYTES_MAX)))
     except (FileNotFoundError, ConnectionRefusedError):
         problem = (
-            "no bcd runs there: start it with `bcd node`, or `systemctl start bcd`. One that waits, as for room on its "
-            "disk, says so in its log"
+            "bcd is not running: start it with `bcd node`, or `systemctl start bcd`. If it is still waiting to start, "
+            "for example for disk space, its log says why"
             if identity_import is not None or (state_dir / _IDENTITY_FILE).exists()
             else "this machine has not joined: join it with `bcd join` and a token from `better-compute token create`"
         )
     except TimeoutError:
         problem = f"bcd did not answer within {ANSWER_TIMEOUT_S:g} s: it hangs, or the host is overloaded"
     except PermissionError:
-        problem = "only its owner may ask: run `bcd status` as the user that bcd runs as, or as root"
+        problem = "permission denied: run `bcd status` as the user that bcd runs as, or as root"
     except (OSError, LookupError, ValueError, TypeError, AttributeError) as error:
         problem = f"bcd's answer cannot be read: {error}"
     raise Unavailable(f"state_dir {state_dir}: {problem}", reason="not-running")
 
 
-def _parsed(values: dict[str, Any]) -> DaemonStatus:
+def _parse_status(values: dict[str, Any]) -> DaemonStatus:
     conditions = tuple(ConditionStatus(**condition) for condition in values.pop("conditions"))
     running = tuple(values.pop("running_commands"))
     return DaemonStatus(**values, conditions=conditions, running_commands=running)

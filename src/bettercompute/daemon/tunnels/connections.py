@@ -17,7 +17,7 @@ from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.tunnel_requests import SshRequest, TcpRequest
 from bettercompute.session.tunnels import DATA_BYTES_MAX, TunnelReason, refuse_tunnel
 
-# A host that drops packets gives no answer at all.
+# The connect timeout. A host that drops packets never answers.
 CONNECT_S: Final = 10.0
 
 _Address = tuple[socket.AddressFamily, tuple[str, int]]
@@ -26,12 +26,12 @@ _Address = tuple[socket.AddressFamily, tuple[str, int]]
 async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: AccessSettings) -> messages.TunnelClosed:
     """Connect to the request's address, if the host allows it, and relay bytes until both ends have sent everything.
 
-    Names are resolved first, and then each address is judged. Otherwise the owner of a name could lead the tunnel
+    Names are resolved first, and then each address is checked. Otherwise the owner of a name could point the tunnel
     anywhere.
     """
-    where = authority_of(request.host, request.port)
+    destination = authority_of(request.host, request.port)
     allowed, refusals = [], []
-    for found in await _resolve(request.host, request.port, where=where):
+    for found in await _resolve(request.host, request.port, destination=destination):
         try:
             check_tcp(settings, found[1][0], request.port)
         except Refused as refusal:
@@ -40,7 +40,7 @@ async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: Acc
             allowed.append(found)
     if not allowed:
         raise refusals[0]
-    return await _relay(stream, await _connect(allowed, where=where))
+    return await _relay(stream, await _connect(allowed, destination=destination))
 
 
 async def tunnel_ssh(stream: TunnelStream, request: SshRequest, *, server: str) -> messages.TunnelClosed:
@@ -52,45 +52,47 @@ async def tunnel_ssh(stream: TunnelStream, request: SshRequest, *, server: str) 
             "tunnel.instance-dial",
         )
     host, _, port = server.rpartition(":")
-    found = await _resolve(host.strip("[]"), int(port), where=server)
-    return await _relay(stream, await _connect(found, where=f"the SSH server at {server}"))
+    found = await _resolve(host.strip("[]"), int(port), destination=server)
+    return await _relay(stream, await _connect(found, destination=f"the SSH server at {server}"))
 
 
-async def _resolve(host: str, port: int, *, where: str) -> list[_Address]:
+async def _resolve(host: str, port: int, *, destination: str) -> list[_Address]:
     try:
         async with asyncio.timeout(CONNECT_S):
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, TimeoutError) as error:
         why = getattr(error, "strerror", None) or "no answer from the name service"
-        raise refuse_tunnel(TunnelReason.UNREACHABLE, f"{where}: this node cannot resolve the name: {why}") from None
+        raise refuse_tunnel(
+            TunnelReason.UNREACHABLE, f"{destination}: this node cannot resolve the name: {why}"
+        ) from None
     return [(family, address) for family, _, _, _, address in found]  # type: ignore[misc]  # typeshed has no port here
 
 
-async def _connect(addresses: Sequence[_Address], *, where: str) -> socket.socket:
+async def _connect(addresses: Sequence[_Address], *, destination: str) -> socket.socket:
     """Return a connection to the first address that answers."""
     loop, errors = asyncio.get_running_loop(), []
     for family, address in addresses:
-        connecting = socket.socket(family, socket.SOCK_STREAM)
-        connecting.setblocking(False)
+        connection = socket.socket(family, socket.SOCK_STREAM)
+        connection.setblocking(False)
         try:
             async with asyncio.timeout(CONNECT_S / len(addresses)):
-                await loop.sock_connect(connecting, address)
+                await loop.sock_connect(connection, address)
         except OSError as error:  # TimeoutError is one
             errors.append(error)
-            connecting.close()
+            connection.close()
         except BaseException:
-            connecting.close()
+            connection.close()
             raise
         else:
             # A keystroke must not wait for the acknowledgement of the one before.
-            connecting.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return connecting
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return connection
     if all(isinstance(error, ConnectionRefusedError) for error in errors):
         raise refuse_tunnel(
-            TunnelReason.CONNECT_REFUSED, f"{where}: connection refused: nothing listens there, as the node sees it"
+            TunnelReason.CONNECT_REFUSED, f"{destination}: connection refused: the node finds nothing listening there"
         )
     why = errors[0].strerror or f"no answer within {CONNECT_S:.0f} s"
-    raise refuse_tunnel(TunnelReason.UNREACHABLE, f"{where}: this node cannot connect: {why}")
+    raise refuse_tunnel(TunnelReason.UNREACHABLE, f"{destination}: this node cannot connect: {why}")
 
 
 async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.TunnelClosed:

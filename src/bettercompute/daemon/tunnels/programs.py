@@ -32,7 +32,7 @@ async def find_user(settings: AccessSettings, request: ExecRequest, *, approvers
     if user.uid == 0 and approvers:
         raise refuse_tunnel(
             TunnelReason.APPROVAL_REQUIRED,
-            "this node runs nothing as root without its approvers, who cannot approve what is typed into a tunnel: use "
+            "running as root on this node requires approval, and input to a tunnel cannot be approved: use "
             "`better-compute script --root`, or leave out --root",
         )
     return user
@@ -53,8 +53,8 @@ async def tunnel_exec(
     for name in sorted(request.environment.keys() - allowed - set(EXEC_ENVIRONMENT)):
         raise refuse_tunnel(
             TunnelReason.NOT_ALLOWED,
-            f"the spec of this node does not take the variable {name}: an operator can add it to `exec_environment` of "
-            f"its section access; `-- env {name}=VALUE PROGRAM` needs no permission",
+            f"this node's spec does not allow the variable {name}: an operator can add it to `exec_environment` of "
+            f"its `access` section; `-- env {name}=VALUE PROGRAM` needs no permission",
         )
     requested = {name: value for name, value in request.environment.items() if name in allowed}
     program = Program(
@@ -81,10 +81,10 @@ async def _send_output(stream: TunnelStream, running: RunningProgram) -> None:
         while data := await output.read():
             await stream.send(messages.TunnelFrame(data=messages.TunnelData(channel=channel, data=data)))
 
-    sending = [send(running.output, STDOUT)]
+    senders = [send(running.output, STDOUT)]
     if running.errors is not None:
-        sending.append(send(running.errors, STDERR))
-    await run_all(running.finish(), *sending)
+        senders.append(send(running.errors, STDERR))
+    await run_all(running.finish(), *senders)
 
 
 async def _receive_input(stream: TunnelStream, running: RunningProgram) -> None:
@@ -93,7 +93,7 @@ async def _receive_input(stream: TunnelStream, running: RunningProgram) -> None:
         frame = await stream.receive()
         match frame.WhichOneof("frame"):
             case "data":
-                with contextlib.suppress(BrokenPipeError):  # the program reads no more, but may still write
+                with contextlib.suppress(BrokenPipeError):  # the program has closed its input, but may still write
                     await running.input.write(frame.data.data)
             case "input_end":
                 await running.input.end()

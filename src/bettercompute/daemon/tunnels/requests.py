@@ -18,7 +18,7 @@ from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostRequests:
-    """Opens what tickets ask for. The rules are read when a tunnel opens."""
+    """Runs the request in a ticket. The rules are read when a tunnel opens."""
 
     access: Callable[[], messages.AccessSection]
     settings: Callable[[], AccessSettings]
@@ -34,7 +34,7 @@ class HostRequests:
             raise refuse_tunnel(
                 TunnelReason.OP_OFF,
                 f"the spec of this node allows {allowed}, not {request.op}: an operator can change `ops` of its "
-                "section access with `better-compute spec set`",
+                "`access` section with `better-compute spec set`",
             )
         check_op(settings, request.op)
         match request:

@@ -1,4 +1,4 @@
-"""Running the directions of a tunnel at once."""
+"""Run both directions of a tunnel concurrently."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ T = TypeVar("T")
 
 async def run_beside(work: Coroutine[None, None, T], endless: Coroutine[None, None, None]) -> T:
     """Return the result of `work`. `endless` runs beside it, and its error ends both."""
-    working, beside = asyncio.ensure_future(work), asyncio.ensure_future(endless)
+    main, background = asyncio.ensure_future(work), asyncio.ensure_future(endless)
     try:
-        await asyncio.wait({working, beside}, return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            beside.result()
-        return await working
+        await asyncio.wait({main, background}, return_when=asyncio.FIRST_COMPLETED)
+        if not main.done():
+            background.result()
+        return await main
     finally:
-        await _end(working, beside)
+        await _cancel_all(main, background)
 
 
-async def run_all(*works: Coroutine[None, None, object]) -> None:
+async def run_all(*coroutines: Coroutine[None, None, object]) -> None:
     """Return when all have ended. The first error ends the others."""
-    tasks = [asyncio.ensure_future(work) for work in works]
+    tasks = [asyncio.ensure_future(work) for work in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
         for task in done:
             task.result()
     finally:
-        await _end(*tasks)
+        await _cancel_all(*tasks)
 
 
-async def _end(*tasks: asyncio.Future[Any]) -> None:
+async def _cancel_all(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

@@ -37,10 +37,10 @@ from bettercompute.world import World
 log = structlog.get_logger("bcd.tunnels")
 
 # How long the other end may take to read the rest of a tunnel that was ended here. Other tunnels have no such limit.
-FAREWELL_S: Final = 2.0
+CLOSE_TIMEOUT_S: Final = 2.0
 
 OpenRequest: TypeAlias = Callable[[TunnelStream, Ticket], Coroutine[None, None, messages.TunnelClosed]]
-"""Opens what a ticket asks for and relays its bytes. Raises `refuse_tunnel` for what the host does not grant."""
+"""Runs the request in a ticket and relays its bytes. Raises a `refuse_tunnel` error if the host denies it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,11 +66,11 @@ class Tunnels:
         self._tunnels: dict[asyncio.Task[None], _Tunnel] = {}
 
     def open(self, request: messages.OpenTunnel, connection: Connection) -> None:
-        """Begin the tunnel of a valid ticket by a call on `connection`. Any other ticket is only counted."""
+        """Open the tunnel for a valid ticket, as a call on `connection`. Any other ticket is only counted."""
         try:
-            ticket = self._verified(request)
-        except _TicketNotTaken as refusal:
-            self._count(request.tunnel_id, refusal.reason, refusal.message)
+            ticket = self._verify(request)
+        except _TicketRejected as refusal:
+            self._record_refusal(request.tunnel_id, refusal.reason, refusal.message)
             return
         tunnel = _Tunnel(ticket)
         task = asyncio.create_task(self._serve(tunnel, request.ticket, connection), name="tunnel")
@@ -87,15 +87,15 @@ class Tunnels:
         self.end_all(TunnelReason.STOPPING)
         await asyncio.gather(*self._tunnels, return_exceptions=True)
 
-    def _verified(self, request: messages.OpenTunnel) -> Ticket:
+    def _verify(self, request: messages.OpenTunnel) -> Ticket:
         parts = self._parts
         state, access = parts.session(), parts.access()
         if not state.authority.command_roots:
-            raise _TicketNotTaken(
-                TunnelReason.SIGNING_OFF, "the trust bundle lists no command root, so anybody could have made it"
+            raise _TicketRejected(
+                TunnelReason.SIGNING_OFF, "the trust bundle lists no command root, so the ticket could be forged"
             )
         if not access.ticket_jwks:
-            raise _TicketNotTaken(
+            raise _TicketRejected(
                 TunnelReason.ACCESS_PENDING, "this node has no signed spec with the keys that sign tickets"
             )
         try:
@@ -107,12 +107,12 @@ class Tunnels:
                 now_ms=self._session_time_ms(),
             )
             if ticket.tunnel_id != request.tunnel_id:
-                raise TicketRefused(TicketFault.MALFORMED, "it is for another tunnel than the gateway says")
+                raise TicketRefused(TicketFault.MALFORMED, "its tunnel id differs from the gateway's")
         except TicketRefused as refusal:
-            raise _TicketNotTaken(refusal.fault, refusal.message) from refusal
+            raise _TicketRejected(refusal.fault, refusal.message) from refusal
         return ticket
 
-    def _count(self, tunnel_id: str, reason: str, why: str) -> None:
+    def _record_refusal(self, tunnel_id: str, reason: str, why: str) -> None:
         log.warning("a tunnel was not opened", why=why, reason=reason, tunnel_id=tunnel_id[:100])
         self._parts.refused(reason)
 
@@ -133,19 +133,21 @@ class Tunnels:
             )
             call.send(messages.TunnelFrame(opened=opened).SerializeToString())
         except TicketRefused as refusal:
-            self._count(ticket.tunnel_id, refusal.fault, refusal.message)
+            self._record_refusal(ticket.tunnel_id, refusal.fault, refusal.message)
             return
         except TimeoutError:
-            self._count(ticket.tunnel_id, "journal-full", f"the journal had no room for it within {OPEN_S:.0f} s")
+            self._record_refusal(
+                ticket.tunnel_id, "journal-full", f"the journal had no room for it within {OPEN_S:.0f} s"
+            )
             return
         except BetterComputeError as error:
-            self._count(ticket.tunnel_id, error.reason, error.message)
+            self._record_refusal(ticket.tunnel_id, error.reason, error.message)
             return
         tunnel.granted = not self._is_full()
         try:
             await tunnel.run(
                 TunnelStream(call, key),
-                parts.open_request if tunnel.granted else _refuse_one_more,
+                parts.open_request if tunnel.granted else _refuse_over_limit,
                 gone=call.wait_closed(),
             )
         finally:
@@ -160,7 +162,7 @@ class Tunnels:
         return session_clock.session_time(self._parts.session().clock, now_ms=now_ms)
 
 
-class _TicketNotTaken(Exception):
+class _TicketRejected(Exception):
     """A refused ticket, with the reason to count."""
 
     def __init__(self, reason: str, message: str) -> None:
@@ -169,10 +171,10 @@ class _TicketNotTaken(Exception):
         self.message = message
 
 
-async def _refuse_one_more(_: TunnelStream, __: Ticket) -> messages.TunnelClosed:
+async def _refuse_over_limit(_: TunnelStream, __: Ticket) -> messages.TunnelClosed:
     raise refuse_tunnel(
         TunnelReason.TOO_MANY,
-        f"this node runs as many tunnels at once as it may, which are {TUNNELS_PER_NODE_MAX} at most: end one, or wait",
+        f"this node has reached its limit of open tunnels ({TUNNELS_PER_NODE_MAX} at most): close one, or wait",
     )
 
 
@@ -195,9 +197,9 @@ class _Tunnel:
         """Run until the request has ended, the other end is `gone`, or `end` is called. Leaves nothing running."""
         self._log.info("a tunnel begins")
         work, lost = asyncio.ensure_future(open_request(stream, self.ticket)), asyncio.ensure_future(gone)
-        ends: set[asyncio.Future[Any]] = {work, lost, self._ended}
+        waiters: set[asyncio.Future[Any]] = {work, lost, self._ended}
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
                 work.cancel()
                 await asyncio.wait({work})
@@ -205,10 +207,10 @@ class _Tunnel:
             closed = self._last_frame(work)
             self._log.info("a tunnel ended", exit_code=closed.exit_code, reason=closed.reason or None)
             if not lost.done():
-                async with asyncio.timeout(FAREWELL_S if self._ended.done() else None):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S if self._ended.done() else None):
                     await stream.close(closed)
         except TimeoutError:
-            self._log.info("the other end of a tunnel did not read its end in time")
+            self._log.info("the client did not read the last frame of a tunnel in time")
         except CallEnded as end:
             self._log.info("the other end of a tunnel is gone", why=end.message)
         finally:
@@ -219,28 +221,28 @@ class _Tunnel:
     def _last_frame(self, work: asyncio.Future[messages.TunnelClosed]) -> messages.TunnelClosed:
         if work.cancelled():
             reason = self._ended.result() if self._ended.done() else TunnelReason.CLIENT_GONE
-            return _failed(reason, _END_TEXTS[reason])
+            return _failure_frame(reason, _END_TEXTS[reason])
         error = work.exception()
         if error is None:
             return work.result()
         if isinstance(error, CallEnded):
             raise error
         if isinstance(error, Refused) and isinstance(error.reason, TunnelReason):
-            return _failed(error.reason, error.message)
+            return _failure_frame(error.reason, error.message)
         if isinstance(error, Refused):
-            return _failed(TunnelReason.BAD_FRAME, error.message)
-        self._log.error("a tunnel failed in a way it should not", exc_info=error)
-        return _failed(TunnelReason.LOST, "bcd has a fault, and its log says more")
+            return _failure_frame(TunnelReason.BAD_FRAME, error.message)
+        self._log.error("unexpected error in a tunnel", exc_info=error)
+        return _failure_frame(TunnelReason.LOST, "internal error in bcd: check its log")
 
 
 _END_TEXTS: Final = {
-    TunnelReason.STOPPING: "bcd on the node stops or restarts: try again",
+    TunnelReason.STOPPING: "bcd on the node is stopping or restarting: try again",
     TunnelReason.REVOKED: "the identity of the node was revoked",
     TunnelReason.CLIENT_GONE: "the other end is gone",
 }
 
 
-def _failed(reason: TunnelReason, message: str) -> messages.TunnelClosed:
+def _failure_frame(reason: TunnelReason, message: str) -> messages.TunnelClosed:
     return messages.TunnelClosed(
         exit_code=SHELL_EXIT_CODES.get(reason, FAILED_EXIT_CODE), reason=reason.value, message=message
     )

@@ -1,4 +1,4 @@
-"""The tickets that this node has used up. Each opens one tunnel, also when bcd has restarted in between."""
+"""The tickets that this node has used up. Each opens one tunnel, even across restarts of bcd."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""`host.k8s_join`: join a Kubernetes cluster by kubeadm, and never leave one. See docs/desired-state.md, "Sections".
+"""`host.k8s_join`: join a Kubernetes cluster with kubeadm, and never leave one. See docs/desired-state.md, "Sections".
 
-The token reaches kubeadm through a pipe, so it is on no command line and in no file of bcd.
+The token reaches kubeadm through a pipe, so it never appears on a command line or in bcd's files.
 """
 
 from __future__ import annotations
@@ -54,30 +54,30 @@ class KubernetesJoin:
 
     async def apply(self, host: messages.HostSection) -> None:
         """Join, unless the host is a member of a cluster."""
-        wanted = host.k8s_join
-        if await asyncio.to_thread(self._is_member, wanted):
+        settings = host.k8s_join
+        if await asyncio.to_thread(self._is_member, settings):
             return
         kubeadm = await asyncio.to_thread(shutil.which, "kubeadm", path=self._path)
         if kubeadm is None:
             raise SectionFailed("no-kubeadm", f"there is no kubeadm in {self._path}: install it with the kubelet")
-        token = (await self._parts.secret(wanted.token_ref, "k8s_join")).decode("utf-8-sig", "replace").strip()
-        cure = f"put the output of `kubeadm token create` into {wanted.token_ref}"
+        token = (await self._parts.secret(settings.token_ref, "k8s_join")).decode("utf-8-sig", "replace").strip()
+        cure = f"put the output of `kubeadm token create` into {settings.token_ref}"
         if not _TOKEN.fullmatch(token):
-            raise SectionFailed("bad-secret", f"the secret is no bootstrap token: {cure}")
-        attempt = hashlib.sha256(f"{wanted.api_server} {token}".encode()).digest()
+            raise SectionFailed("bad-secret", f"the secret is not a bootstrap token: {cure}")
+        attempt = hashlib.sha256(f"{settings.api_server} {token}".encode()).digest()
         if attempt != self._refused:
-            if await self._join(kubeadm, wanted, token=token):
+            if await self._join(kubeadm, settings, token=token):
                 return
             self._refused = attempt
             await self._parts.journal.write(PutDocument(REFUSED_DOCUMENT, attempt))
-        raise SectionFailed("token-refused", f"{wanted.api_server} has refused the token: {cure}")
+        raise SectionFailed("token-refused", f"{settings.api_server} has refused the token: {cure}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
         """Wait longer after each failure: an attempt asks the control plane for the token."""
         del host
         return min(PAUSE_S_MIN * max(failures, 1), PAUSE_S_MAX)
 
-    def _is_member(self, wanted: messages.KubernetesJoin) -> bool:
+    def _is_member(self, settings: messages.KubernetesJoin) -> bool:
         try:
             (self._parts.root / KUBELET_CONFIG).stat()
         except FileNotFoundError:
@@ -88,26 +88,26 @@ class KubernetesJoin:
             authorities = x509.load_pem_x509_certificates((self._parts.root / CLUSTER_CA).read_bytes())
         except (OSError, ValueError):
             return True  # other installers keep the CA elsewhere
-        if {f"sha256:{spki_sha256(one)}" for one in authorities}.isdisjoint(map(str.lower, wanted.ca_cert_hashes)):
+        if {f"sha256:{spki_sha256(ca)}" for ca in authorities}.isdisjoint(map(str.lower, settings.ca_cert_hashes)):
             raise SectionFailed(
                 "other-cluster", "this host is in a cluster with another CA: drain it and run `kubeadm reset`"
             )
         return True
 
-    async def _join(self, kubeadm: str, wanted: messages.KubernetesJoin, *, token: str) -> bool:
+    async def _join(self, kubeadm: str, settings: messages.KubernetesJoin, *, token: str) -> bool:
         """Return whether the cluster has accepted the token."""
         found = _VERSION.match((await self._run(kubeadm, "version", "-o", "short")).stdout)
         version = (int(found[1]), int(found[2])) if found else V1BETA4_SINCE
-        config = join_configuration(wanted, token=token, version=version)
+        config = join_configuration(settings, token=token, version=version)
         secret = token.partition(".")[2].encode()  # the first half is a public id
         outcome = await self._run(kubeadm, "join", "--config", "/dev/fd/0", stdin=config, secrets=(secret,))
-        if await asyncio.to_thread(self._is_member, wanted):
+        if await asyncio.to_thread(self._is_member, settings):
             return True
         if _REFUSED.search(outcome.stderr):
             return False
-        end = "took too long" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
-        words = printable(outcome.stderr.decode(errors="replace")) or f"it has not written /{KUBELET_CONFIG}"
-        raise SectionFailed("join-failed", f"kubeadm {end}: {words}")
+        ending = "took too long" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
+        stderr = printable(outcome.stderr.decode(errors="replace")) or f"it has not written /{KUBELET_CONFIG}"
+        raise SectionFailed("join-failed", f"kubeadm {ending}: {stderr}")
 
     async def _run(self, *argv: str, stdin: bytes = b"", secrets: tuple[bytes, ...] = ()) -> ProgramOutcome:
         try:
@@ -124,16 +124,16 @@ class KubernetesJoin:
             raise SectionFailed("no-kubeadm", f"{argv[0]} cannot be started: {error.strerror}") from None
 
 
-def join_configuration(wanted: messages.KubernetesJoin, *, token: str, version: tuple[int, int]) -> bytes:
+def join_configuration(settings: messages.KubernetesJoin, *, token: str, version: tuple[int, int]) -> bytes:
     """Return the JoinConfiguration for a kubeadm of this version. JSON is YAML."""
     recent = version >= V1BETA4_SINCE
-    flags = {"node-labels": ",".join(wanted.node_labels)} if wanted.node_labels else {}
-    hashes = [one.lower() for one in wanted.ca_cert_hashes]
+    flags = {"node-labels": ",".join(settings.node_labels)} if settings.node_labels else {}
+    hashes = [digest.lower() for digest in settings.ca_cert_hashes]
     config = {
         "apiVersion": f"kubeadm.k8s.io/{'v1beta4' if recent else 'v1beta3'}",
         "kind": "JoinConfiguration",
         "discovery": {
-            "bootstrapToken": {"apiServerEndpoint": wanted.api_server, "token": token, "caCertHashes": hashes}
+            "bootstrapToken": {"apiServerEndpoint": settings.api_server, "token": token, "caCertHashes": hashes}
         },
         "nodeRegistration": {
             "kubeletExtraArgs": [{"name": name, "value": value} for name, value in flags.items()] if recent else flags

@@ -30,17 +30,17 @@ class UnitRunner:
         self._unit: Unit = importlib.import_module(f"{__package__}.{name}").UNIT(parts)
         self._dice = parts.world.dice
         self._on_change = on_change
-        self._wanted: messages.HostSection | None = None
+        self._desired: messages.HostSection | None = None
         self._new_spec = asyncio.Event()
         self._task = asyncio.create_task(self._run(), name=f"host.{name}")
 
-    def want(self, host: messages.HostSection | None) -> None:
+    def set_desired(self, host: messages.HostSection | None) -> None:
         """Set the unit's desired state. None: the new generation lacks this unit. A running attempt continues."""
-        if host is not None and (wrong := unit_faults(host, self._name)):
-            self._wanted = None
-            self.problem = SectionFailed("bad-value", "; ".join(fault.sentence() for fault in wrong[:3]))
+        if host is not None and (errors := unit_faults(host, self._name)):
+            self._desired = None
+            self.problem = SectionFailed("bad-value", "; ".join(fault.sentence() for fault in errors[:3]))
         else:
-            self._wanted = host
+            self._desired = host
             self.problem = None if host is None else SectionPending(f"{self._name} is being applied")
         self._new_spec.set()
 
@@ -53,7 +53,7 @@ class UnitRunner:
         failures = 0
         while True:
             self._new_spec.clear()
-            host, pause_s = self._wanted, None
+            host, pause_s = self._desired, None
             if host is not None:
                 problem = await self._attempt(host)
                 if not self._new_spec.is_set() and str(problem) != str(self.problem):
@@ -73,5 +73,5 @@ class UnitRunner:
             return SectionFailed(failure.reason, f"{self._name}: {failure.message}")
         except Exception as error:
             log.exception("a unit failed", unit=self._name)
-            return SectionFailed("section-fault", f"{self._name}: {type(error).__name__}; the log of bcd says more")
+            return SectionFailed("section-fault", f"{self._name}: {type(error).__name__}; check the log of bcd")
         return None

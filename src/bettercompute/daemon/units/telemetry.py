@@ -43,12 +43,12 @@ class Telemetry:
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
-        wanted = host.telemetry
-        if wanted != self._headers_for:
-            secret = await self._parts.secret(wanted.headers_ref, "telemetry") if wanted.headers_ref else b""
-            self._headers, self._headers_for = parse_headers(secret), wanted
-        url = metrics_url(wanted.otlp_endpoint)
-        status = await self._post(url, self._figures())
+        settings = host.telemetry
+        if settings != self._headers_for:
+            secret = await self._parts.secret(settings.headers_ref, "telemetry") if settings.headers_ref else b""
+            self._headers, self._headers_for = parse_headers(secret), settings
+        url = metrics_url(settings.otlp_endpoint)
+        status = await self._post(url, self._encode_metrics())
         if status in _UNAUTHORISED:
             self._headers_for = None  # the secret may have been replaced
         if not 200 <= status < 300:
@@ -76,7 +76,7 @@ class Telemetry:
                 ) from None
             raise SectionFailed("receiver-away", failure.message) from None
 
-    def _figures(self) -> bytes:
+    def _encode_metrics(self) -> bytes:
         parts = self._parts
         load = parts.load()
         values = [
@@ -91,7 +91,7 @@ class Telemetry:
             *((f"bcd.pressure.{field.name}", "%", value) for field, value in parts.pressure().ListFields()),
         ]
         gauges = [Gauge(name=name, unit=unit, points=[Point(value)]) for name, unit, value in values]
-        conditions = [Point(1, {"type": one.type, "reason": one.reason}) for one in parts.conditions()]
+        conditions = [Point(1, {"type": item.type, "reason": item.reason}) for item in parts.conditions()]
         gauges.append(Gauge(name="bcd.condition", unit="{condition}", points=conditions))
         resource = {
             "service.name": "bcd",

@@ -1,4 +1,4 @@
-"""What a unit is, and the parts of the daemon that it runs with."""
+"""The `Unit` interface, and the parts of the daemon that it runs with."""
 
 from __future__ import annotations
 

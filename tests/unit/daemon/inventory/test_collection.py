@@ -185,7 +185,7 @@ def test_a_collector_that_hangs_is_left_behind_until_it_ends(tmp_path: Path, han
     threads = threading.active_count()
     for _ in range(3):
         section = collect_all(root, sections=["gpus"], budget=Budget(collector_ms=20))["gpus"]
-        assert gaps(section) == {"gpus": "timed-out: its reading has not ended after 20 ms"}
+        assert gaps(section) == {"gpus": "timed-out: the collector has not finished after 20 ms"}
     assert threading.active_count() == threads + 1, "one thread hangs, not one for each collection"
 
     left_behind = next(thread for thread in threading.enumerate() if thread.name == "inventory-gpus")

@@ -41,7 +41,7 @@ def test_intervals_and_the_pin() -> None:
     spec = messages.NodeSpec()
     spec.daemon.inventory_interval_ms, spec.daemon.status_interval_ms = 90_000, 10_000
     spec.daemon.pinned_version = "9.9.9"
-    assert section.converge(spec).startswith("held at version 9.9.9; this is ")
+    assert section.converge(spec).startswith("pinned to version 9.9.9; this is ")
     assert (section.inventory_interval_s, section.status_interval_s, section.pinned_version) == (90.0, 10.0, "9.9.9")
     assert section.converge(messages.NodeSpec()) == ""
     assert (section.inventory_interval_s, section.status_interval_s, section.pinned_version) == (None, None, "")

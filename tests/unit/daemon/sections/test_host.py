@@ -68,9 +68,9 @@ def test_nothing_is_written_where_all_is_as_desired(root: Path) -> None:
 @pytest.mark.parametrize(
     ("held", "reason", "said"),
     [
-        ("17\n", "not-enough-memory", "asked for 64, the host has 17; the kernel found no more memory in one piece"),
+        ("17\n", "not-enough-memory", "asked for 64, the host has 17; the kernel found no more contiguous memory"),
         ("90\n", "not-enough-memory", "asked for 64, the host has 90; the others are in use"),
-        ("many\n", "read-failed", "holds no number"),
+        ("many\n", "read-failed", "does not contain a number"),
     ],
 )
 def test_what_the_kernel_did_is_read_back(
