@@ -29,9 +29,9 @@ Results go to standard output, everything else to standard error. Durations are 
 # Options that many commands have; the page says them once, and each command only names them.
 SHARED = {
     "--api": "the API's address. Default: `BETTER_COMPUTE_API`, or the profile",
-    "--ca-file": "authorities that the API's certificate may come from. Default: the profile's, or this machine's",
+    "--ca-file": "CA certificates for verifying the API. Default: the profile's, or this machine's",
     "--json": "print one JSON object a line",
-    "--wide": "show every column, also those that do not fit the terminal",
+    "--wide": "show every column, even those that do not fit the terminal",
 }
 HIDDEN = frozenset({"--help"})
 

@@ -155,7 +155,7 @@ def test_a_cancel_ends_the_running_program(stack: Stack, provisioned: tuple[str,
     command_id = start_command(stack.client, node_id)
     gate = node.wait_held()
     told = stack.run("commands", "cancel", command_id, "--reason", "not today")
-    assert "asked for its end" in told.stdout
+    assert "cancellation requested" in told.stdout
     ended = until_ended(stack.client, command_id)
     assert ended["state"] == "cancelled"
     assert not node.collectors()

@@ -55,7 +55,12 @@ async def test_a_destructive_command_runs_once_enough_people_have_signed_it(
         code, _, told = await site.run("approve", batch, "--key", str(keys[name]), "--yes")
         assert code == 0, told
         assert says in told
-        for shown in ("gpu.reset: what interrupts a node", "on 1 nodes of bc.local", "node-1", "asked by   operator"):
+        for shown in (
+            "gpu.reset: commands that interrupt a node",
+            "on 1 nodes of bc.local",
+            "node-1",
+            "asked by   operator",
+        ):
             assert shown in told
         assert node.resets.runs == 0 or name == "bob"
     assert (await ended(site, command["id"]))["state"] == "succeeded"
@@ -90,6 +95,6 @@ async def rolls(site: Site, first: Node, keys: list[Path]) -> None:
         await site.ask("post", f"/v1/approvals/{batch['batch_id']}/signatures", signature)
     code, printed, told = await run
     assert code == 0, told
-    assert "approved: the first nodes are asked" in told
+    assert "approved: starting the first nodes" in told
     assert [json.loads(line)["state"] for line in printed.splitlines()] == ["succeeded", "succeeded"]
     assert (first.resets.runs, second.resets.runs, asked) == (2, 1, [2])

@@ -44,15 +44,15 @@ def test_what_is_no_such_text_is_named(data: bytes, says: str) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("{a:1}", 'line 1, character 2: names stand in double quotes, as in {"name": 1}'),
-        ("{'a':1}", "names and texts stand in double quotes, not in single ones"),
-        ('{"a":\n1,\n}', "a comma stands before the closing }: take it out"),
-        ("[1, 2, ]", "a comma stands before the closing ]: take it out"),
+        ("{a:1}", 'line 1, character 2: names need double quotes, as in {"name": 1}'),
+        ("{'a':1}", "names and strings need double quotes, not single quotes"),
+        ('{"a":\n1,\n}', "there is a comma before the closing }: remove it"),
+        ("[1, 2, ]", "there is a comma before the closing ]: remove it"),
         ("{\u201ca\u201d:1}", "\u201c is a typographic quote: write a plain one"),
         ('{\u00a0"a":1}', "U+00A0 is a non-breaking or invisible space: write a plain one"),
-        ('{"a":None}', "write null, true and false, small"),
+        ('{"a":None}', "write null, true and false in lower case"),
         ('{"a":1} // one', "JSON has no comments"),
-        ('```json\n{"a":1}\n```', "line 1, character 1: a code block's fence of Markdown"),
+        ('```json\n{"a":1}\n```', "line 1, character 1: this is a Markdown code fence"),
         ('{"a":NaN}', "JSON has no number NaN"),
         ('{"a":1e999}', "1e999, which is too large"),
         ('{"a":' + "9" * 5_000 + "}", "a number of 5000 digits"),
@@ -72,9 +72,9 @@ def test_a_mistake_in_json_is_named_with_its_place_and_cause(text: str, says: st
     [
         ("a = 1\nb = \u201cx\u201d", "line 2, character 5: \u201c is a typographic quote"),
         ("a\u00a0= 1", "line 1, character 2: U+00A0 is a non-breaking"),
-        ("state_dir = /srv", "a text stands in quotes"),
-        ("```toml\na = 1\n```", "a code block's fence of Markdown"),
-        ("a = True", "true and false are written small"),
+        ("state_dir = /srv", "strings need quotes"),
+        ("```toml\na = 1\n```", "this is a Markdown code fence"),
+        ("a = True", "true and false are lower case"),
         ('a = "C:\\x"', "write the text in single quotes"),
         ("a = " + "9" * 5_000, "it is not valid TOML"),
     ],
@@ -87,7 +87,7 @@ def test_a_mistake_in_toml_is_named_with_its_place_and_cause(text: str, says: st
 
 def test_the_name_that_windows_gave_is_told(tmp_path) -> None:
     (tmp_path / "config.toml.txt").write_text("")
-    assert "config.toml.txt is there: rename it" in files.missing(tmp_path / "config.toml")
+    assert "config.toml.txt exists: rename it" in files.missing(tmp_path / "config.toml")
     assert files.missing(tmp_path / "other.toml") == "there is no such file"
 
 

@@ -69,7 +69,7 @@ Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 @router.post("", status_code=201)
 async def create(request: ApiTokenRequest, context: Context, caller: Admin) -> NewApiTokenShape:
     """Create a token. Its name appears in the audit log and cannot be reused."""
-    made, text = await services.create(
+    token, text = await services.create(
         context,
         name=request.name,
         role=request.role,
@@ -78,7 +78,7 @@ async def create(request: ApiTokenRequest, context: Context, caller: Admin) -> N
         created_by=caller.name,
         login=None if request.login is None else Login[request.login.upper()],
     )
-    return NewApiTokenShape(**_shape(made).model_dump(), token=text)
+    return NewApiTokenShape(**_shape(token).model_dump(), token=text)
 
 
 @router.get("")

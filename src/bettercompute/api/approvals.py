@@ -79,8 +79,8 @@ class RefuseRequest(Body):
 @router.get("")
 async def list_waiting(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> list[ApprovalShape]:
     """List the batches that wait for approval, the first to expire first."""
-    held = await stored.current(context.database)
-    return [_shape(batch, held) for batch in await stored.waiting_batches(context.database)]
+    current_set = await stored.current(context.database)
+    return [_shape(batch, current_set) for batch in await stored.waiting_batches(context.database)]
 
 
 @router.get("/{batch_id}")
@@ -124,7 +124,7 @@ async def approve(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
 ) -> ApprovalShape:
-    """Add an approver's signature. The last one that is needed releases the commands."""
+    """Add an approver's signature. The last required signature releases the commands."""
     await service.approve(context, batch_id=batch_id, signature=read_signature(request.signature), sent_by=caller.name)
     return await _read_approval(context, batch_id)
 
@@ -149,8 +149,8 @@ async def _read_approval(context: ApiContext, batch_id: str) -> ApprovalShape:
     return _shape(batch, await stored.current(queries))
 
 
-def _shape(batch: ApprovalBatch, held: StoredSet | None) -> ApprovalShape:
-    names = {} if held is None else held.names
+def _shape(batch: ApprovalBatch, current_set: StoredSet | None) -> ApprovalShape:
+    names = {} if current_set is None else current_set.names
     kids = [messages.Signature.FromString(signature).kid for signature in batch.signatures]
     return ApprovalShape(
         batch_id=batch.batch_id,
@@ -164,7 +164,7 @@ def _shape(batch: ApprovalBatch, held: StoredSet | None) -> ApprovalShape:
         asked_by=batch.asked_by,
         asked_at=rfc3339(batch.asked_at_ms),
         approved_by=[names.get(kid) or kid for kid in kids],
-        approvals_required=0 if held is None else held.approvers.threshold,
+        approvals_required=0 if current_set is None else current_set.approvers.threshold,
         decided_at=rfc3339(batch.decided_at_ms),
         decided_by=batch.decided_by,
         why=batch.why,

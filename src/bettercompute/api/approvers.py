@@ -41,7 +41,7 @@ class ApproverShape(BaseModel):
     public_key: Base64
     """SubjectPublicKeyInfo in DER, base64."""
     kid: str = ""
-    """The SHA-256 of the public key, in hex. Only in answers."""
+    """The SHA-256 of the public key, in hex. Only in responses."""
 
 
 class SetShape(BaseModel):
@@ -99,7 +99,7 @@ async def get_approvers(context: Context, _: Annotated[Principal, Depends(requir
 async def propose(
     request: ProposeRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
 ) -> ApproversShape:
-    """Propose a set. The first set is in force at once. Approvers in force must sign a later one."""
+    """Propose a set. The first set takes effect at once. The current approvers must sign any later one."""
     proposal = ProposedSet(
         approvers={_bytes(approver.public_key): approver.name for approver in request.approvers},
         threshold=request.threshold,
@@ -154,42 +154,46 @@ def _bytes(text: str) -> bytes:
 
 async def _read_sets(context: ApiContext) -> ApproversShape:
     sets = await stored.sets(context.database)
-    current = next((one for one in sets if one.state == stored.CURRENT), None)
-    proposed = next((one for one in sets if one.state == stored.PROPOSED), None)
+    current = next((stored_set for stored_set in sets if stored_set.state == stored.CURRENT), None)
+    proposed = next((stored_set for stored_set in sets if stored_set.state == stored.PROPOSED), None)
     domain = context.trust_domain
     return ApproversShape(
         trust_domain=domain,
         current=None if current is None else _shape(current, missing=0),
         proposed=None if proposed is None else _shape(proposed, missing=_missing(proposed, current, domain)),
-        replaced=[_shape(one, missing=0) for one in sets if one.state not in {stored.CURRENT, stored.PROPOSED}],
+        replaced=[
+            _shape(stored_set, missing=0)
+            for stored_set in sets
+            if stored_set.state not in {stored.CURRENT, stored.PROPOSED}
+        ],
     )
 
 
 def _missing(proposed: StoredSet, current: StoredSet | None, trust_domain: str) -> int:
     if current is None:
         return 0
-    given = [messages.Signature.FromString(signature) for signature in proposed.signatures]
+    signatures = [messages.Signature.FromString(signature) for signature in proposed.signatures]
     signing_input = proposed.approvers.signing_input(trust_domain=trust_domain)
-    return current.approvers.threshold - quorum.approvers_who_signed(current.approvers, given, signing_input)
+    return current.approvers.threshold - quorum.approvers_who_signed(current.approvers, signatures, signing_input)
 
 
-def _shape(one: StoredSet, *, missing: int) -> SetShape:
-    approvers = one.approvers
+def _shape(stored_set: StoredSet, *, missing: int) -> SetShape:
+    approvers = stored_set.approvers
     kids = {spki: certificates.spki_sha256(quorum.approver_key(spki)) for spki in approvers.keys}
     return SetShape(
         epoch=approvers.epoch,
-        state=one.state,
+        state=stored_set.state,
         approvers=[
-            ApproverShape(name=one.names.get(kid, ""), public_key=base64.b64encode(spki).decode(), kid=kid)
+            ApproverShape(name=stored_set.names.get(kid, ""), public_key=base64.b64encode(spki).decode(), kid=kid)
             for spki, kid in kids.items()
         ],
         threshold=approvers.threshold,
         tiers=list(approvers.tiers),
         unbatched_per_hour=approvers.unbatched_per_hour,
         sha256=approvers.sha256.hex(),
-        signed_by=[messages.Signature.FromString(signature).kid for signature in one.signatures],
+        signed_by=[messages.Signature.FromString(signature).kid for signature in stored_set.signatures],
         signatures_missing=max(0, missing),
-        proposed_by=one.proposed_by,
-        proposed_at=rfc3339(one.proposed_at_ms),
-        why=one.why,
+        proposed_by=stored_set.proposed_by,
+        proposed_at=rfc3339(stored_set.proposed_at_ms),
+        why=stored_set.why,
     )

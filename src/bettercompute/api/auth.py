@@ -91,13 +91,13 @@ def require(role: Role, *, scoped: bool = False) -> Callable[[HTTPConnection], A
             needed = role.name.lower()
             raise refuse(
                 Reason.ACCESS_DENIED,
-                f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator makes such a "
-                f"token by `better-compute api-token create NAME --role {needed}`",
+                f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator can create a "
+                f"token with `better-compute api-token create NAME --role {needed}`",
             )
         if caller.labels is not None and not scoped:
             raise refuse(
                 Reason.ACCESS_DENIED,
-                f"the token of {caller.name} is for nodes with {caller.scope_text} only, and this is not about single "
+                f"the token of {caller.name} is for nodes with {caller.scope_text} only, but this request covers all "
                 "nodes: use one without a label scope",
             )
         return caller

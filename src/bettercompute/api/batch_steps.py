@@ -50,7 +50,7 @@ class CancelBatchRequest(Body):
 
     reason: Text = ""
     only_unacked: bool = False
-    """Cancel the commands that no node has acknowledged, and let the others go on."""
+    """Cancel the commands that no node has acknowledged, and let the others continue."""
 
 
 class CancelBatchAnswer(BaseModel):
@@ -58,9 +58,9 @@ class CancelBatchAnswer(BaseModel):
 
     batch_id: str
     cancelled: list[str]
-    """They had not been sent, and have ended."""
+    """Commands that were cancelled before they were sent."""
     requested: list[str]
-    """Their nodes are asked to stop them."""
+    """Commands in flight, whose nodes are asked to stop them."""
 
 
 @router.post("/{batch_id}/steps")
@@ -81,7 +81,7 @@ async def step(
 async def stop(
     batch_id: BatchId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
 ) -> StopAnswer:
-    """Cancel the commands that were not released yet. Released commands go on."""
+    """Cancel the commands that were not released yet. Released commands continue."""
     await label_scopes.check_batch(context.database, caller, batch_id)
     await rollouts.refuse_led(context.database, batch_id=batch_id)
     return StopAnswer(

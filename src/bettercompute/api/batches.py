@@ -51,7 +51,7 @@ router = APIRouter(prefix="/v1/batches", tags=["commands"])
 
 
 class BatchSummary(BaseModel):
-    """A run in one row."""
+    """A summary of a run."""
 
     batch_id: str
     kind: str
@@ -167,12 +167,12 @@ class BatchWatch:
         """Return the commands that finished after the cursor, or None. Without a valid cursor, return all."""
         parsed = _CURSOR.fullmatch(since or "")
         if parsed is None or parsed[1] != self._token:
-            wanted = list(self._states)
+            command_ids = list(self._states)
         else:
-            wanted = self._ended[int(parsed[2]) :]
-            if not wanted:
+            command_ids = self._ended[int(parsed[2]) :]
+            if not command_ids:
                 return None
-        return self._batch(wanted)
+        return self._batch(command_ids)
 
     def nothing_new(self) -> Batch:
         """Return the answer of a wait that timed out."""
@@ -199,7 +199,7 @@ class BatchBoard:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._watches: OrderedDict[str, BatchWatch] = OrderedDict()
-        self._hears = False
+        self._subscribed = False
 
     def _on_finished(self, command_ids: frozenset[str] | None) -> None:
         for watch in self._watches.values():
@@ -207,9 +207,9 @@ class BatchBoard:
 
     async def watch(self, batch_id: str, *, size: int) -> BatchWatch:
         """Return the refreshed batch. Refuses an unknown batch."""
-        if not self._hears:
+        if not self._subscribed:
             self._context.finished.on_finished(self._on_finished)
-            self._hears = True
+            self._subscribed = True
         watch = self._watches.get(batch_id) or BatchWatch(self._context, batch_id)
         # Register before reading, so that commands that finish during the read are marked as stale.
         self._watches[batch_id] = watch
@@ -228,7 +228,7 @@ async def list_batches(
     context: Context,
     _: Annotated[Principal, Depends(require(Role.VIEWER))],
     after: AfterId = None,
-    limit: Annotated[int, Query(ge=1, le=BATCHES_MAX, description="Rows of a page.")] = BATCHES_MAX,
+    limit: Annotated[int, Query(ge=1, le=BATCHES_MAX, description="Rows per page.")] = BATCHES_MAX,
 ) -> Page[BatchSummary]:
     """List runs with the number of their commands in each state, the newest first."""
     page = await commands.newest_batches(context.database, before=after or commands.NEWEST, page_size=limit)
@@ -253,13 +253,13 @@ async def get_batch(
     request: Request,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
-    wait_ms: Annotated[int, Query(ge=0, le=WAIT_MS_MAX, description="Wait this long for news.")] = 0,
+    wait_ms: Annotated[int, Query(ge=0, le=WAIT_MS_MAX, description="Wait this long for a command to finish.")] = 0,
     since: Annotated[
         Annotated[Id, StringConstraints(max_length=CURSOR_CHARACTERS_MAX)] | None,
-        Query(description="`cursor` of the answer before: only what has ended since then is returned."),
+        Query(description="The previous response's `cursor`. Returns only commands that finished after it."),
     ] = None,
     size: Annotated[
-        int, Query(ge=0, le=BATCH_NODES_MAX, description="How many commands the caller knows the batch to have.")
+        int, Query(ge=0, le=BATCH_NODES_MAX, description="The batch size, as far as the caller knows it.")
     ] = 0,
 ) -> Batch:
     """Return the status of a run. With `since`, wait until more commands have finished and return those."""

@@ -114,11 +114,11 @@ class Bounds:
 
 def _authorization(scope: Scope) -> str:
     """Return the `authorization` header, or its equivalent in a browser's WebSocket."""
-    given = Headers(scope=scope).get("authorization", "")
-    if given or scope["type"] == "http":
-        return given
-    named = [name for name in scope["subprotocols"] if name.startswith(TOKEN_PROTOCOL)]
-    return f"Bearer {named[0].removeprefix(TOKEN_PROTOCOL)}" if named else ""
+    header = Headers(scope=scope).get("authorization", "")
+    if header or scope["type"] == "http":
+        return header
+    protocols = [name for name in scope["subprotocols"] if name.startswith(TOKEN_PROTOCOL)]
+    return f"Bearer {protocols[0].removeprefix(TOKEN_PROTOCOL)}" if protocols else ""
 
 
 def _head_refusal(scope: Scope, *, body_bytes: int) -> Response | None:
@@ -127,7 +127,7 @@ def _head_refusal(scope: Scope, *, body_bytes: int) -> Response | None:
         return problem(
             HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE,
             f"{len(scope['headers'])} headers of {header_bytes} bytes: at most {HEADERS_MAX} headers of "
-            f"{HEADER_BYTES_MAX} bytes together are read; send fewer",
+            f"{HEADER_BYTES_MAX} bytes in total are allowed; send fewer",
             reason="headers-too-large",
         )
     path_bytes = len(scope.get("raw_path") or scope["path"].encode("utf-8", "replace"))
@@ -136,7 +136,7 @@ def _head_refusal(scope: Scope, *, body_bytes: int) -> Response | None:
         ("query", len(scope["query_string"]), QUERY_BYTES_MAX),
     ):
         if size > limit:
-            detail = f"the {what} has {size} bytes: at most {limit} are read; shorten it"
+            detail = f"the {what} has {size} bytes: at most {limit} are allowed; shorten it"
             return problem(HTTPStatus.REQUEST_URI_TOO_LONG, detail, reason="uri-too-long")
     limit = body_bytes_max(scope.get("method", "GET"), scope["path"])
     if body_bytes > limit:
@@ -145,7 +145,7 @@ def _head_refusal(scope: Scope, *, body_bytes: int) -> Response | None:
 
 
 def _too_large(scope: Scope, limit: int) -> str:
-    cure = "name fewer nodes in each of several runs" if limit == RUN_BODY_BYTES_MAX else "send less"
+    cure = "split the nodes over several runs" if limit == RUN_BODY_BYTES_MAX else "send less"
     return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {cure}"
 
 
@@ -153,13 +153,13 @@ def _overloaded(kind: str) -> Response:
     if kind == "websocket":
         return problem(
             HTTPStatus.SERVICE_UNAVAILABLE,
-            f"{WEBSOCKETS_MAX} tunnels run in this api process, which is the most: `tunnels list` shows them and "
+            f"{WEBSOCKETS_MAX} tunnels are open in this api process, which is the limit: `tunnels list` shows them and "
             "`tunnels end` ends one; or start another api process",
             reason="too-many",
         )
     return problem(
         HTTPStatus.SERVICE_UNAVAILABLE,
-        f"{REQUESTS_MAX} requests are being answered, which is the most at once: try again in a second",
+        f"{REQUESTS_MAX} requests are in progress, which is the limit: try again in a second",
         reason="overloaded",
         headers={"retry-after": "1"},
     )
@@ -178,7 +178,7 @@ class _Upgrade:
     async def send(self, message: Message) -> None:
         """Send a message, replacing a bare rejection with a problem document."""
         if message["type"] == "websocket.close" and not self._answered:
-            detail = f"there is no WebSocket at {shown(self._scope['path'])}: docs/tunnels.md names the one there is"
+            detail = f"there is no WebSocket at {shown(self._scope['path'])}: docs/tunnels.md gives the correct path"
             await problem(HTTPStatus.NOT_FOUND, detail, reason="http")(self._scope, self.receive, self._send)
             return
         self._answered = True
@@ -211,7 +211,7 @@ class _Exchange:
             async with asyncio.timeout(BODY_WAIT_S):
                 message = await self._next()
         except TimeoutError:
-            detail = f"no more of the body came for {BODY_WAIT_S} s: send it in one go"
+            detail = f"the request body stalled for {BODY_WAIT_S} s: send it in one go"
             raise HTTPException(HTTPStatus.REQUEST_TIMEOUT, detail, headers={"connection": "close"}) from None
         limit = body_bytes_max(self._scope["method"], self._scope["path"])
         if self._received_bytes > limit:

@@ -57,27 +57,27 @@ async def list_certificates(
     return CertificatesAnswer(
         node_id=node_id,
         identity_generation=node.identity_generation,
-        items=[_shape(one, now_ms=now_ms) for one in found],
+        items=[_shape(certificate, now_ms=now_ms) for certificate in found],
     )
 
 
-def _shape(one: StoredCertificate, *, now_ms: int) -> CertificateShape:
+def _shape(certificate: StoredCertificate, *, now_ms: int) -> CertificateShape:
     return CertificateShape(
-        serial=one.serial,
-        state=_state(one, now_ms=now_ms),
-        reason=one.revocation_reason or "",
-        identity_generation=one.identity_generation,
-        issued_at=rfc3339(one.issued_at_ms),
-        first_used_at=rfc3339(one.first_used_at_ms),
-        not_after=rfc3339(one.not_after_ms),
+        serial=certificate.serial,
+        state=_state(certificate, now_ms=now_ms),
+        reason=certificate.revocation_reason or "",
+        identity_generation=certificate.identity_generation,
+        issued_at=rfc3339(certificate.issued_at_ms),
+        first_used_at=rfc3339(certificate.first_used_at_ms),
+        not_after=rfc3339(certificate.not_after_ms),
     )
 
 
-def _state(one: StoredCertificate, *, now_ms: int) -> str:
-    if one.revoked_at_ms is not None:
+def _state(certificate: StoredCertificate, *, now_ms: int) -> str:
+    if certificate.revoked_at_ms is not None:
         return "revoked"
-    if one.superseded_at_ms is not None:
+    if certificate.superseded_at_ms is not None:
         return "superseded"
-    if one.not_after_ms <= now_ms:
+    if certificate.not_after_ms <= now_ms:
         return "expired"
-    return "unused" if one.first_used_at_ms is None else "in-use"
+    return "unused" if certificate.first_used_at_ms is None else "in-use"

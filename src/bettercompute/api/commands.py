@@ -55,7 +55,7 @@ class RunRequest(Body):
 
 
 class Made(BaseModel):
-    """A command that was made."""
+    """A newly created command."""
 
     id: str
     node_id: str
@@ -121,8 +121,8 @@ async def run(
     idempotency_key: Annotated[IdempotencyKey | None, Header()] = None,
 ) -> RunAnswer:
     """Enqueue a command for each node."""
-    wanted = await _enqueue_request(request, context, caller, idempotency_key=idempotency_key)
-    return RunAnswer.model_validate(await enqueue(context, wanted), from_attributes=True)
+    enqueue_request = await _enqueue_request(request, context, caller, idempotency_key=idempotency_key)
+    return RunAnswer.model_validate(await enqueue(context, enqueue_request), from_attributes=True)
 
 
 @router.post("/commands/preview")
@@ -190,7 +190,9 @@ async def list_commands(
 ) -> Page[CommandShape]:
     """List commands, newest first. Commands of one batch come in the order in which they were made."""
     if selector is not None and (node_id is not None or batch_id is not None):
-        raise refuse(Reason.BAD_REQUEST, "a selector goes with neither node_id nor batch_id: leave one of them out")
+        raise refuse(
+            Reason.BAD_REQUEST, "a selector cannot be combined with node_id or batch_id: leave one of them out"
+        )
     await label_scopes.check_nodes(context.database, caller, () if node_id is None else (node_id,))
     if node_id is not None and await nodes.get(context.database, node_id=node_id) is None:
         raise await no_node(context.database, [node_id])
@@ -226,14 +228,14 @@ async def list_commands(
 
 
 async def _selected(context: ApiContext, selector: str | None, caller: Principal) -> list[str] | None:
-    wanted = (*label_scopes.requirements(caller), *(() if selector is None else selectors.parse(selector)))
-    if not wanted:
+    requirements = (*label_scopes.requirements(caller), *(() if selector is None else selectors.parse(selector)))
+    if not requirements:
         return None
-    chosen = await nodes.choose(context.database, wanted, page_size=SELECTED_NODES_MAX + 1)
+    chosen = await nodes.choose(context.database, requirements, page_size=SELECTED_NODES_MAX + 1)
     if len(chosen) > SELECTED_NODES_MAX:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"the selector means more than {SELECTED_NODES_MAX} nodes: select fewer, or list the commands of a batch",
+            f"the selector matches more than {SELECTED_NODES_MAX} nodes: select fewer, or list the commands of a batch",
         )
     return [node.node_id for node in chosen]
 

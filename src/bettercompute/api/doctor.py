@@ -58,22 +58,22 @@ async def examine(
 ) -> Examination:
     """Run all checks, or only the named ones. One caller is served at a time."""
     if context.doctor is None:
-        raise refuse(Reason.UNAVAILABLE, "this process has no doctor: ask one that runs the api role")
-    checks = [_shape(one) for one in await context.doctor.examine(check or ())]
-    worst = max((LEVELS.index(one.level) for one in checks), default=0)
+        raise refuse(Reason.UNAVAILABLE, "this process cannot run health checks: ask one that runs the api role")
+    checks = [_shape(result) for result in await context.doctor.examine(check or ())]
+    worst = max((LEVELS.index(result.level) for result in checks), default=0)
     return Examination(
         at=rfc3339(context.world.clock.now_ms()), level=LEVELS[worst], exit_code=EXIT_CODES[worst], checks=checks
     )
 
 
-def _shape(one: Examined) -> CheckShape:
-    finding = one.finding
+def _shape(result: Examined) -> CheckShape:
+    finding = result.finding
     return CheckShape(
-        name=one.name,
+        name=result.name,
         level=LEVELS[finding.level],
         exit_code=EXIT_CODES[finding.level],
         sentence=finding.sentence,
         cure=finding.cure,
         nodes=[ConcernedShape(node_id=node.node_id, about=node.about) for node in finding.nodes],
-        took_ms=one.took_ms,
+        took_ms=result.took_ms,
     )

@@ -54,7 +54,7 @@ _DROPPED = (
     + json.dumps(
         {
             "reason": Reason.SLOW_CONSUMER.value,
-            "message": f"nothing was read for {SEND_S:.0f} s: go on after the last id, and read as it comes",
+            "message": f"nothing was read for {SEND_S:.0f} s: resume from the last id, and read promptly",
         }
     )
     + "\n\n"
@@ -69,7 +69,7 @@ Wanted = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent]]]
 
 
 class EventShape(BaseModel):
-    """Something that happened."""
+    """A fleet event."""
 
     position: int
     id: str
@@ -97,7 +97,7 @@ async def list_events(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
     after: Position | None = None,
     since: Annotated[AwareDatetime | None, Query(description="Only events since this time.")] = None,
-    newest_first: Annotated[bool, Query(description="Begin with the newest; `after` goes on with older ones.")] = False,
+    newest_first: Annotated[bool, Query(description="Newest first; `after` then pages to older events.")] = False,
     limit: Limit = PAGE_ROWS,
     node_id: NodeId | None = None,
     accept: Annotated[str, Header()] = "",
@@ -107,7 +107,7 @@ async def list_events(
     if node_id is not None:
         await label_scopes.check_nodes(context.database, caller, [node_id])
     bounds = await outbox.bounds(context.database)
-    wanted = partial(_wanted, context, caller, node_id)
+    event_filter = partial(_visible_events, context, caller, node_id)
     first = 0
     if since is not None:
         found = await outbox.position_at(context.database, since_ms=int(since.timestamp() * 1000))
@@ -116,7 +116,7 @@ async def list_events(
         begin = last_event_id if last_event_id is not None else after
         if since is not None:
             begin = max(begin or 0, first - 1)
-        return _subscribe(context, begin if begin is not None else bounds.last_position, wanted)
+        return _subscribe(context, begin if begin is not None else bounds.last_position, event_filter)
     first = max(first, bounds.first_position or bounds.last_position + 1)
     last = bounds.last_position
     if newest_first:
@@ -134,20 +134,20 @@ async def list_events(
         page_size=limit,
     )
     if len(page) == limit:
-        go_on: int | None = page[-1].position
+        next_position: int | None = page[-1].position
     elif newest_first:
-        go_on = span[0] if span[0] > first else None
+        next_position = span[0] if span[0] > first else None
     else:
-        go_on = span[1] if span[1] < last else None
+        next_position = span[1] if span[1] < last else None
     return EventPage(
-        items=[_shape(event) for event in await wanted(page)],
-        next=go_on,
+        items=[_shape(event) for event in await event_filter(page)],
+        next=next_position,
         last_position=bounds.last_position,
         first_position=bounds.first_position,
     )
 
 
-async def _wanted(
+async def _visible_events(
     context: ApiContext, caller: Principal, node_id: str | None, page: Sequence[PublishedEvent]
 ) -> list[PublishedEvent]:
     """Filter a page by the requested node, if any, and by the caller's current scope."""
@@ -157,15 +157,15 @@ async def _wanted(
     return of_node if within is None else [event for event in of_node if event.node_id in within]
 
 
-def _subscribe(context: ApiContext, after: int, wanted: Wanted) -> Response:
+def _subscribe(context: ApiContext, after: int, event_filter: Wanted) -> Response:
     if context.finished.subscribers >= SUBSCRIBERS_MAX:
         return problem(
             HTTPStatus.SERVICE_UNAVAILABLE,
-            f"{SUBSCRIBERS_MAX} readers follow the events here, which is the most: try again in a minute",
+            f"{SUBSCRIBERS_MAX} clients are following events, which is the limit: try again in a minute",
             reason=Reason.OVERLOADED,
             headers={"retry-after": "60"},
         )
-    return EventStream(follow(context, after=after, wanted=wanted))
+    return EventStream(follow(context, after=after, wanted=event_filter))
 
 
 class EventStream(StreamingResponse):

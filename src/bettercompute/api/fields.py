@@ -21,7 +21,7 @@ JSON_DEPTH_MAX = 32
 UNSTORABLE = "unstorable"
 
 _NUL = "has a NUL character (U+0000), which cannot be stored: leave it out"
-_SURROGATE = "has half of a surrogate pair, which is no character: send whole characters"
+_SURROGATE = "has half of a surrogate pair: send valid Unicode"
 
 # A place in a nested value, innermost first: paths are only spelled out for an error.
 _Place = tuple["_Place", str | int] | None
@@ -60,7 +60,7 @@ def _check_json(value: dict[str, Any]) -> dict[str, Any]:
         if isinstance(item, str):
             _check(item, place)
         elif isinstance(item, float) and not math.isfinite(item):
-            raise _refuse("is no JSON number: send a finite one", place)
+            raise _refuse("is not a JSON number: send a finite one", place)
         elif isinstance(item, dict | list):
             if depth > JSON_DEPTH_MAX:
                 raise _refuse(f"is nested deeper than {JSON_DEPTH_MAX} objects and lists: send a flatter value")

@@ -12,22 +12,24 @@ from bettercompute.store.notifications import NotificationListener
 from bettercompute.system import system_world
 from bettercompute.world import World
 
-# How long a request waits without a notification before it looks again.
+# How long a request waits without a notification before it polls.
 POLL_S = 1.0
 
 
 class FinishedFeed:
-    """Wakes waiting requests when commands have ended or events have got their positions."""
+    """Wakes waiting requests when commands have ended or events are published."""
 
     def __init__(self, dsn: str, *, world: World | None = None) -> None:
-        self._hints = {channel: asyncio.Event() for channel in (channels.FINISHED, channels.STREAM, channels.ROLLOUTS)}
-        self._hearers: list[Callable[[frozenset[str] | None], None]] = []
+        self._wakeups = {
+            channel: asyncio.Event() for channel in (channels.FINISHED, channels.STREAM, channels.ROLLOUTS)
+        }
+        self._callbacks: list[Callable[[frozenset[str] | None], None]] = []
         self.subscribers = 0
         """The number of event stream subscribers. Each subscriber updates the count itself."""
         self._listener = NotificationListener(
             dsn,
             application_name="better-compute api listen",
-            channels={channel: partial(self._wake, channel) for channel in self._hints},
+            channels={channel: partial(self._wake, channel) for channel in self._wakeups},
             connected=self._wake_all,
             world=world or system_world(),
         )
@@ -44,19 +46,19 @@ class FinishedFeed:
         """Return at the channel's next notification, or after `timeout_s` or a poll period, whichever comes first."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, min(timeout_s, POLL_S))):
-                await self._hints[channel].wait()
+                await self._wakeups[channel].wait()
 
     def on_finished(self, hear: Callable[[frozenset[str] | None], None]) -> None:
         """Call `hear` with the ids of ended commands before waiting requests wake. None: any command may have ended."""
-        self._hearers.append(hear)
+        self._callbacks.append(hear)
 
     def _wake(self, channel: str, payload: str) -> None:
         if channel == channels.FINISHED:
-            for hear in self._hearers:
-                hear(channels.names(payload))
-        self._hints[channel].set()
-        self._hints[channel] = asyncio.Event()
+            for callback in self._callbacks:
+                callback(channels.names(payload))
+        self._wakeups[channel].set()
+        self._wakeups[channel] = asyncio.Event()
 
     def _wake_all(self) -> None:
-        for channel in self._hints:
+        for channel in self._wakeups:
             self._wake(channel, channels.ANY)

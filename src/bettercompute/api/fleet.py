@@ -86,8 +86,8 @@ class FleetCopy:
         async with self._lock:
             await self._refresh()
             found = list(self._nodes.values())
-        wanted = (caller.labels or {}).items()
-        sets = {text for text in {node.labels for node in found} if wanted <= json.loads(text).items()}
+        scope = (caller.labels or {}).items()
+        sets = {text for text in {node.labels for node in found} if scope <= json.loads(text).items()}
         inside = await label_scopes.within(
             self._context.database, caller, [node.node_id for node in found if node.labels in sets]
         )
@@ -135,12 +135,12 @@ class FleetCopy:
 def _encoded(
     found: Iterable[FleetNode], *, tag: str = "", gone: Iterable[str] = (), whole: bool = True, level: int
 ) -> bytes:
-    places: dict[str, int] = {}
-    rows = [(*node[:-1], places.setdefault(node.labels, len(places))) for node in found]
+    label_indexes: dict[str, int] = {}
+    rows = [(*node[:-1], label_indexes.setdefault(node.labels, len(label_indexes))) for node in found]
     head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone)}
     rest = json.dumps({**head, "nodes": rows}, separators=(",", ":"))[1:]
     # The database has written the labels as JSON.
-    return gzip.compress(f'{{"labels":[{",".join(places)}],{rest}'.encode(), level)
+    return gzip.compress(f'{{"labels":[{",".join(label_indexes)}],{rest}'.encode(), level)
 
 
 @router.get("", response_model=FleetShape)
@@ -149,11 +149,11 @@ async def get_fleet(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
     since: Annotated[
         Annotated[str, StringConstraints(max_length=TAG_CHARACTERS_MAX), Storable],
-        Query(description="`tag` of the answer before: only what has changed since then."),
+        Query(description="The previous response's `tag`. Returns only later changes."),
     ] = "",
     accept_encoding: Annotated[str, Header()] = "",
 ) -> Response:
-    """Return every node in a few columns, or what has changed. The answer is some seconds old in a large fleet."""
+    """Return every node in a few columns, or what has changed. In a large fleet it may lag by a few seconds."""
     copy: FleetCopy = request.app.state.fleet
     body = await copy.answer(since) if caller.labels is None else await copy.within(caller)
     headers = {"cache-control": "no-store", "vary": "accept-encoding"}

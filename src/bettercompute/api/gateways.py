@@ -61,7 +61,7 @@ async def list_gateways(
 async def get_gateway(
     gateway_id: Id, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
 ) -> GatewayDetail:
-    """Return one gateway, also a retired one, with the nodes that it holds."""
+    """Return one gateway, even a retired one, with the nodes that it holds."""
     return await _detail(context, await gateways.find(context.database, gateway_id))
 
 

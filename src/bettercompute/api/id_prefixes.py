@@ -24,9 +24,9 @@ from bettercompute.store.id_prefixes import Things
 CHARACTERS_MIN: Final = 8
 CANDIDATES_MAX: Final = 10
 
-_BEGINNING = re.compile(rf"[0-9a-f][0-9a-f-]{{{CHARACTERS_MIN - 1},34}}", re.ASCII)
+_PREFIX = re.compile(rf"[0-9a-f][0-9a-f-]{{{CHARACTERS_MIN - 1},34}}", re.ASCII)
 _TOO_SHORT = re.compile(rf"[0-9a-f-]{{1,{CHARACTERS_MIN - 1}}}", re.ASCII)
-_WHOLE = re.compile(r"[0-9a-f-]{36}", re.ASCII)
+_FULL_ID = re.compile(r"[0-9a-f-]{36}", re.ASCII)
 
 _Caller = Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
 
@@ -71,26 +71,26 @@ TunnelId = Annotated[str, Depends(_tunnel)]
 
 async def _expand(context: ApiContext, caller: Principal, things: Things, text: str) -> str:
     """Return the only id that begins with `text`. If there is none, return `text`: the route then refuses it."""
-    beginning = text.strip().lower()
-    if _TOO_SHORT.fullmatch(beginning):
+    prefix = text.strip().lower()
+    if _TOO_SHORT.fullmatch(prefix):
         raise refuse(
             Reason.NOT_FOUND,
-            f"{beginning} is too short to find one of the {things}: write at least {CHARACTERS_MIN} characters",
+            f"{prefix} is too short to find one of the {things}: write at least {CHARACTERS_MIN} characters",
         )
-    if _BEGINNING.fullmatch(beginning) is None:
-        return beginning if _WHOLE.fullmatch(beginning) else text
-    found = await id_prefixes.find(context.database, things, beginning=beginning, page_size=CANDIDATES_MAX + 1)
-    seen = [(one, about) for one, about in found.items() if await _may_see(context, caller, things, one)]
-    if len(found) <= 1 or (len(seen) == 1 and len(found) <= CANDIDATES_MAX):
-        return seen[0][0] if seen else text
-    if not seen:
+    if _PREFIX.fullmatch(prefix) is None:
+        return prefix if _FULL_ID.fullmatch(prefix) else text
+    found = await id_prefixes.find(context.database, things, beginning=prefix, page_size=CANDIDATES_MAX + 1)
+    visible = [
+        (candidate, about) for candidate, about in found.items() if await _may_see(context, caller, things, candidate)
+    ]
+    if len(found) <= 1 or (len(visible) == 1 and len(found) <= CANDIDATES_MAX):
+        return visible[0][0] if visible else text
+    if not visible:
         return text
     # One id per line: an id that a terminal breaks over two lines cannot be copied.
-    candidates = "\n".join(f"{one}  {about}" for one, about in seen[:CANDIDATES_MAX])
+    candidates = "\n".join(f"{candidate}  {about}" for candidate, about in visible[:CANDIDATES_MAX])
     more = "\nand more" if len(found) > CANDIDATES_MAX else ""
-    raise refuse(
-        Reason.BAD_REQUEST, f"{beginning} begins the ids of several {things}; write more of it:\n{candidates}{more}"
-    )
+    raise refuse(Reason.BAD_REQUEST, f"{prefix} matches several {things}; use a longer prefix:\n{candidates}{more}")
 
 
 async def _may_see(context: ApiContext, caller: Principal, things: Things, found: str) -> bool:

@@ -1,4 +1,4 @@
-"""`/v1/kinds`: which kinds of command there are, and which fields their payloads have."""
+"""`/v1/kinds`: the command kinds and their payload fields."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ class FieldShape(BaseModel):
 
     name: str
     type: FieldType
-    """`list`: of texts or numbers. `json`: an object, or a list of objects."""
+    """`list`: a list of strings or numbers. `json`: an object, or a list of objects."""
     takes: str
     """A description of the accepted values."""
     choices: list[str]
-    """All values, if they are few."""
+    """The allowed values of an enum or a boolean."""
 
 
 class KindShape(BaseModel):
@@ -61,8 +61,8 @@ def _shape(kind: CommandKind) -> KindShape:
         login=scripts.login_for(kind).name.lower(),
         timeout_ms=kind.timeout_ms,
         fields=[
-            FieldShape(name=one.name, type=_type(one), takes=takes(one), choices=_choices(one))
-            for one in payload.fields
+            FieldShape(name=field.name, type=_type(field), takes=takes(field), choices=_choices(field))
+            for field in payload.fields
         ],
     )
 

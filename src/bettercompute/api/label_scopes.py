@@ -33,7 +33,7 @@ async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[st
         raise refuse(
             Reason.ACCESS_DENIED,
             f"the token of {caller.name} is for nodes with {caller.scope_text} only, not for "
-            f"{', '.join(outside[:SHOWN_MAX])}{more}: an administrator makes another by "
+            f"{', '.join(outside[:SHOWN_MAX])}{more}: an administrator can create another with "
             "`better-compute api-token create`",
         )
 
@@ -56,9 +56,9 @@ async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> Non
 async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) -> None:
     """Refuse a rollout that includes a node outside the caller's scope."""
     if caller.labels is not None:
-        named = await rollouts.subjects(queries, rollout_id=rollout_id)
+        node_ids = await rollouts.subjects(queries, rollout_id=rollout_id)
         # A run that an older command line left unfinished becomes a rollout when it is resumed.
-        await check_nodes(queries, caller, named or await commands.nodes_of_batch(queries, batch_id=rollout_id))
+        await check_nodes(queries, caller, node_ids or await commands.nodes_of_batch(queries, batch_id=rollout_id))
 
 
 async def check_command(queries: Queries, caller: Principal, command_id: str) -> None:

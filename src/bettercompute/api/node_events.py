@@ -30,7 +30,7 @@ _PLACE = re.compile(r"([0-9]{1,19}):(.*)", re.ASCII | re.DOTALL)
 
 Before = Annotated[
     Annotated[str, StringConstraints(max_length=MAX_NAME_CHARS + 20), Storable] | None,
-    Query(description="`next` of the page before."),
+    Query(description="The previous page's `next`."),
 ]
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
@@ -100,7 +100,7 @@ async def list_node_events(
 def _parse_cursor(text: str) -> Place:
     match = _PLACE.fullmatch(text)
     if match is None or int(match[1]) > MAX_BIGINT:
-        raise refuse(Reason.BAD_REQUEST, "before: that is no place in this list; pass `next` of the page before")
+        raise refuse(Reason.BAD_REQUEST, "before: invalid cursor; pass the previous page's `next`")
     return Place(match[2], int(match[1]))
 
 

@@ -44,7 +44,7 @@ class RevokeRequest(Body):
 
 
 class EndedAnswer(BaseModel):
-    """What a revocation or a removal has ended."""
+    """The certificates and commands affected by revoking or forgetting a node."""
 
     node_id: str
     revoked_serials: list[str]
@@ -73,7 +73,7 @@ async def lock(
 async def unlock(
     node_id: NodeId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
 ) -> NodeShape:
-    """Let the node's sessions begin again. A node that is not locked stays as it is."""
+    """Let the node connect again. A node that is not locked stays as it is."""
     await label_scopes.check_nodes(context.database, caller, [node_id])
     return await _shape(context, await services.unlock(context, node_id=node_id, unlocked_by=caller.name))
 
@@ -85,7 +85,7 @@ async def revoke(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN, scoped=True))],
 ) -> EndedAnswer:
-    """End the node's identity: its session, its certificates and its unsent commands. The machine may join again."""
+    """Revoke the node's certificates, close its session and cancel its unsent commands. The machine may rejoin."""
     await label_scopes.check_nodes(context.database, caller, [node_id])
     ended = await services.revoke(context, node_id=node_id, revoked_by=caller.name, reason=request.reason)
     return EndedAnswer(node_id=node_id, **services.summary(ended))

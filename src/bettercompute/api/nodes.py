@@ -119,14 +119,14 @@ async def get_node(
     node = await nodes.get(context.database, node_id=node_id)
     if node is None:
         raise await no_node(context.database, [node_id])
-    held = await conditions.of_node(context.database, node_id=node_id)
+    node_conditions = await conditions.of_node(context.database, node_id=node_id)
     sections = await inventory.read(context.database, node_ids=[node_id])
     attested = await attestation.of_node(context.database, node_id=node_id)
     now_ms = await controller_runs.now_ms(context.database)
     methods = await nodes.driver_methods(context.database, node_id=node_id)
     return node_detail(
         node,
-        conditions=held,
+        conditions=node_conditions,
         sections=sections.get(node_id, {}),
         attestation=attested,
         driver_methods=methods,
@@ -159,8 +159,8 @@ async def provision(
     try:
         csr = x509.load_pem_x509_csr(request.csr_pem.encode())
     except UNREADABLE:
-        raise refuse(Reason.BAD_CSR, "csr_pem is no PEM certificate request") from None
-    made = await context.provisioner.provision(
+        raise refuse(Reason.BAD_CSR, "csr_pem is not a PEM certificate request") from None
+    identity = await context.provisioner.provision(
         node_id=node_id,
         site=request.site or context.site,
         role=check_role(request.role),
@@ -169,9 +169,9 @@ async def provision(
         replace=request.replace,
     )
     return ProvisionAnswer(
-        node_id=made.node_id,
-        chain_pem=made.chain_pem.decode(),
-        serving_ca_pem=made.serving_ca_pem.decode(),
-        trust_bundle_base64=base64.b64encode(made.signed_trust_bundle).decode(),
-        identity=dict(made.identity),
+        node_id=identity.node_id,
+        chain_pem=identity.chain_pem.decode(),
+        serving_ca_pem=identity.serving_ca_pem.decode(),
+        trust_bundle_base64=base64.b64encode(identity.signed_trust_bundle).decode(),
+        identity=dict(identity.identity),
     )

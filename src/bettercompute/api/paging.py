@@ -18,10 +18,10 @@ from bettercompute.text.quoting import shown
 PAGE_ROWS_MAX = 500
 PAGE_ROWS = 100
 
-Limit = Annotated[int, Query(ge=1, le=PAGE_ROWS_MAX, description="Rows of a page.")]
+Limit = Annotated[int, Query(ge=1, le=PAGE_ROWS_MAX, description="Rows per page.")]
 
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
-_NO_CURSOR = "that is no place in this list; pass `next` of the page before as it came"
+_NO_CURSOR = "invalid cursor; pass the previous page's `next` unchanged"
 
 
 def _check_after_id(text: str) -> str:
@@ -43,7 +43,7 @@ SelectorText = Annotated[
     Query(description="Which nodes: gpu=h100,site!=x; also in (a,b), notin (a,b), key, !key."),
 ]
 
-_AFTER = Query(description="`next` of the page before.")
+_AFTER = Query(description="The previous page's `next`.")
 AfterId = Annotated[Annotated[Id, AfterValidator(_check_after_id)] | None, _AFTER]
 AfterNode = Annotated[Annotated[Id, AfterValidator(_check_after_node)] | None, _AFTER]
 

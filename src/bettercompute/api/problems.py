@@ -66,7 +66,7 @@ def answer(error: BetterComputeError, *, path: str) -> JSONResponse:
     detail = error.message
     if isinstance(error, Unavailable) and error.reason == Reason.DATABASE:
         _log.warning("the api cannot use the database", path=path, error=str(error))
-        detail = "the database cannot serve this now: try again soon; the control plane's log says why"
+        detail = "the database is unavailable: try again soon; the control plane's log says why"
     status = _HTTP.get(Status(error.status), HTTPStatus.INTERNAL_SERVER_ERROR)
     headers = {}
     if status == HTTPStatus.UNAUTHORIZED:
@@ -93,17 +93,17 @@ def install(app: FastAPI) -> None:
         assert isinstance(error, HTTPException)
         if isinstance(error.__cause__, ValueError | RecursionError):  # FastAPI wraps the JSON parser's errors
             detail = (
-                f"the body is no JSON that can be read (not UTF-8, or nested too deeply): {validation_errors.NOT_JSON}"
+                f"the body cannot be parsed as JSON (not UTF-8, or nested too deeply): {validation_errors.NOT_JSON}"
             )
             return problem(HTTPStatus.UNPROCESSABLE_ENTITY, detail, reason="invalid-request")
         detail = str(error.detail)
-        asked = f"{request.method} {shown(request.url.path)}"
+        route = f"{request.method} {shown(request.url.path)}"
         if error.status_code == HTTPStatus.METHOD_NOT_ALLOWED:
             allowed = ", ".join(_methods(request))
-            detail = f"there is no {asked}: this path takes {allowed}; /openapi.json lists what there is"
+            detail = f"there is no {route}: this path takes {allowed}; /openapi.json lists all routes"
             return problem(error.status_code, detail, reason="http", headers={"allow": allowed})
         if error.status_code == HTTPStatus.NOT_FOUND:
-            detail = f"there is no {asked}: /openapi.json lists what there is"
+            detail = f"there is no {route}: /openapi.json lists all routes"
         headers = dict(error.headers) if error.headers else None
         reason = _REASONS.get(HTTPStatus(error.status_code), "http")
         return problem(error.status_code, detail, reason=reason, headers=headers)
@@ -119,12 +119,12 @@ def install(app: FastAPI) -> None:
 
 def _methods(request: Request) -> list[str]:
     """Return the methods allowed on this path. The framework lists only those of the first matching route."""
-    described = request.app.openapi()["paths"].items()
-    taken = [methods for path, methods in described if compile_path(path)[0].match(request.url.path)]
-    return sorted({method.upper() for methods in taken for method in methods})
+    paths = request.app.openapi()["paths"].items()
+    matches = [methods for path, methods in paths if compile_path(path)[0].match(request.url.path)]
+    return sorted({method.upper() for methods in matches for method in methods})
 
 
 def _internal_error(error: Exception, *, path: str) -> JSONResponse:
     _log.error("api request failed", path=path, error=repr(error), exc_info=error)
-    detail = "the control plane failed at this request; its log says why"
+    detail = "the control plane failed to handle this request; its log says why"
     return problem(HTTPStatus.INTERNAL_SERVER_ERROR, detail, reason="bug")

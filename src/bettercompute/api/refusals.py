@@ -19,7 +19,7 @@ class RefusalShape(BaseModel):
 def refusals_of(report: bytes) -> list[RefusalShape]:
     """Return the refusal counts in a serialized StatusReport. An undecodable report has none."""
     try:
-        told = messages.StatusReport.FromString(report).refusals
+        refusals = messages.StatusReport.FromString(report).refusals
     except DecodeError:
         return []
-    return [RefusalShape(what=item.what, reason=item.reason, count=item.count) for item in told]
+    return [RefusalShape(what=item.what, reason=item.reason, count=item.count) for item in refusals]

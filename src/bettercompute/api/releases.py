@@ -52,7 +52,7 @@ async def list_releases(
 @router.post("", status_code=201, openapi_extra={"requestBody": _ARCHIVE})
 async def add_release(
     request: Request,
-    signature: Annotated[Text, Query(description="By a release key over the file's SHA-256: r and s in hex.")],
+    signature: Annotated[Text, Query(description="Release key signature of the file's SHA-256: r and s in hex.")],
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> ReleaseShape:
@@ -66,7 +66,7 @@ async def add_release(
         try:
             file = await request.body()
         except ClientDisconnect:
-            raise refuse(Reason.BAD_REQUEST, "the connection ended before the file did: send it again") from None
+            raise refuse(Reason.BAD_REQUEST, "the upload was interrupted: send it again") from None
         return _shape(await releases.add(context, file=file, signature=bytes.fromhex(signature), added_by=caller.name))
 
 

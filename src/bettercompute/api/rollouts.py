@@ -163,7 +163,7 @@ async def begin(
             Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
         )
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
-    wanted = () if request.selector is None else selectors.parse(request.selector)
+    requirements = () if request.selector is None else selectors.parse(request.selector)
     rollout_id = await services.begin(
         context,
         RolloutRequest(
@@ -172,7 +172,9 @@ async def begin(
             spec=None if request.sections is None else _sections(request.sections),
             parts=tuple(request.sections or ()),
             version=request.version or "",
-            targets=Targets(node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *wanted)),
+            targets=Targets(
+                node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *requirements)
+            ),
             asked_by=caller.name,
             login=caller.login,
             max_concurrency=request.max_concurrency,
@@ -191,14 +193,14 @@ async def begin(
     return await _read(context, rollout_id)
 
 
-def _sections(given: dict[str, Any]) -> messages.NodeSpec:
-    removed = [name for name, section in given.items() if section is None]
+def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
+    removed = [name for name, section in sections.items() if section is None]
     if removed:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"spec: {removed[0]} is null: a rollout sets sections; `better-compute spec set` takes one out of a node",
+            f"spec: {removed[0]} is null: a rollout sets sections; `better-compute spec set` removes one from a node",
         )
-    return with_sections(messages.NodeSpec(), read_parts(given))
+    return with_sections(messages.NodeSpec(), read_parts(sections))
 
 
 @router.get("")
@@ -210,10 +212,12 @@ async def list_rollouts(
 ) -> Page[RolloutShape]:
     """List rollouts, newest first. Rollouts with a node outside the caller's scope are omitted."""
     page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
-    seen = [one for one in page if caller.labels is None or await _is_within(context, caller, one.rollout_id)]
-    counts = await rollouts.counts(context.database, rollout_ids=[one.rollout_id for one in seen])
+    visible = [
+        rollout for rollout in page if caller.labels is None or await _is_within(context, caller, rollout.rollout_id)
+    ]
+    counts = await rollouts.counts(context.database, rollout_ids=[rollout.rollout_id for rollout in visible])
     return Page(
-        items=[await _shape(context, one, counts[one.rollout_id]) for one in seen],
+        items=[await _shape(context, rollout, counts[rollout.rollout_id]) for rollout in visible],
         next=page[-1].rollout_id if len(page) == limit else None,
     )
 
@@ -225,7 +229,7 @@ async def get_rollout(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
     wait_ms: Annotated[int, Query(ge=0, le=WAIT_MS_MAX, description="Wait this long for a change.")] = 0,
     since: Annotated[
-        int | None, Query(ge=0, le=MAX_BIGINT, description="`revision` of the answer before: wait for another one.")
+        int | None, Query(ge=0, le=MAX_BIGINT, description="The last `revision` seen. Waits until it changes.")
     ] = None,
 ) -> RolloutShape:
     """Return the status of a rollout. With `since`, wait until it has changed."""
@@ -264,7 +268,7 @@ async def list_nodes(
         state=None if state is None else state.lower(),
         since=since,
     )
-    return Page(items=[_node(one, rollout) for one in page], next=page[-1].subject if len(page) == limit else None)
+    return Page(items=[_node(node, rollout) for node in page], next=page[-1].subject if len(page) == limit else None)
 
 
 @router.post("/{rollout_id}/pause")

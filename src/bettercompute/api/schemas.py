@@ -35,7 +35,7 @@ def rfc3339(moment_ms: int | None) -> str | None:
     """Return Unix milliseconds as RFC 3339 in UTC."""
     if moment_ms is None:
         return None
-    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=moment_ms)  # exact, also in the year 9999
+    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=moment_ms)  # exact, even in the year 9999
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -149,13 +149,13 @@ class DriverShape(BaseModel):
     name: str
     version: str
     methods: list[str]
-    """They run by `driver.invoke`."""
+    """Methods that `driver.invoke` may call."""
     destructive_methods: list[str]
-    """They run only by `driver.invoke.destructive`."""
+    """Methods that only `driver.invoke.destructive` may call."""
 
 
 class NodeDetail(NodeShape):
-    """A node with everything that is known of it."""
+    """A node with all its details."""
 
     conditions: list[ConditionShape]
     inventory: dict[str, Any]

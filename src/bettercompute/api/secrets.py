@@ -55,7 +55,7 @@ class ResealedShape(BaseModel):
 async def list_secrets(
     context: Context,
     _: Annotated[Principal, Depends(require(Role.OPERATOR))],
-    after: Annotated[Id | None, Query(description="`next` of the page before.")] = None,
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[SecretShape]:
     """List secrets by name."""
@@ -71,7 +71,7 @@ async def put(
     try:
         value = base64.b64decode(request.value, validate=True)
     except (binascii.Error, ValueError):
-        raise refuse(Reason.BAD_REQUEST, "value is no base64: encode the secret's bytes") from None
+        raise refuse(Reason.BAD_REQUEST, "value is not base64: encode the secret's bytes") from None
     await context.secrets.put(context, name=name, value=value, labels=request.labels, set_by=caller.name)
     stored = await secrets.get(context.database, name=name)
     if stored is None:

@@ -64,22 +64,22 @@ def read_section(name: str, value: object) -> messages.NodeSpec:
     require_known(name)
     if not isinstance(value, Mapping):
         raise _invalid_spec(f"{name} is {shown(value)}: it takes an object")
-    described = messages.NodeSpec.DESCRIPTOR.fields_by_name[name].message_type
-    assert described is not None
-    value = with_quantities(described, value)
-    _check(described, value, path=name)
+    descriptor = messages.NodeSpec.DESCRIPTOR.fields_by_name[name].message_type
+    assert descriptor is not None
+    value = with_quantities(descriptor, value)
+    _check(descriptor, value, path=name)
     spec = messages.NodeSpec()
     getattr(spec, name).SetInParent()
     try:
         ParseDict(dict(value), getattr(spec, name))
     except _FAULTS as error:
         raise _invalid_spec(f"{name} cannot be read: {ascii(str(error)[:200])[1:-1]}") from None
-    wrong = faults(spec, name)
-    if wrong:
-        told = [fault.sentence(shown) for fault in wrong[:SENTENCES_MAX]]
-        if len(wrong) > SENTENCES_MAX:
-            told.append(f"and {len(wrong) - SENTENCES_MAX} more")
-        raise _invalid_spec("; ".join(told))
+    problems = faults(spec, name)
+    if problems:
+        sentences = [fault.sentence(shown) for fault in problems[:SENTENCES_MAX]]
+        if len(problems) > SENTENCES_MAX:
+            sentences.append(f"and {len(problems) - SENTENCES_MAX} more")
+        raise _invalid_spec("; ".join(sentences))
     return spec
 
 
@@ -92,28 +92,28 @@ def _invalid_spec(why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"spec: {why}")
 
 
-def _check(described: Descriptor, value: Mapping[str, Any], *, path: str) -> None:
+def _check(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> None:
     """Check recursively, and raise at the first unknown name or value of the wrong type."""
-    if described.full_name == "google.protobuf.Any":
+    if descriptor.full_name == "google.protobuf.Any":
         if value.get("@type") != SITE_TYPE:
             raise _invalid_spec(f'{path}["@type"] is {shown(value.get("@type"))}: it must be {SITE_TYPE}')
         rest = {name: item for name, item in value.items() if name != "@type"}
         _check(messages.site.SiteSpec.DESCRIPTOR, rest, path=path)
         return
     for name, item in value.items():
-        field = described.fields_by_name.get(name)
-        here = f"{path}.{ascii(name[:40])[1:-1]}"
+        field = descriptor.fields_by_name.get(name)
+        child = f"{path}.{ascii(name[:40])[1:-1]}"
         if field is None:
             raise _invalid_spec(
-                f"{here}: there is no such field; the fields of {path} are: {known(name, described.fields_by_name)}"
+                f"{child}: there is no such field; the fields of {path} are: {known(name, descriptor.fields_by_name)}"
             )
         if item is None:
             continue
         items = item if field.is_repeated and isinstance(item, list) else [item]
         if field.is_repeated and not isinstance(item, list):
-            raise _invalid_spec(f"{here} is {shown(item)}: it takes {takes(field)}")
+            raise _invalid_spec(f"{child} is {shown(item)}: it takes {takes(field)}")
         for index, each in enumerate(items):
-            place = f"{here}[{index}]" if field.is_repeated else here
+            place = f"{child}[{index}]" if field.is_repeated else child
             _check_one(field, each, path=place)
 
 
@@ -128,5 +128,5 @@ def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
     try:
         ParseDict({field.name: [value] if field.is_repeated else value}, holder)
     except _FAULTS:
-        wanted = takes(field).removeprefix("a list, each entry ")
-        raise _invalid_spec(f"{path} is {shown(value)}: it takes {wanted}") from None
+        expected = takes(field).removeprefix("a list, each entry ")
+        raise _invalid_spec(f"{path} is {shown(value)}: it takes {expected}") from None

@@ -100,7 +100,7 @@ class SetRequest(Body):
 
 
 class ChangeRequest(Body):
-    """Some sections of a node's spec; null takes a section out, the others stay as they are."""
+    """Some sections of a node's spec; null removes a section, and the others stay as they are."""
 
     sections: JsonObject
     expected_generation: Number | None = None
@@ -135,7 +135,7 @@ async def get_spec(
         raise refuse(
             Reason.NOT_FOUND,
             f"generation {generation} of node {node_id} is not kept, its newest is {newest.generations.generation}: "
-            f"`spec history {node_id}` shows the ones there are",
+            f"`spec history {node_id}` lists the available ones",
         )
     return _older(newest, *found)
 
@@ -177,14 +177,14 @@ async def set_spec(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> SetAnswer:
-    """Set the whole spec of a node. The section `access` stays as it is unless it is named; null takes it out."""
+    """Set the whole spec of a node. The section `access` stays as it is unless it is named; null removes it."""
     spec = read_spec(request.spec)
 
-    def edit(held: messages.NodeSpec) -> messages.NodeSpec:
+    def edit(current: messages.NodeSpec) -> messages.NodeSpec:
         # An unrelated change, such as setting huge pages, must not lift a node's access restrictions.
-        if "access" in request.spec or not held.HasField("access"):
+        if "access" in request.spec or not current.HasField("access"):
             return spec
-        return with_sections(spec, {"access": messages.NodeSpec(access=held.access)})
+        return with_sections(spec, {"access": messages.NodeSpec(access=current.access)})
 
     return await _set(context, node_id, request, edit=edit, caller=caller)
 
@@ -198,7 +198,7 @@ async def change_spec(
 ) -> SetAnswer:
     """Set the named sections of a node's spec, or units such as `host.telemetry`. The others stay as they are."""
     read = read_parts(request.sections)
-    return await _set(context, node_id, request, edit=lambda held: with_sections(held, read), caller=caller)
+    return await _set(context, node_id, request, edit=lambda current: with_sections(current, read), caller=caller)
 
 
 async def _set(
@@ -212,8 +212,8 @@ async def _set(
     await label_scopes.check_nodes(context.database, caller, [node_id])
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is not None:
-        held = messages.DesiredStateBody.FromString(newest.body).full
-        check_unit_rights(edit(held).host, held=held.host, caller=caller)
+        current = messages.DesiredStateBody.FromString(newest.body).full
+        check_unit_rights(edit(current).host, held=current.host, caller=caller)
     result = await services.set_spec(
         context,
         node_id=node_id,
@@ -242,20 +242,20 @@ async def _newest(context: ApiContext, node_id: str, caller: Principal) -> Newes
 
 
 def _shape(newest: NewestSpec) -> SpecShape:
-    held = newest.generations
+    generations = newest.generations
     report = messages.StatusReport.FromString(newest.report)
     return SpecShape(
         node_id=newest.node_id,
-        generation=held.generation,
+        generation=generations.generation,
         spec=spec_json(messages.DesiredStateBody.FromString(newest.body).full),
         spec_sha256=newest.spec_sha256.hex(),
         signed=newest.signed,
         issued_at=rfc3339(newest.issued_at_ms),
         issued_by=newest.issued_by,
         why=newest.why,
-        newest_generation=held.generation,
-        observed_generation=held.observed_generation,
-        applied_generation=held.applied_generation,
+        newest_generation=generations.generation,
+        observed_generation=generations.observed_generation,
+        applied_generation=generations.applied_generation,
         state=_state(newest, report),
         sections=[_section(state) for state in report.sections],
         reported_at=rfc3339(newest.reported_at_ms),
@@ -263,16 +263,16 @@ def _shape(newest: NewestSpec) -> SpecShape:
 
 
 def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
-    held = newest.generations
-    if held.generation == 0:
+    generations = newest.generations
+    if generations.generation == 0:
         return "none"
-    if held.observed_generation < held.generation or overtaken_by(held) is not None:
+    if generations.observed_generation < generations.generation or overtaken_by(generations) is not None:
         return "pending"  # if the daemon is ahead, the spec will be republished with a higher generation
-    if held.applied_generation >= held.generation:
+    if generations.applied_generation >= generations.generation:
         return "applied"
-    told = [state for state in report.sections if state.generation == held.generation]
+    sections = [state for state in report.sections if state.generation == generations.generation]
     stuck = {messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED}
-    return "parked" if any(state.convergence in stuck for state in told) else "converging"
+    return "parked" if any(state.convergence in stuck for state in sections) else "converging"
 
 
 def _section(state: messages.SectionState) -> SectionStateShape:

@@ -31,7 +31,7 @@ from bettercompute.text.quoting import describe_fields
 
 ENTRIES: Final = 50
 # These audit actions are left out, because each has a more detailed event.
-TOLD_BY_EVENTS: Final = frozenset({"node.join", "node.lock", "node.unlock", "node.revoke"})
+COVERED_BY_EVENTS: Final = frozenset({"node.join", "node.lock", "node.unlock", "node.revoke"})
 
 _CURSOR = re.compile(r"([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~(?:([0-9]{1,19}):(.*))?", re.DOTALL)
 
@@ -78,7 +78,7 @@ async def list_timeline(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
     after: Annotated[
         Annotated[str, StringConstraints(max_length=MAX_NAME_CHARS + 140), Storable] | None,
-        Query(description="`next` of the page before."),
+        Query(description="The previous page's `next`."),
     ] = None,
     limit: Limit = ENTRIES,
 ) -> Page[TimelineEntry]:
@@ -89,27 +89,27 @@ async def list_timeline(
     if await nodes.get(database, node_id=node_id) is None:
         raise await no_node(database, [node_id])
     events = await outbox.of_node(database, node_id=node_id, before=cursor.event, page_size=limit)
-    made = await commands.list_page(database, node_ids=[node_id], before=cursor.command, page_size=limit)
-    acts = await audit.list_page(database, target=f"node/{node_id}", before=cursor.audit, page_size=limit)
+    node_commands = await commands.list_page(database, node_ids=[node_id], before=cursor.command, page_size=limit)
+    audit_entries = await audit.list_page(database, target=f"node/{node_id}", before=cursor.audit, page_size=limit)
     reported = await node_events.page(database, node_id=node_id, before=cursor.node, page_size=limit)
     # Each source keeps its own order, so a clock that was wrong for a while hides nothing.
     found = list(
         islice(
             merge(
                 map(_event, events),
-                map(_command, made),
-                (_audit_entry(entry, caller) for entry in acts),
+                map(_command, node_commands),
+                (_audit_entry(entry, caller) for entry in audit_entries),
                 map(_reported, reported),
-                key=lambda one: one.at_ms,
+                key=lambda item: item.at_ms,
                 reverse=True,
             ),
             limit,
         )
     )
-    last = {one.source: one.place for one in found}
-    more = len(found) == limit or commands.may_have_next(made, page_size=limit)
+    last = {item.source: item.place for item in found}
+    more = len(found) == limit or commands.may_have_next(node_commands, page_size=limit)
     return Page(
-        items=[one.entry for one in found if not (one.source == "audit" and one.entry.type in TOLD_BY_EVENTS)],
+        items=[item.entry for item in found if not (item.source == "audit" and item.entry.type in COVERED_BY_EVENTS)],
         next=_format(cursor._replace(**last)) if found and more else None,
     )
 
@@ -158,10 +158,10 @@ def _positioned(at_ms: int, source: Source, place: Any, **fields: Any) -> _Posit
 def _parse(text: str) -> _Cursor:
     match = _CURSOR.fullmatch(text)
     if match is None or (match[4] and int(match[4]) > MAX_BIGINT):
-        raise refuse(Reason.BAD_REQUEST, "after: that is no place in this list; pass `next` of the page before")
+        raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next`")
     place = Place(match[5], int(match[4])) if match[4] else node_events.NEWEST
-    event, command, act = (beginning or outbox.NEWEST for beginning in match.groups()[:3])
-    return _Cursor(event=event, command=command, audit=act, node=place)
+    event, command, audit_id = (beginning or outbox.NEWEST for beginning in match.groups()[:3])
+    return _Cursor(event=event, command=command, audit=audit_id, node=place)
 
 
 def _format(cursor: _Cursor) -> str:

@@ -73,7 +73,7 @@ async def create(
 ) -> NewTokenShape:
     """Create a join token for one node, or for `uses` nodes."""
     machine = {} if request.machine is None else request.machine.model_dump()
-    made, text = await join_tokens.create(
+    token, text = await join_tokens.create(
         context,
         context.join_endpoint,
         site=request.site or context.site,
@@ -89,7 +89,7 @@ async def create(
         created_by=caller.name,
     )
     return NewTokenShape(
-        **token_shape(made).model_dump(), token=text, gateway_urls=list(context.join_endpoint.gateway_urls)
+        **token_shape(token).model_dump(), token=text, gateway_urls=list(context.join_endpoint.gateway_urls)
     )
 
 
@@ -109,5 +109,5 @@ async def list_tokens(
 async def revoke(
     token_id: TokenId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> TokenShape:
-    """Make an unused token unusable."""
+    """Revoke a join token that is not used up."""
     return token_shape(await join_tokens.revoke(context, token_id=token_id, revoked_by=caller.name))

@@ -117,8 +117,8 @@ async def get_trust(context: Context, _: Annotated[Principal, Depends(require(Ro
         approver_set_epoch=0 if approvers is None else approvers.approvers.epoch,
         keys=[_key(key) for key in await stored_trust.keys(context.database)],
         holders=[
-            HoldersShape(version=held.version, connected=held.connected, nodes=held.nodes)
-            for held in await stored_trust.holders(context.database)
+            HoldersShape(version=holders.version, connected=holders.connected, nodes=holders.nodes)
+            for holders in await stored_trust.holders(context.database)
         ],
     )
 

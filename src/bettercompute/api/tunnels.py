@@ -105,7 +105,7 @@ async def explain_tunnel(node_id: NodeId, _: Entrant) -> JSONResponse:
     """Open a tunnel into the node: a WebSocket with subprotocol `bc.tunnel.v1`. An ordinary GET is refused with 426."""
     return problem(
         HTTPStatus.UPGRADE_REQUIRED,
-        f"/v1/nodes/{node_id}/tunnel is a WebSocket, and the request came without an upgrade: a proxy before the API "
+        f"/v1/nodes/{node_id}/tunnel is a WebSocket, and the request came without an upgrade: the proxy "
         "must pass the headers Upgrade and Connection, see docs/tunnels.md",
         reason="upgrade-required",
         headers={"upgrade": "websocket", "connection": "upgrade"},
@@ -165,7 +165,7 @@ class _Client:
         text = message.get("text")
         if text is None or len(text.encode()) > REQUEST_BYTES_MAX:
             detail = f"the first message must be the request, a text message of at most {REQUEST_BYTES_MAX} bytes"
-            raise refuse(Reason.BAD_REQUEST, f"{detail}: send long arguments by standard input")
+            raise refuse(Reason.BAD_REQUEST, f"{detail}: send long arguments on standard input")
         try:
             value = json.loads(text)
         except (ValueError, RecursionError):
@@ -206,7 +206,7 @@ def _client_gone() -> Refused:
 
 def _service(context: ApiContext) -> TunnelService:
     if context.tunnels is None:
-        raise Unavailable("this api process reaches no gateway")
+        raise Unavailable("this api process cannot reach any gateway")
     return context.tunnels
 
 

@@ -10,17 +10,17 @@ from bettercompute.api.fields import UNSTORABLE
 from bettercompute.text.quantities import SECOND_MS, format_duration
 from bettercompute.text.quoting import shown
 
-# The first few say what is wrong; the rest is mostly the same again.
+# Errors after the first few are mostly repetitions.
 SENTENCES_MAX = 5
 # A longer duration is simply a wrong number, so showing it with a unit would not help.
 DURATION_MS_MAX = 1_000 * 86_400_000
 
 NOT_JSON = "send a JSON object in UTF-8 with `content-type: application/json`"
 
-_WANTED: Mapping[str, str] = MappingProxyType(
+_REQUIREMENTS: Mapping[str, str] = MappingProxyType(
     {
         "string_type": "must be text",
-        "string_unicode": "has half of a surrogate pair, which is no character: send whole characters",
+        "string_unicode": "has half of a surrogate pair: send valid Unicode",
         "string_sub_type": "must be text",
         "int_type": "must be a whole number",
         "int_parsing": "must be a whole number",
@@ -53,10 +53,10 @@ def in_body(errors: Sequence[Mapping[str, Any]]) -> bool:
 
 def sentences(errors: Sequence[Mapping[str, Any]]) -> str:
     """Convert pydantic's errors into readable sentences."""
-    told = [_sentence(error) for error in errors[:SENTENCES_MAX]]
+    parts = [_sentence(error) for error in errors[:SENTENCES_MAX]]
     if len(errors) > SENTENCES_MAX:
-        told.append(f"and {len(errors) - SENTENCES_MAX} more")
-    return "; ".join(told)
+        parts.append(f"and {len(errors) - SENTENCES_MAX} more")
+    return "; ".join(parts)
 
 
 def _field(location: Sequence[str | int]) -> str:
@@ -80,7 +80,7 @@ def _sentence(error: Mapping[str, Any]) -> str:
     if kind == "missing":
         return f"{field} is missing" + (f": {NOT_JSON}" if field == "the body" else "")
     if kind == "extra_forbidden":
-        return f"{field} is no field of this request: leave it out; /openapi.json lists the fields there are"
+        return f"{field} is not a field of this request: leave it out; /openapi.json lists the valid fields"
     if kind in {"model_attributes_type", "model_type"}:
         if isinstance(value, bytes):
             return f"{field} is not JSON: {NOT_JSON}"
@@ -89,8 +89,12 @@ def _sentence(error: Mapping[str, Any]) -> str:
         return f"{field}{limits['inside']} {limits['why']}"
     if kind == "value_error":
         return f"{field} is {shown(value)}: {limits['error']}"
-    wanted = _BOUNDED[kind](limits) if kind in _BOUNDED else _WANTED.get(kind, str(error["msg"])[:200])
+    requirement = _BOUNDED[kind](limits) if kind in _BOUNDED else _REQUIREMENTS.get(kind, str(error["msg"])[:200])
     if field.endswith("_ms") and kind in {"greater_than_equal", "less_than_equal"}:
         limit = limits.get("ge", limits.get("le"))
-        return f"{field} is {_with_duration(value)}: it {wanted.partition(str(limit))[0]}{_with_duration(limit)}"
-    return f"{field} is {shown(value)}: it {wanted}" if not wanted.startswith("has ") else f"{field} {wanted}"
+        return f"{field} is {_with_duration(value)}: it {requirement.partition(str(limit))[0]}{_with_duration(limit)}"
+    return (
+        f"{field} is {shown(value)}: it {requirement}"
+        if not requirement.startswith("has ")
+        else f"{field} {requirement}"
+    )

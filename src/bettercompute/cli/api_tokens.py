@@ -19,18 +19,18 @@ app = typer.Typer(no_args_is_help=True, help="API tokens: who may do what, on wh
 @app.command()
 def create(
     name: Annotated[str, typer.Argument(help="The name in the audit log; it cannot be used again.")],
-    role: Annotated[str, typer.Option(help="viewer, operator or admin; each may do what the ones before it may.")] = (
+    role: Annotated[str, typer.Option(help="viewer, operator or admin; each role includes the previous ones.")] = (
         "viewer"
     ),
     login: Annotated[
         str | None,
         typer.Option(
-            help="As which user of a node it may run programs: none, user (the ordinary one) or root. Default: none "
+            help="The node account that it may run programs as: none, user (the ordinary one) or root. Default: none "
             "for a viewer, user for an operator, root for an admin."
         ),
     ] = None,
     label: Annotated[
-        list[str] | None, typer.Option(help="key=value: only for nodes that carry it; may be repeated.")
+        list[str] | None, typer.Option(help="key=value: only for nodes with this label; may be repeated.")
     ] = None,
     ttl: Annotated[
         str | None, typer.Option(help="How long it is valid: 12h, 30d. Default: until it is revoked.")
@@ -50,13 +50,13 @@ def create(
         body["login"] = login
     if ttl is not None:
         body["ttl_ms"] = parse_duration_ms(ttl, option="--ttl")
-    made = output.run(lambda: ApiClient.from_environment(api).post("/v1/api-tokens", body))
+    token = output.run(lambda: ApiClient.from_environment(api).post("/v1/api-tokens", body))
     if json:
-        output.print_json(made)
+        output.print_json(token)
     else:
-        output.console.print(made["token"], markup=False)
-        end = dated(made["expires_at"]) or "it is revoked"
-        output.note(f"{made['name']}, {made['role']}, {_login(made)}, {_scope(made)}, until {end}")
+        output.console.print(token["token"], markup=False)
+        end = dated(token["expires_at"]) or "it is revoked"
+        output.note(f"{token['name']}, {token['role']}, {_login(token)}, {_scope(token)}, until {end}")
 
 
 @app.command("list")

@@ -31,10 +31,10 @@ PAYLOADS_SHOWN_MAX = 5
 def approve(
     batch: Annotated[str | None, typer.Argument(help="The batch. Default: list those awaiting approval.")] = None,
     key: KeyFile = None,
-    refuse: Annotated[bool, typer.Option("--refuse", help="End the batch: none of it will run.")] = False,
+    refuse: Annotated[bool, typer.Option("--refuse", help="Refuse the batch: none of it will run.")] = False,
     reason: Annotated[str, typer.Option(help="Why it is refused.")] = "",
     everything: Annotated[bool, typer.Option("--all", help="Show every node and every payload.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Sign without asking again.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Sign without a confirmation prompt.")] = False,
     api: Api = None,
     json: Json = False,
 ) -> None:
@@ -49,24 +49,26 @@ def approve(
         refused = output.run(lambda: client.post(path_of("approvals", batch, "refusal"), {"reason": reason}))
         output.print_json(refused) if json else output.note(f"batch {batch} is refused: none of it will run")
         return
-    offered = output.run(lambda: client.get(path_of("approvals", batch)))
-    if offered["state"] != "waiting":
-        output.fail(f"batch {batch} is {offered['state']}: there is nothing to approve", code=output.EXIT_USAGE)
-    own = approver_keys.read(key)
-    review = output.run(lambda: _reviewed(client, offered))
-    _print_review(review, offered, everything=everything)
+    pending = output.run(lambda: client.get(path_of("approvals", batch)))
+    if pending["state"] != "waiting":
+        output.fail(f"batch {batch} is {pending['state']}: there is nothing to approve", code=output.EXIT_USAGE)
+    private_key = approver_keys.read(key)
+    review = output.run(lambda: _build_review(client, pending))
+    _print_review(review, pending, everything=everything)
     if len(review.payloads) > PAYLOADS_SHOWN_MAX and not everything:
         output.fail(f"the batch has {len(review.payloads)} payloads: read them all, with --all", code=output.EXIT_USAGE)
     approver_keys.confirm("Approve exactly this?", yes=yes)
-    approved = output.run(lambda: client.post(path_of("approvals", batch, "signatures"), _signature(review, own)))
+    approved = output.run(
+        lambda: client.post(path_of("approvals", batch, "signatures"), _signature(review, private_key))
+    )
     if json:
         output.print_json(approved)
         return
-    given, required = len(approved["approved_by"]), approved["approvals_required"]
+    signature_count, required = len(approved["approved_by"]), approved["approvals_required"]
     if approved["state"] == "approved":
-        output.note(f"approved: {given} of {required} have signed, the commands are released")
+        output.note(f"approved: {signature_count} of {required} have signed, the commands are released")
     else:
-        output.note(f"signed: {given} of {required}; the commands wait for {required - given} more")
+        output.note(f"signed: {signature_count} of {required}; the commands wait for {required - signature_count} more")
 
 
 def _list(client: ApiClient, *, json: bool) -> None:
@@ -98,11 +100,11 @@ def _list(client: ApiClient, *, json: bool) -> None:
             for item in waiting
         ],
         order=("batch", "kind", "approved by", "of", "expires", "commands", "asked by"),
-        empty="no batch waits for approvals",
+        empty="no batches are awaiting approval",
     )
 
 
-def _reviewed(client: ApiClient, offered: dict[str, Any]) -> Review:
+def _build_review(client: ApiClient, pending: dict[str, Any]) -> Review:
     from bettercompute.pki.review import OfferedCommand, review
 
     commands = [
@@ -112,12 +114,12 @@ def _reviewed(client: ApiClient, offered: dict[str, Any]) -> Review:
             kind=item["kind"],
             body=base64.b64decode(item["body"]),
         )
-        for item in client.pages(path_of("approvals", offered["batch_id"], "scope"))
+        for item in client.pages(path_of("approvals", pending["batch_id"], "scope"))
     ]
     return review(
-        batch_id=offered["batch_id"],
-        scope_root=bytes.fromhex(offered["scope_root"]),
-        not_after_ms=offered["not_after_ms"],
+        batch_id=pending["batch_id"],
+        scope_root=bytes.fromhex(pending["scope_root"]),
+        not_after_ms=pending["not_after_ms"],
         commands=commands,
     )
 
@@ -130,46 +132,48 @@ def _signature(review: Review, key: Any) -> dict[str, str]:
     return {"signature": base64.b64encode(signature.SerializeToString()).decode()}
 
 
-def _print_review(review: Review, offered: dict[str, Any], *, everything: bool) -> None:
+def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) -> None:
     """Print the batch on standard error, where the confirmation prompt follows."""
     from bettercompute.cli.durations import format_age
 
-    approval, shown = review.approval, partial(output.printable, keep="")  # a name must not fake a line of output
+    approval, printable = review.approval, partial(output.printable, keep="")  # a name must not fake a line of output
     nodes_shown = len(review.node_ids) if everything else NODES_SHOWN_MAX
     payloads_shown = len(review.payloads) if everything else PAYLOADS_SHOWN_MAX
-    names = shown(", ".join(review.node_ids[:nodes_shown]))
+    names = printable(", ".join(review.node_ids[:nodes_shown]))
     more = len(review.node_ids) - nodes_shown
-    output.note(f"You are asked to approve batch {shown(approval.batch_id)}.")
+    output.note(f"You are asked to approve batch {printable(approval.batch_id)}.")
     output.note(f"  kind       {review.kind.name}: {tier_names(sorted(review.kind.destructive_tiers))}")
-    output.note(f"  commands   {approval.scope_size}, on {len(review.node_ids)} nodes of {shown(review.trust_domain)}")
+    output.note(
+        f"  commands   {approval.scope_size}, on {len(review.node_ids)} nodes of {printable(review.trust_domain)}"
+    )
     output.note(f"  nodes      {names}" + (f" and {more} more: --all names them" if more > 0 else ""))
     for payload, count in review.payloads[:payloads_shown]:
-        of_them = f"  ({count} of them)" if len(review.payloads) > 1 else ""
+        count_note = f"  ({count} of them)" if len(review.payloads) > 1 else ""
         for name, text in _payload(review.kind.name, payload).items():
-            output.note(f"  {name:<9}  {f'{chr(10)}{chr(32) * 13}'.join(text.splitlines())}{of_them}")
+            output.note(f"  {name:<9}  {f'{chr(10)}{chr(32) * 13}'.join(text.splitlines())}{count_note}")
     if len(review.payloads) > payloads_shown:
-        output.note(f"  payload    and {len(review.payloads) - payloads_shown} different ones more: --all shows them")
-    output.note(f"  asked by   {shown(', '.join(review.issued_by))}, at {_moment(review.issued_at_ms)}")
-    begins = f"not before {_moment(review.not_before_ms)}, and " if review.not_before_ms > 0 else ""
-    output.note(f"  begins     {begins}until {_moment(approval.not_after_ms)}, nothing of it after that")
+        output.note(f"  payload    and {len(review.payloads) - payloads_shown} other payloads: --all shows them")
+    output.note(f"  asked by   {printable(', '.join(review.issued_by))}, at {_format_time(review.issued_at_ms)}")
+    begins = f"not before {_format_time(review.not_before_ms)}, and " if review.not_before_ms > 0 else ""
+    output.note(f"  begins     {begins}until {_format_time(approval.not_after_ms)} at the latest")
     output.note(f"  may run    {format_age(review.timeout_ms)} on each node")
-    given = shown(", ".join(offered["approved_by"])) or "nobody yet"
-    if offered["stepwise"]:
-        output.note(f"  sent       in steps, as {shown(offered['asked_by'])} leads them; nodes do not judge that")
-    output.note(f"  approved   by {given}; it takes {offered['approvals_required']}")
+    signers = printable(", ".join(pending["approved_by"])) or "nobody yet"
+    if pending["stepwise"]:
+        output.note(f"  sent       in steps, paced by {printable(pending['asked_by'])}; nodes do not check the pace")
+    output.note(f"  approved   by {signers}; {pending['approvals_required']} required")
     output.note(f"  scope root {approval.scope_root.hex()}")
 
 
 def _payload(kind: str, payload: Any) -> dict[str, str]:
     from google.protobuf.json_format import MessageToDict
 
-    shown = MessageToDict(payload, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
+    fields = MessageToDict(payload, preserving_proto_field_name=True, always_print_fields_with_no_presence=True)
     if kind in script_payload.KINDS:
-        return script_payload.describe(shown)
-    return {"payload": json_module.dumps(shown, ensure_ascii=True)}
+        return script_payload.describe(fields)
+    return {"payload": json_module.dumps(fields, ensure_ascii=True)}
 
 
-def _moment(time_ms: int) -> str:
+def _format_time(time_ms: int) -> str:
     from datetime import UTC, datetime
 
     return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

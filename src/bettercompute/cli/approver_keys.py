@@ -26,9 +26,9 @@ def make(path: Path) -> Path:
     from bettercompute.pki import certificates, durable_files, keyfiles
 
     public = path.with_name(path.name + ".pub")
-    for taken in (path, public):
-        if taken.exists():
-            output.fail(f"{taken} is there already: choose another name; a key is never replaced", code=2)
+    for file in (path, public):
+        if file.exists():
+            output.fail(f"{file} already exists: choose another name; a key is never replaced", code=2)
     key = certificates.generate_key()
     disk = durable_files.LocalFiles()
     durable_files.replace_file(disk, path, keyfiles.key_to_pem(key))
@@ -40,13 +40,15 @@ def read(path: Path | None) -> ec.EllipticCurvePrivateKey:
     """Return the private key of the named file; refuse one that others could have read."""
     from bettercompute.pki import keyfiles
 
-    named = path or (Path(found) if (found := environment().get(KEY_VARIABLE)) else None)
-    if named is None:
+    key_path = path or (Path(found) if (found := environment().get(KEY_VARIABLE)) else None)
+    if key_path is None:
         output.fail(f"name your key file: --key FILE, or {KEY_VARIABLE}", code=2)
-    mode = output.run(named.stat).st_mode
+    mode = output.run(key_path.stat).st_mode
     if mode & OTHERS_MASK:
-        output.fail(f"{named} may be read by others (mode {mode & 0o777:o}): chmod 600 it, or make a new key", code=2)
-    return output.run(lambda: keyfiles.key_from_pem(named.read_bytes(), name=str(named)))
+        output.fail(
+            f"{key_path} is readable by other users (mode {mode & 0o777:o}): chmod 600 it, or make a new key", code=2
+        )
+    return output.run(lambda: keyfiles.key_from_pem(key_path.read_bytes(), name=str(key_path)))
 
 
 def read_public(path: Path) -> bytes:

@@ -23,12 +23,12 @@ app = typer.Typer(no_args_is_help=True, help="Who may approve destructive batche
 
 KID_CHARACTERS = 16
 
-Yes = Annotated[bool, typer.Option("--yes", help="Sign without asking again.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Sign without a confirmation prompt.")]
 
 
 @app.command()
 def keygen(
-    out: Annotated[Path, typer.Option("--out", help="The key file to make; FILE.pub is for the administrator.")],
+    out: Annotated[Path, typer.Option("--out", help="The key file to create; FILE.pub is for the administrator.")],
     json: Json = False,
 ) -> None:
     """Create your approver key. Keep it to yourself."""
@@ -43,16 +43,16 @@ def keygen(
 
 @app.command("show")
 def show(api: Api = None, json: Json = False) -> None:
-    """Show the approver set in force and the one that is proposed."""
-    shown = output.run(lambda: ApiClient.from_environment(api).get("/v1/approvers"))
+    """Show the current approver set and the proposed one."""
+    sets = output.run(lambda: ApiClient.from_environment(api).get("/v1/approvers"))
     if json:
-        output.print_json(shown)
+        output.print_json(sets)
         return
-    if shown["current"] is None and shown["proposed"] is None:
+    if sets["current"] is None and sets["proposed"] is None:
         output.note("there are no approvers: no command needs an approval")
-    for one in (shown["current"], shown["proposed"]):
-        if one is not None:
-            _print_set(one)
+    for approver_set in (sets["current"], sets["proposed"]):
+        if approver_set is not None:
+            _print_set(approver_set)
 
 
 @app.command()
@@ -74,7 +74,7 @@ def propose(
 ) -> None:
     """Propose a new approver set. Replacing a set needs signatures from its current approvers."""
     if nobody == bool(approver):
-        output.fail("name the approvers: --approver NAME=FILE, all of the new set; or --nobody", code=2)
+        output.fail("name the approvers: --approver NAME=FILE for each member of the new set, or --nobody", code=2)
     body: dict[str, Any] = {
         "approvers": [_parse_approver(text) for text in approver or []],
         "threshold": threshold,
@@ -83,33 +83,33 @@ def propose(
         "why": why,
     }
     client = output.run(lambda: ApiClient.from_environment(api))
-    shown = output.run(lambda: client.post("/v1/approvers/proposal", body))
-    _print_sets(shown, json=json)
+    sets = output.run(lambda: client.post("/v1/approvers/proposal", body))
+    _print_sets(sets, json=json)
 
 
 @app.command()
 def sign(
     key: KeyFile = None,
     current: Annotated[
-        bool, typer.Option("--current", help="Sign the set in force for nodes that know only you.")
+        bool, typer.Option("--current", help="Sign the current set, for nodes that still trust an earlier one.")
     ] = False,
     yes: Yes = False,
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Show the proposed set in words, and sign it with your key."""
+    """Show the proposed set, and sign it with your key."""
     from bettercompute.pki import signatures
 
     client = output.run(lambda: ApiClient.from_environment(api))
-    shown = output.run(lambda: client.get("/v1/approvers"))
-    target = shown["current" if current else "proposed"]
+    sets = output.run(lambda: client.get("/v1/approvers"))
+    target = sets["current" if current else "proposed"]
     if target is None:
         output.fail("no approver set is proposed: `pki approvers propose` proposes one", code=2)
-    own = approver_keys.read(key)
+    private_key = approver_keys.read(key)
     approvers = output.run(lambda: _set_of(target))
-    _print_change(shown["current"], target, trust_domain=shown["trust_domain"])
+    _print_change(sets["current"], target, trust_domain=sets["trust_domain"])
     approver_keys.confirm("Sign this set?", yes=yes)
-    signature = signatures.sign(own, approvers.signing_input(trust_domain=shown["trust_domain"]))
+    signature = signatures.sign(private_key, approvers.signing_input(trust_domain=sets["trust_domain"]))
     body = {"epoch": target["epoch"], "signature": base64.b64encode(signature.SerializeToString()).decode()}
     _print_sets(output.run(lambda: client.post("/v1/approvers/signatures", body)), json=json)
 
@@ -121,66 +121,68 @@ def withdraw(api: Api = None, json: Json = False) -> None:
     _print_sets(output.run(lambda: client.delete("/v1/approvers/proposal")), json=json)
 
 
-def _print_sets(shown: dict[str, Any], *, json: bool) -> None:
+def _print_sets(sets: dict[str, Any], *, json: bool) -> None:
     if json:
-        output.print_json(shown)
+        output.print_json(sets)
         return
-    for one in (shown["current"], shown["proposed"]):
-        if one is not None:
-            _print_set(one)
-    if shown["proposed"] is not None:
+    for approver_set in (sets["current"], sets["proposed"]):
+        if approver_set is not None:
+            _print_set(approver_set)
+    if sets["proposed"] is not None:
         output.note(
-            f"{shown['proposed']['signatures_missing']} more of the approvers in force must sign it: "
+            f"{sets['proposed']['signatures_missing']} more of the current approvers must sign it: "
             "better-compute pki approvers sign --key FILE"
         )
 
 
-def _print_set(one: dict[str, Any]) -> None:
+def _print_set(approver_set: dict[str, Any]) -> None:
     output.print_facts(
         {
-            "set": f"epoch {one['epoch']}, {one['state']}",
-            "approvers": ", ".join(_name(approver) for approver in one["approvers"]) or "nobody",
-            "threshold": one["threshold"] or None,
-            "approve": tier_names(one["tiers"]),
-            "unbatched": f"{one['unbatched_per_hour']} an hour and node" if one["approvers"] else None,
-            "signed by": ", ".join(kid[:KID_CHARACTERS] for kid in one["signed_by"]),
-            "proposed": f"by {one['proposed_by']}, {dated(one['proposed_at'])}",
-            "why": one["why"],
+            "set": f"epoch {approver_set['epoch']}, {approver_set['state']}",
+            "approvers": ", ".join(_name(approver) for approver in approver_set["approvers"]) or "nobody",
+            "threshold": approver_set["threshold"] or None,
+            "approve": tier_names(approver_set["tiers"]),
+            "unbatched": f"{approver_set['unbatched_per_hour']} per hour per node"
+            if approver_set["approvers"]
+            else None,
+            "signed by": ", ".join(kid[:KID_CHARACTERS] for kid in approver_set["signed_by"]),
+            "proposed": f"by {approver_set['proposed_by']}, {dated(approver_set['proposed_at'])}",
+            "why": approver_set["why"],
         }
     )
 
 
 def _print_change(before: dict[str, Any] | None, after: dict[str, Any], *, trust_domain: str) -> None:
     """Print the changes that the proposed set makes."""
-    had = {} if before is None else {approver["kid"]: _name(approver) for approver in before["approvers"]}
-    has = {approver["kid"]: _name(approver) for approver in after["approvers"]}
+    old_names = {} if before is None else {approver["kid"]: _name(approver) for approver in before["approvers"]}
+    new_names = {approver["kid"]: _name(approver) for approver in after["approvers"]}
     output.note(f"You are asked to sign the approver set of epoch {after['epoch']} of {trust_domain}.")
-    output.note(f"  comes:   {', '.join(name for kid, name in has.items() if kid not in had) or 'nobody'}")
-    output.note(f"  goes:    {', '.join(name for kid, name in had.items() if kid not in has) or 'nobody'}")
-    output.note(f"  stays:   {', '.join(name for kid, name in has.items() if kid in had) or 'nobody'}")
-    if not has:
+    output.note(f"  added:   {', '.join(name for kid, name in new_names.items() if kid not in old_names) or 'nobody'}")
+    output.note(f"  removed: {', '.join(name for kid, name in old_names.items() if kid not in new_names) or 'nobody'}")
+    output.note(f"  kept:    {', '.join(name for kid, name in new_names.items() if kid in old_names) or 'nobody'}")
+    if not new_names:
         output.note("  From then on NO command needs an approval.")
         return
-    output.note(f"  {after['threshold']} of {len(has)} must approve: {tier_names(after['tiers'])}")
+    output.note(f"  {after['threshold']} of {len(new_names)} must approve: {tier_names(after['tiers'])}")
     output.note(f"  each node runs {after['unbatched_per_hour']} an hour without an approval")
 
 
-def _set_of(shown: dict[str, Any]) -> Any:
+def _set_of(fields: dict[str, Any]) -> Any:
     """Build the set from the displayed fields, so that approvers sign what they see, not bytes from the API."""
     from bettercompute.pki import quorum
 
-    keys = [base64.b64decode(approver["public_key"]) for approver in shown["approvers"]]
-    for approver, spki in zip(shown["approvers"], keys, strict=True):
+    keys = [base64.b64decode(approver["public_key"]) for approver in fields["approvers"]]
+    for approver, spki in zip(fields["approvers"], keys, strict=True):
         if _kid_of(spki) != approver["kid"]:
-            output.fail(f"the key of {_name(approver)} is not the one that it is said to be", code=2)
+            output.fail(f"the key of {_name(approver)} does not match its key id", code=2)
     if not keys:
-        return quorum.ApproverSet(epoch=shown["epoch"], keys=(), threshold=0, tiers=())
+        return quorum.ApproverSet(epoch=fields["epoch"], keys=(), threshold=0, tiers=())
     return quorum.make_approver_set(
         keys,
-        epoch=shown["epoch"],
-        threshold=shown["threshold"],
-        tiers=shown["tiers"],
-        unbatched_per_hour=shown["unbatched_per_hour"],
+        epoch=fields["epoch"],
+        threshold=fields["threshold"],
+        tiers=fields["tiers"],
+        unbatched_per_hour=fields["unbatched_per_hour"],
     )
 
 
@@ -193,7 +195,7 @@ def _parse_approver(text: str) -> dict[str, str]:
 
 def _tier(name: str) -> int:
     if name not in TIERS:
-        output.fail(f"--tier {name!r}: there are {', '.join(TIERS)}", code=2)
+        output.fail(f"--tier {name!r}: choose from {', '.join(TIERS)}", code=2)
     return TIERS[name]
 
 

@@ -18,10 +18,10 @@ SHOWN = 50
 
 def audit(
     actor: Annotated[str | None, typer.Option(help="Only actions by this API token.")] = None,
-    action: Annotated[str | None, typer.Option(help="Only this action, as node.lock.")] = None,
+    action: Annotated[str | None, typer.Option(help="Only this action, such as node.lock.")] = None,
     target: Annotated[str | None, typer.Option(help="Only actions on this target: a node, or KIND/NAME.")] = None,
     limit: Annotated[
-        int | None, typer.Option(min=1, help=f"How many, counted from the newest. Default: {SHOWN}; with --json all.")
+        int | None, typer.Option(min=1, help=f"How many recent entries to show. Default: {SHOWN}; with --json all.")
     ] = None,
     api: Api = None,
     json: Json = False,
@@ -42,5 +42,5 @@ def audit(
         (tuple(entry[name] for name in ("at", "actor", "action", "target", "why", "outcome")) for entry in found),
         order=("at", "actor", "action", "target", "why", "outcome"),
         wide=wide,
-        empty="no such acts",
+        empty="no matching audit entries",
     )

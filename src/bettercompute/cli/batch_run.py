@@ -92,12 +92,12 @@ class Run:
         self.failed += 1
         return True
 
-    def _record_batch(self, made: dict[str, Any]) -> None:
-        self.batch_id = made["batch_id"]
-        self.needs_approval = made.get("approvals_required", 0) > 0
-        self.away.update(made.get("without_session", ()))
-        self.size += len(made["commands"])
-        self.gives_up_at = time.monotonic() + made["gives_up_after_ms"] / 1000 + GRACE_S
+    def _record_batch(self, batch: dict[str, Any]) -> None:
+        self.batch_id = batch["batch_id"]
+        self.needs_approval = batch.get("approvals_required", 0) > 0
+        self.away.update(batch.get("without_session", ()))
+        self.size += len(batch["commands"])
+        self.gives_up_at = time.monotonic() + batch["gives_up_after_ms"] / 1000 + GRACE_S
 
 
 def resumed(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
@@ -108,8 +108,8 @@ def resumed(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
         if command["state"] in TERMINAL:
             run.failed += command["state"] != "succeeded"
             continue
-        ends, made = (datetime.fromisoformat(command[name]) for name in ("not_after", "created_at"))
-        until_end_ms = int((ends - made).total_seconds() * 1000) - command["age_ms"]
+        not_after, created_at = (datetime.fromisoformat(command[name]) for name in ("not_after", "created_at"))
+        until_end_ms = int((not_after - created_at).total_seconds() * 1000) - command["age_ms"]
         left_ms = max(left_ms, until_end_ms + command["timeout_ms"])
         if command["state"] == "pending" and command["not_before"] == command["not_after"]:
             run.held[command["node_id"]] = command["id"]
@@ -122,18 +122,18 @@ def resumed(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
 
 def share_of(text: str, total: int, *, option: str) -> int:
     """Return `N` as it is, and `P%` of `total`, rounded down."""
-    found = _SHARE.fullmatch(text.strip())
-    if found is None or (found[2] and int(found[1]) > 100):
-        output.fail(f"{option} {text!r}: write a number, as 10, or a share, as 25%", code=output.EXIT_USAGE)
-    return int(found[1]) * total // 100 if found[2] else int(found[1])
+    match = _SHARE.fullmatch(text.strip())
+    if match is None or (match[2] and int(match[1]) > 100):
+        output.fail(f"{option} {text!r}: write a number (10) or a percentage (25%)", code=output.EXIT_USAGE)
+    return int(match[1]) * total // 100 if match[2] else int(match[1])
 
 
 def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rolling) -> None:
     """Start as many more nodes as the concurrency limit allows, unless too many have failed."""
-    room = rolling.at_once - len(run.waiting)
-    if room <= 0 or not run.not_asked or run.failed > rolling.failures_max:
+    free_slots = rolling.at_once - len(run.waiting)
+    if free_slots <= 0 or not run.not_asked or run.failed > rolling.failures_max:
         return
-    nodes = run.not_asked[:room]
+    nodes = run.not_asked[:free_slots]
     if not run.held:
         step = body | {"nodes": nodes} | ({"batch_id": run.batch_id} if run.batch_id else {})
         if (left_ms := int((run.sends_from - time.monotonic()) * 1000)) > 0:
@@ -152,17 +152,17 @@ def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rollin
 
 def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
     """Release the commands of these nodes. Return False if the run is not approved (yet)."""
-    asked = {run.held[node]: node for node in nodes}
+    commands = {run.held[node]: node for node in nodes}
     path = path_of("batches", run.batch_id, "steps")
-    answer = patiently(lambda: client.post(path, {"commands": list(asked)}), until=time.monotonic() + RESTART_S)
+    answer = patiently(lambda: client.post(path, {"commands": list(commands)}), until=time.monotonic() + RESTART_S)
     before, run.approval = run.approval, answer["state"]
     if run.approval == "approved":
         if before != run.approval:
-            output.note("approved: the first nodes are asked")
-        run.waiting |= asked
+            output.note("approved: starting the first nodes")
+        run.waiting |= commands
         return True
     if run.approval != "waiting":
-        output.fail(f"batch {run.batch_id} is {run.approval}: no node was asked")
+        output.fail(f"batch {run.batch_id} is {run.approval}: no node was started")
     return False
 
 
@@ -175,8 +175,8 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
         stopped = patiently(lambda: client.post(path, {}), until=time.monotonic() + within_s)
     except (Refused, Unavailable) as error:
         return (
-            f"the commands of {len(run.not_asked)} nodes are held, and were not ended ({error}); nobody releases them, "
-            "and they expire"
+            f"the held commands of {len(run.not_asked)} nodes could not be cancelled ({error}); "
+            "they will expire without being sent"
         )
     return f"cancelled {output.counted(stopped['cancelled'], 'command')} that had not been sent"
 

@@ -137,16 +137,16 @@ def check(options: argparse.Namespace) -> int:
         tpm_tls.prepare(identity.key)  # not every OpenSSL can use a key in a TPM
     # Import these modules to detect an incomplete installation.
     parts = {Agent.__module__, *(name for name, _ in handler_modules())}
-    found = {
+    facts = {
         "version": __version__,
         "node": "" if identity is None else identity.record.node_id,
         "configuration": str(options.config),
         "parts": len(parts),
     }
     if options.json:
-        _print_json(found)
+        _print_json(facts)
     else:
-        _print_facts(found)
+        _print_facts(facts)
     return 0
 
 
@@ -155,14 +155,14 @@ def status(options: argparse.Namespace) -> int:
     from bettercompute.daemon.status.server import ask
 
     config = _config(options)
-    found = ask(config.state_dir, identity_import=config.identity_import)
+    report = ask(config.state_dir, identity_import=config.identity_import)
     if options.json:
-        _print_json({**asdict(found), "connected": found.connected, "needs_rejoin": found.needs_rejoin})
+        _print_json({**asdict(report), "connected": report.connected, "needs_rejoin": report.needs_rejoin})
     else:
-        _print_facts(_shown(found))
-    if found.connected:
+        _print_facts(_status_facts(report))
+    if report.connected:
         return 0
-    return EXIT_NEEDS_REJOIN if found.needs_rejoin else EXIT_FAILED
+    return EXIT_NEEDS_REJOIN if report.needs_rejoin else EXIT_FAILED
 
 
 def join(options: argparse.Namespace) -> int:
@@ -176,7 +176,7 @@ def join(options: argparse.Namespace) -> int:
 
     config = _config(options)
     set_up(config.log)
-    joining = JoinRequest(
+    request = JoinRequest(
         config=config,
         token=_token(options),
         role=options.role.strip().lower(),
@@ -188,7 +188,7 @@ def join(options: argparse.Namespace) -> int:
         environment=environment(),
         world=system_world(),
     )
-    joined = asyncio.run(join_here(joining))
+    joined = asyncio.run(join_here(request))
     if warning := lost_at_reboot(config, role=joined.role):
         _note(f"warning: {warning}")
     if options.json:
@@ -199,9 +199,7 @@ def join(options: argparse.Namespace) -> int:
             "`bcd rejoin` would give it a new identity"
         )
     else:
-        _note(
-            f"joined as {joined.node_id} (site {joined.site}, role {joined.role}); `bcd node` runs it, if none runs yet"
-        )
+        _note(f"joined as {joined.node_id} (site {joined.site}, role {joined.role}); start `bcd node` if it is not up")
     return 0
 
 
@@ -210,8 +208,8 @@ def install_unit(options: argparse.Namespace) -> int:
     from bettercompute.cli import units
     from bettercompute.system import environment
 
-    given = None if options.config == DEFAULT_CONFIG else options.config
-    where = units.places("bcd", own=options.user, config=given, variables=environment())
+    config_path = None if options.config == DEFAULT_CONFIG else options.config
+    where = units.places("bcd", own=options.user, config=config_path, variables=environment())
     text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
     for path in units.install("bcd", where, {"bcd": text}):
         _write(f"{path}\n")
@@ -237,19 +235,19 @@ def tpm_show(options: argparse.Namespace) -> int:
     tpm = Tpm(config.tpm_device)
     digest, certificate = endorsement_sha256(tpm.endorsement_key()), tpm.endorsement_certificate()
     issuer = load_certificate(certificate).issuer.rfc4514_string() if certificate else ""
-    found = {"device": str(tpm.device), "ek_sha256": digest, "certificate_issuer": issuer}
+    facts = {"device": str(tpm.device), "ek_sha256": digest, "certificate_issuer": issuer}
     if options.json:
-        _print_json(found)
+        _print_json(facts)
         return 0
-    _print_facts(found)
+    _print_facts(facts)
     if not issuer and config.tpm_certificate is None:
-        _note("it holds no certificate: get it from the manufacturer, and name it in `certificate` under [tpm]")
-    _note(f"to expect it:  better-compute token create --attestor tpm --ek-sha256 {digest} --node-id NODE")
+        _note("the TPM has no certificate: get one from the manufacturer, and set `certificate` under [tpm]")
+    _note(f"to register it:  better-compute token create --attestor tpm --ek-sha256 {digest} --node-id NODE")
     return 0
 
 
 def journal_check(options: argparse.Namespace) -> int:
-    """Read every row of the journal and say whether it is sound."""
+    """Read every row of the journal and report whether it is intact."""
     from bettercompute.daemon.maintenance import check_journal
 
     report = check_journal(_config(options).state_dir)
@@ -279,55 +277,59 @@ def _parser() -> PlainParser:
 
     for name, rejoin, help_ in (
         ("join", False, "get this machine an identity, with a token from `better-compute token create`"),
-        ("rejoin", True, "replace this machine's identity by a new one, also of a running daemon; its journal stays"),
+        ("rejoin", True, "replace this machine's identity, even while the daemon runs; the journal is kept"),
     ):
-        joining = _command(commands, name, join, help_)
-        joining.set_defaults(rejoin=rejoin)
-        token = joining.add_mutually_exclusive_group()
+        join_parser = _command(commands, name, join, help_)
+        join_parser.set_defaults(rejoin=rejoin)
+        token = join_parser.add_mutually_exclusive_group()
         # Several words are one token that was copied over several lines.
         token.add_argument(
             "word", nargs="*", default="", metavar="TOKEN", help="the join token; others see it in the process list"
         )
-        token.add_argument("--token", metavar="TOKEN", help="the same")
-        token.add_argument("--token-file", metavar="FILE", help="the file that holds it (default: standard input)")
-        joining.add_argument("--role", default="node", help="the node's role (default: node)")
-        joining.add_argument(
-            "--node-id", default="", metavar="ID", help="the name asked for (default: the token's, else the host's)"
+        token.add_argument("--token", metavar="TOKEN", help="the join token, as an option")
+        token.add_argument(
+            "--token-file", metavar="FILE", help="read the token from this file (default: standard input)"
         )
-        joining.add_argument(
-            "--attestor", default="", metavar="NAME", help="how this machine proves itself (default: the token's)"
+        join_parser.add_argument("--role", default="node", help="the node's role (default: node)")
+        join_parser.add_argument(
+            "--node-id", default="", metavar="ID", help="the node id to request (default: the token's, else the host's)"
         )
-        joining.add_argument(
+        join_parser.add_argument(
+            "--attestor", default="", metavar="NAME", help="how this machine proves its identity (default: the token's)"
+        )
+        join_parser.add_argument(
             "--evidence-file",
             metavar="FILE",
             help="with --attestor discovery: the assertion that the site agent signed",
         )
-        joining.add_argument("--json", action="store_true", help="print JSON")
+        join_parser.add_argument("--json", action="store_true", help="print JSON")
 
-    running = _command(commands, "node", node, "run the daemon until it is stopped")
-    running.add_argument("--adopt", action="store_true", help="run although the identity belongs to another machine")
-    asking = _command(commands, "status", status, "say how the daemon is; exits 0 only when it is connected")
-    asking.add_argument("--json", action="store_true", help="print JSON")
+    node_parser = _command(commands, "node", node, "run the daemon until it is stopped")
+    node_parser.add_argument(
+        "--adopt", action="store_true", help="run although the identity belongs to another machine"
+    )
+    status_parser = _command(commands, "status", status, "show the daemon's status; exits 0 only when it is connected")
+    status_parser.add_argument("--json", action="store_true", help="print JSON")
 
-    checking = _command(commands, "check", check, "say whether this bcd, its configuration and its identity are sound")
-    checking.add_argument("--json", action="store_true", help="print JSON")
+    check_parser = _command(commands, "check", check, "check this installation, its configuration and its identity")
+    check_parser.add_argument("--json", action="store_true", help="print JSON")
 
-    installing = _command(commands, "install-unit", install_unit, "have systemd run the daemon of this installation")
-    installing.set_defaults(config=DEFAULT_CONFIG)
-    installing.add_argument("--user", action="store_true", help="install a user service, for `systemctl --user`")
+    install_parser = _command(commands, "install-unit", install_unit, "install a systemd unit for this daemon")
+    install_parser.set_defaults(config=DEFAULT_CONFIG)
+    install_parser.add_argument("--user", action="store_true", help="install a user service, for `systemctl --user`")
 
-    journal = _group(commands, "journal", "what the node owes and must not do twice")
-    checking = _command(journal, "check", journal_check, "read the whole journal; the daemon must be stopped")
-    checking.add_argument("--json", action="store_true", help="print JSON")
+    journal = _group(commands, "journal", "the node's record of commands, and of undelivered results and events")
+    check_parser = _command(journal, "check", journal_check, "read the whole journal; the daemon must be stopped")
+    check_parser.add_argument("--json", action="store_true", help="print JSON")
     tpm = _group(commands, "tpm", "the TPM of this machine")
-    showing = _command(tpm, "show", tpm_show, "print the digest for `better-compute token create --attestor tpm`")
-    showing.add_argument("--json", action="store_true", help="print JSON")
-    clock = _group(commands, "clock", "the node's idea of the control plane's time")
+    show_parser = _command(tpm, "show", tpm_show, "print the digest for `better-compute token create --attestor tpm`")
+    show_parser.add_argument("--json", action="store_true", help="print JSON")
+    clock = _group(commands, "clock", "the node's estimate of the control plane's time")
     _command(
         clock,
         "reset",
         clock_reset,
-        "believe this host's clock: the way out when a gateway told a time far in the future; stop the daemon first",
+        "trust this host's clock after a gateway reported a time far in the future; stop the daemon first",
     )
     return parser
 
@@ -366,9 +368,9 @@ def _config(options: argparse.Namespace) -> DaemonConfig:
 def _token(options: argparse.Namespace) -> str:
     from bettercompute.protocol.statuses import Reason, refuse
 
-    given = "".join(options.word) if options.word else options.token
-    if given is not None:
-        return str(given).strip()
+    token = "".join(options.word) if options.word else options.token
+    if token is not None:
+        return str(token).strip()
     if options.token_file is None:
         if sys.stdin.isatty():
             _note("paste the token that `better-compute token create` printed, then press Enter")
@@ -414,24 +416,24 @@ def _evidence(options: argparse.Namespace) -> bytes:
         raise refuse(Reason.BAD_REQUEST, f"--evidence-file {options.evidence_file} cannot be read: {error}") from None
 
 
-def _shown(found: DaemonStatus) -> dict[str, object]:
+def _status_facts(report: DaemonStatus) -> dict[str, object]:
     return {
-        "state": found.state,
-        "why": found.reason,
-        "since": _time(found.since_ms),
-        "next dial in": f"{found.next_dial_in_ms / 1000:.0f} s" if found.next_dial_in_ms else "",
-        "node": found.node_id,
-        "site": found.site,
-        "role": found.role,
-        "version": found.version,
-        "gateway": f"{found.gateway_url} ({found.gateway_id})" if found.connected else found.gateway_url,
-        "epoch": found.epoch or "",
-        "certificate until": _time(found.certificate_not_after_ms),
-        "running": ", ".join(found.running_commands),
-        "unacked": f"{found.unacked_results} results, {found.unacked_events} events",
-        "journal": f"{found.journal_id}, {found.journal_bytes / 1024:.0f} KiB",
-        **{f"condition {condition.type}": condition.message or condition.reason for condition in found.conditions},
-        **{f"refused {name}": f"{count} times" for name, count in found.refusals.items()},
+        "state": report.state,
+        "why": report.reason,
+        "since": _time(report.since_ms),
+        "next dial in": f"{report.next_dial_in_ms / 1000:.0f} s" if report.next_dial_in_ms else "",
+        "node": report.node_id,
+        "site": report.site,
+        "role": report.role,
+        "version": report.version,
+        "gateway": f"{report.gateway_url} ({report.gateway_id})" if report.connected else report.gateway_url,
+        "epoch": report.epoch or "",
+        "certificate until": _time(report.certificate_not_after_ms),
+        "running": ", ".join(report.running_commands),
+        "unacked": f"{report.unacked_results} results, {report.unacked_events} events",
+        "journal": f"{report.journal_id}, {report.journal_bytes / 1024:.0f} KiB",
+        **{f"condition {condition.type}": condition.message or condition.reason for condition in report.conditions},
+        **{f"refused {name}": f"{count} times" for name, count in report.refusals.items()},
     }
 
 

@@ -20,11 +20,11 @@ def main() -> None:
             sys.stdout.write(help_text())
             sys.stdout.flush()
             return
-    # Imports make many objects and no garbage. At Python's threshold, looking for it takes a quarter of a start.
+    # Imports make many objects and no garbage. At the default threshold, GC takes a quarter of the startup time.
     gc.set_threshold(20_000)
-    late = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
-    if late is not None and late.light:
-        module, _, name = late.where.partition(":")
+    entry = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
+    if entry is not None and entry.light:
+        module, _, name = entry.where.partition(":")
         command = getattr(import_module(module), name)
         options = command.parse(sys.argv[2:])
         if not options.help:

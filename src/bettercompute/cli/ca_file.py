@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final
 
-HELP: Final = "Authorities that the API's certificate may come from. Default: the profile's, or this machine's."
+HELP: Final = "CA certificates for verifying the API. Default: the profile's, or this machine's."
 
 _chosen: ContextVar[Path | None] = ContextVar("ca_file", default=None)
 
@@ -17,7 +17,7 @@ def chosen_ca_file() -> Path | None:
 
 
 def choose_ca_file(path: str | None) -> None:
-    """Keep the value of `--ca-file`."""
+    """Store the value of `--ca-file`."""
     _chosen.set(Path(path) if path else None)
 
 
@@ -26,8 +26,8 @@ def offer_ca_file(command: Any) -> None:
     # Imported lazily: `exec` and similar commands start without typer.
     from typer.core import TyperOption
 
-    for one in getattr(command, "commands", {}).values():
-        offer_ca_file(one)
+    for subcommand in getattr(command, "commands", {}).values():
+        offer_ca_file(subcommand)
     if any(parameter.name == "api" for parameter in command.params):
         option = TyperOption(
             param_decls=["--ca-file"],

@@ -58,14 +58,14 @@ class ApiClient:
         """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
         self.address = address.rstrip("/")
         if not (token.isascii() and token.isprintable()):
-            raise _refuse("BETTER_COMPUTE_TOKEN has characters that no token has: copy it again")
+            raise _refuse("BETTER_COMPUTE_TOKEN contains invalid characters: copy it again")
         headers = {"authorization": f"Bearer {token}"} if token else {}
         try:
             self.http = HttpClient(self.address, headers=headers, timeout_s=REQUEST_TIMEOUT_S, ca_file=ca_file)
         except ValueError:
-            written = f"http://{self.address}" if "://" not in self.address else "http://HOST:PORT"
+            example = f"http://{self.address}" if "://" not in self.address else "http://HOST:PORT"
             raise _refuse(
-                f"the API's address {address!a} is not a URL: write {written}, or https:// before it"
+                f"the API's address {address!a} is not a URL: write {example}, or the same with https://"
             ) from None
         # Commands exit anywhere; dropping the client closes its connections.
         weakref.finalize(self, self.http.close)
@@ -132,18 +132,18 @@ class ApiClient:
         """
         params = {name: value for name, value in query.items() if value is not None}
         headers = {"accept": "text/event-stream"}
-        away_since_s: float | None = None
+        down_since_s: float | None = None
         retry_s = RESUME_S_MIN
         while True:
             try:
                 for event in self._one_stream(path, params=params, headers=headers):
-                    away_since_s, retry_s = None, RESUME_S_MIN
+                    down_since_s, retry_s = None, RESUME_S_MIN
                     if event is not None:
                         yield event
             except Unavailable:
                 now_s = time.monotonic()
-                away_since_s = away_since_s or now_s
-                if "last-event-id" not in headers or now_s - away_since_s > RESUME_FOR_S:
+                down_since_s = down_since_s or now_s
+                if "last-event-id" not in headers or now_s - down_since_s > RESUME_FOR_S:
                     raise
             time.sleep(retry_s)
             retry_s = min(2 * retry_s, RESUME_S_MAX)
@@ -157,8 +157,8 @@ class ApiClient:
                 if not 200 <= answer.status < 300:
                     raise explain_answer(Answer(answer.status, answer.read(), answer.headers), address=self.address)
                 name = data = ""
-                for written in answer:
-                    line = written.decode(errors="replace").rstrip("\r\n")
+                for raw_line in answer:
+                    line = raw_line.decode(errors="replace").rstrip("\r\n")
                     field, _, value = line.partition(": ")
                     if field == "id":
                         headers["last-event-id"] = value
@@ -176,9 +176,9 @@ class ApiClient:
         try:
             answer = self.http.request(method, path, **options)
         except UnicodeEncodeError:
-            raise _refuse("this cannot be asked of the API: a text holds bytes that are not UTF-8") from None
+            raise _refuse("cannot send this request: an argument contains bytes that are not UTF-8") from None
         except ValueError as error:
-            raise _refuse(f"this cannot be asked of the API: {error}") from None
+            raise _refuse(f"cannot send this request: {error}") from None
         except HttpError as error:
             raise connection.explained(error, address=self.address) from None
         if answer.is_success:
@@ -206,7 +206,7 @@ def _refuse(sentence: str) -> Refused:
 
 
 def _missing_field(name: str) -> Refused:
-    return _refuse(f"the answer has no {name!a}: the address is another server's, or its API is of another release")
+    return _refuse(f"the response has no {name!a}: the address is wrong, or the API runs a different release")
 
 
 def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
@@ -226,10 +226,10 @@ def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
 def _not_the_api(answer: Answer, *, address: str) -> BetterComputeError:
     """Return the error for a response that must have come from a proxy or another server."""
     if answer.status_code >= 500:
-        return Unavailable(f"the API at {address} did not answer: a server before it said HTTP {answer.status_code}")
+        return Unavailable(f"the API at {address} did not answer: a proxy returned HTTP {answer.status_code}")
     location = answer.headers.get("location")
-    leads = f" and leads to {location[:ADDRESS_CHARS_MAX]!a}" if location else ""
+    redirect = f" with a redirect to {location[:ADDRESS_CHARS_MAX]!a}" if location else ""
     return _refuse(
-        f"what answers at {address} is not the API: it said HTTP {answer.status_code}{leads}; check the address, and "
-        "the proxy if the environment names one"
+        f"the server at {address} is not the API: it returned HTTP {answer.status_code}{redirect}; check the "
+        "address, and the proxy if one is set"
     )

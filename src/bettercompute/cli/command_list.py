@@ -1,6 +1,6 @@
 """The commands of `better-compute`, and the help that lists them.
 
-`better-compute --help` is answered without typer, whose import takes longer than the rest of that answer.
+`better-compute --help` is printed without typer, whose import would take most of its run time.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 
 class Late(NamedTuple):
-    """Where a command is (`module:name`, a function or a `typer.Typer`), and its line in the list of commands."""
+    """A lazily imported command. `where` is the `module:name` of a function or a `typer.Typer`."""
 
     where: str
     summary: str
@@ -33,7 +33,7 @@ COMMANDS = {
     "resume": Late(f"{_CLI}.run:resume", "Resume a run that was paused or has halted."),
     "rollouts": Late(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
     "exec": Late(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
-    "ssh": Late(f"{_CLI}.ssh:COMMAND", "Open SSH to a node, which needs no address.", light=True),
+    "ssh": Late(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),
     "forward": Late(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
     "cp": Late(f"{_CLI}.copy:COMMAND", "Copy files to a node, or from one.", light=True),
     "logs": Late(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
@@ -52,7 +52,7 @@ COMMANDS = {
     "doctor": Late(f"{_CLI}.doctor:doctor", "Check database, gateways, keys and nodes."),
     "dev": Late(f"{_CLI}.dev:dev", "Run database, control plane and nodes on this machine."),
     "serve": Late(f"{_CLI}.serve:serve", "Run the control plane until it is stopped."),
-    "install-units": Late(f"{_CLI}.install_units:install_units", "Have systemd run the control plane."),
+    "install-units": Late(f"{_CLI}.install_units:install_units", "Install systemd units for the control plane."),
     "db": Late(f"{_CLI}.database:app", "The database's schema and roles."),
     "pki": Late(f"{_CLI}.pki:app", "The control plane's keys and the gateways' certificates."),
     "sim": Late(f"{_CLI}.sim:app", "Simulate a fleet on virtual time."),
@@ -82,7 +82,7 @@ def help_text() -> str:
         *_definitions(_OPTIONS.items(), columns),
         "",
         "Commands:",
-        *_definitions([(name, late.summary) for name, late in COMMANDS.items()], columns),
+        *_definitions([(name, entry.summary) for name, entry in COMMANDS.items()], columns),
     ]
     return "\n".join(lines) + "\n"
 

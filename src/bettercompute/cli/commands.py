@@ -81,7 +81,7 @@ def list_commands(
 
 @app.command()
 def show(command_id: str, api: Api = None, json: Json = False) -> None:
-    """Show one command: its payload, every step of its life and its result. The beginning of its id is enough."""
+    """Show one command: its payload, its history and its result. An id prefix is enough."""
     client = output.run(lambda: ApiClient.from_environment(api))
     command = output.run(lambda: client.get(path_of("commands", command_id)))
     if json:
@@ -125,7 +125,7 @@ def show(command_id: str, api: Api = None, json: Json = False) -> None:
         output.console.print("\nResult", style="bold")
         print_result(command["kind"], command["result"])
     if command.get("withheld"):
-        output.note("only a token that may run it sees its text and output: `api-token create --help`")
+        output.note("only a token that may run this script can see it and its output: `api-token create --help`")
     elif command["kind"] in script_payload.KINDS and command["result"] is not None:
         _print_streams(command)
     else:
@@ -180,7 +180,7 @@ def cancel(
     if batch is not None:
         _cancel_batch(output.run(lambda: ApiClient.from_environment(api)), batch, reason=reason, json=json)
         return
-    assert command_id is not None, "one of both is given"
+    assert command_id is not None, "exactly one of the two is given"
     answer = output.run(
         lambda: ApiClient.from_environment(api).post(path_of("commands", command_id, "cancel"), {"reason": reason})
     )
@@ -189,7 +189,7 @@ def cancel(
     else:
         sentences = {
             "cancelled": "cancelled before it was sent",
-            "requested": "asked for its end; the node stops between actions, or tells the result that came first",
+            "requested": "cancellation requested; the node stops between actions, unless it finishes first",
             "too-late": f"too late, it has {answer['state']}",
         }
         output.console.print(f"{answer['id']}: {sentences[answer['outcome']]}", markup=False)
@@ -204,7 +204,7 @@ def _cancel_batch(client: ApiClient, batch: str, *, reason: str, json: bool) -> 
         output.print_json(answer)
     else:
         output.console.print(
-            f"{answer['batch_id']}: cancelled {cancelled} before they were sent, asked {requested} to end",
+            f"{answer['batch_id']}: cancelled {cancelled} before they were sent, asked {requested} to stop",
             markup=False,
         )
     if not cancelled and not requested:
@@ -229,7 +229,7 @@ def abandon(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """End a command in flight as failed when its node will never answer. What the node did stays unknown."""
+    """Mark an in-flight command as failed when its node will never answer. What the node did stays unknown."""
     answer = output.run(
         lambda: ApiClient.from_environment(api).post(path_of("commands", command_id, "abandon"), {"reason": reason})
     )

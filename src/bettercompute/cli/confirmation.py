@@ -12,7 +12,7 @@ import typer
 
 from bettercompute.cli import output
 
-_HELP = "Ask no question. Without a terminal, as in a script, none is asked."
+_HELP = "Skip the confirmation prompt. There is no prompt without a terminal."
 Yes = Annotated[bool, typer.Option("--yes", help=_HELP)]
 Force = Annotated[bool, typer.Option("--force", "--yes", help=_HELP)]
 
@@ -25,6 +25,6 @@ def is_asked(*, yes: bool) -> bool:
 def confirm_nodes(sentence: str, count: int) -> None:
     """Say what will happen to `count` nodes, and exit unless that number is typed."""
     output.note(sentence)
-    answer = typer.prompt("Type the number of nodes to go on", default="", show_default=False, err=True)
+    answer = typer.prompt("Type the number of nodes to continue", default="", show_default=False, err=True)
     if answer.strip() != str(count):
         output.fail("not confirmed: nothing was done")

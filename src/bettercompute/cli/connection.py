@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from bettercompute.transport.proxy import Proxy
 
-CURE = "name it by --ca-file, ca_file in the profile, or SSL_CERT_FILE"
+CURE = "specify it with --ca-file, ca_file in the profile, or SSL_CERT_FILE"
 # The default of `api.port`.
 API_PORT = 8420
 PROBE_S = 3.0
@@ -126,7 +126,7 @@ class RoutedConnection(http.client.HTTPConnection):
 
     def __init__(self, route: Route, *, timeout_s: float) -> None:
         super().__init__(route.host, route.port)
-        # The Host header leaves it out.
+        # The Host header omits the default port.
         self.default_port = route.default_port
         self._route = route
         self._timeout_s = timeout_s
@@ -141,10 +141,10 @@ def explained(error: Exception, *, address: str) -> BetterComputeError:
     why = https.explain(error, cure=CURE)
     if _is_gateway(error, address=address):
         host = authority_of(urlsplit(address).hostname or "", API_PORT)
-        but = f". If it is a proxy of the API that has this certificate: {CURE}" if why and CURE in why else ""
+        proxy_hint = f". If an API proxy uses this certificate: {CURE}" if why and CURE in why else ""
         return refuse(
             Reason.INVALID_CONFIG,
-            f"{address} is the port of a gateway, for nodes: the API has another one, as in http://{host}{but}",
+            f"{address} is a gateway's port, for nodes: use the API's port, such as http://{host}{proxy_hint}",
         )
     if why is not None:
         return refuse(Reason.INVALID_CONFIG, f"the API at {address}: {why}")

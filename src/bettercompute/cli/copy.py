@@ -46,31 +46,31 @@ def describe_copy(argv: Sequence[str]) -> str | None:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of `cp`."""
-    parser.add_argument("--recursive", "-r", action="store_true", help="Copy directories with all that is in them.")
+    parser.add_argument("--recursive", "-r", action="store_true", help="Copy directories recursively.")
     parser.add_argument("--root", action="store_true", help="Read or write as root, not as the node's ordinary user.")
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Copy everything that is named."""
+    """Copy the sources to the target."""
     *sources, target = map(parse_place, options.words)
     if len({bool(source.node) for source in sources} | {not target.node}) != 1:
         raise refuse(Reason.BAD_REQUEST, "cp copies between this machine and nodes: write NODE:PATH on one side only")
     if Place("", "-") in (*sources, target):
         raise refuse(
-            Reason.BAD_REQUEST, "cp copies no streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
+            Reason.BAD_REQUEST, "cp cannot copy streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
         )
     names = [copied_name(source.path) for source in sources]
-    if twice := [name for name, count in Counter(names).items() if name and count > 1]:
-        raise refuse(Reason.BAD_REQUEST, f"several sources are named {twice[0]}: copy each to a name of its own")
+    if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
+        raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
     api = ApiClient.from_environment(options.api)
-    how = {"recursive": options.recursive, "root": options.root, "why": options.why}
+    settings = {"recursive": options.recursive, "root": options.root, "why": options.why}
     try:
         if target.node:
-            copy_upload.upload(api, target.node, [source.path for source in sources], target.path, **how)
+            copy_upload.upload(api, target.node, [source.path for source in sources], target.path, **settings)
         for source in sources if not target.node else ():
-            several = "/" if len(sources) > 1 and not target.path.endswith("/") else ""
-            copy_download.download(api, source.node, source.path, target.path + several, **how)
+            slash = "/" if len(sources) > 1 and not target.path.endswith("/") else ""
+            copy_download.download(api, source.node, source.path, target.path + slash, **settings)
     except CopyFailed as error:
         say_error(error.message)
         return EXIT_FAILED
@@ -81,8 +81,8 @@ COMMAND = LightCommand(
     name="cp",
     description="Copy files to a node, or from one.",
     arguments=(
-        Argument("SOURCE", "A file here, or NODE:PATH.", several=True),
-        Argument("TARGET", "A file or directory: NODE:PATH, or one here."),
+        Argument("SOURCE", "A local file, or NODE:PATH.", several=True),
+        Argument("TARGET", "A file or directory: NODE:PATH, or a local path."),
     ),
     add_options=add_options,
     run=run,

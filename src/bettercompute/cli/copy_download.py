@@ -74,27 +74,27 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
     request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why)
     progress = Progress(source)
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     with scratch_folder(folder) as scratch, tempfile.TemporaryFile() as messages:
-        stream = _HashedStream(reading, progress)
-        streams = LocalStreams(input=None, output=writing, errors=messages.fileno())
+        stream = _HashedStream(read_fd, progress)
+        streams = LocalStreams(input=None, output=write_fd, errors=messages.fileno())
         try:
-            unpacking = exchange(api, node, request, streams, lambda: _unpack(stream, scratch, progress), end=writing)
+            unpacking = exchange(api, node, request, streams, lambda: _unpack(stream, scratch, progress), end=write_fd)
             skipped = asyncio.run(unpacking)
         except CopyFailed:
             _show(_tail(messages))
             raise CopyFailed(f"nothing was copied from {node}") from None
         finally:
             stream.close()
-        written = _tail(messages)
-        ended = _END.search(written)
-        if ended is None or ended[2].decode() != stream.digest.hexdigest():
-            raise CopyFailed(f"{source} has not arrived as {node} has sent it: nothing was copied; try again")
+        stderr = _tail(messages)
+        trailer = _END.search(stderr)
+        if trailer is None or trailer[2].decode() != stream.digest.hexdigest():
+            raise CopyFailed(f"{source} from {node} failed its checksum: nothing was copied; try again")
         progress.end()
-        _show(written[: ended.start()])
-        failed = int(ended[1]) != 0
+        _show(stderr[: trailer.start()])
+        failed = int(trailer[1]) != 0
         if failed and not (scratch / "data").is_dir():
-            raise CopyFailed(f"{source} could not be read to its end: nothing was copied")
+            raise CopyFailed(f"{source} could not be read completely: nothing was copied")
         _place(scratch / "data", folder / name)
         for special in skipped:
             say(f"{special} is neither a file, a directory nor a link: it was left out")
@@ -111,7 +111,11 @@ def scratch_folder(parent: Path) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
         end_by_signal(signal.Signals(number))
 
-    fatal = [one for one in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) is signal.SIG_DFL]
+    fatal = [
+        number
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        if signal.getsignal(number) is signal.SIG_DFL
+    ]
     for number in fatal:
         signal.signal(number, end)
     try:
@@ -180,7 +184,7 @@ def _create(path: Path, mode: int) -> IO[bytes]:
 
 
 def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
-    """Unpack an archive without following any link of it: a node must not write outside of the folder."""
+    """Unpack an archive without following any of its links: a node must not write outside of the folder."""
     links: list[tuple[Path, str]] = []
     skipped: list[str] = []
     with tarfile.open(fileobj=stream, mode="r|", bufsize=MIB, encoding="utf-8", errors="surrogateescape") as archive:
@@ -212,7 +216,7 @@ def _inside(folder: Path, name: str) -> Path:
 
 
 def _outside(name: str) -> Refused:
-    return refuse(Reason.BAD_REQUEST, f"the node has sent {name!a}, which would lie outside of the copy")
+    return refuse(Reason.BAD_REQUEST, f"the node sent {name!a}, which is outside the target directory")
 
 
 def _place(source: Path, final: Path) -> None:
@@ -233,5 +237,5 @@ def _place(source: Path, final: Path) -> None:
         if final.is_file() and not is_directory:
             source.chmod(final.stat().st_mode & 0o777)
         elif final.exists():
-            raise refuse(Reason.BAD_REQUEST, f"{final} is no {'directory' if is_directory else 'file'}")
+            raise refuse(Reason.BAD_REQUEST, f"{final} is not a {'directory' if is_directory else 'file'}")
     source.replace(final)

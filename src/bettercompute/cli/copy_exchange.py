@@ -86,7 +86,7 @@ async def exchange(
     too.
 
     Raises:
-        CopyFailed: the script ended with another exit code than 0.
+        CopyFailed: the script exited with a non-zero code.
         Refused, Unavailable: the tunnel was refused or lost.
         OSError: `work` failed, which ends the script.
     """
@@ -95,24 +95,24 @@ async def exchange(
         os.close(end)
         raise refuse(Reason.BAD_REQUEST, sentence_of(tunnel, node=node))
     thread = BlockingThread()
-    talking = asyncio.create_task(attach(tunnel, streams))
-    working = asyncio.create_task(thread.call(work))
+    relay = asyncio.create_task(attach(tunnel, streams))
+    worker = asyncio.create_task(thread.call(work))
     try:
-        await asyncio.wait({talking, working}, return_when=asyncio.FIRST_COMPLETED)
-        if not talking.done():
-            working.result()
-        closed = await talking
+        await asyncio.wait({relay, worker}, return_when=asyncio.FIRST_COMPLETED)
+        if not relay.done():
+            worker.result()
+        closed = await relay
     finally:
-        talking.cancel()
-        await asyncio.gather(talking, return_exceptions=True)
+        relay.cancel()
+        await asyncio.gather(relay, return_exceptions=True)
         tunnel.close()
         os.close(end)
         thread.close()
-        await asyncio.gather(working, return_exceptions=True)
+        await asyncio.gather(worker, return_exceptions=True)
     if closed.reason in {TunnelReason.LOST, TunnelReason.STOPPING}:
         raise Unavailable(sentence_of(closed, node=node))
     if closed.reason:
         raise refuse(Reason.BAD_REQUEST, sentence_of(closed, node=node))
     if closed.exit_code:
         raise CopyFailed(f"nothing was copied to {node}")
-    return working.result()
+    return worker.result()

@@ -34,7 +34,7 @@ case $target in '') target=. ;; -*) target=./$target ;; esac
 if [ -d "$target" ]; then
   folder=${target%/}/ name=
 else
-  [ -z "$several" ] || fail "$target is no directory on the node"
+  [ -z "$several" ] || fail "$target is not a directory on the node"
   case $target in
     */) fail "there is no directory $target on the node" ;;
     */*) folder=${target%/*}/ name=${target##*/} ;;
@@ -47,11 +47,11 @@ trap 'rm -rf -- "$scratch"' EXIT
 trap 'exit 1' HUP INT TERM
 
 tar -xf - -C "$scratch" || fail "the copy could not be stored; nothing has changed in $folder"
-[ -f "$scratch/sum" ] || fail "the copy is not whole; nothing has changed in $folder"
+[ -f "$scratch/sum" ] || fail "the copy is incomplete; nothing has changed in $folder"
 sum=$(cd "$scratch" && xargs -0 -r cat -- < names | sha256sum)
-[ "${sum%% *}" = "$(cat "$scratch/sum")" ] || fail "the node has stored other bytes than were sent; they are removed"
+[ "${sum%% *}" = "$(cat "$scratch/sum")" ] || fail "the copy failed its checksum on the node and was removed"
 
-# Move $1 to $2. Directories are merged. A file that is replaced leaves its owner and mode to the new one.
+# Move $1 to $2. Directories are merged. A new file inherits the owner and mode of the file that it replaces.
 place() {
   if [ -d "$2" ] && [ -d "$1" ] && [ ! -L "$1" ]; then
     for entry in "$1"/* "$1"/.[!.]* "$1"/..?*; do
@@ -62,11 +62,11 @@ place() {
   [ ! -d "$2" ] || fail "$2 is a directory on the node"
   if [ -L "$2" ] && [ ! -L "$1" ]; then
     # The slash keeps line breaks at the end of the name.
-    real=$(readlink -f -- "$2" && echo /) || fail "the link $2 leads nowhere"
+    real=$(readlink -f -- "$2" && echo /) || fail "the link $2 is broken"
     set -- "$1" "${real%?/}"
   fi
   if [ -e "$2" ]; then
-    [ -f "$2" ] || fail "$2 is no file on the node"
+    [ -f "$2" ] || fail "$2 is not a regular file on the node"
     if [ -f "$1" ] && [ ! -L "$1" ]; then
       kept=$(stat -c '%u:%g %a' -- "$2")
       chown -- "${kept% *}" "$1" 2>/dev/null
@@ -93,11 +93,11 @@ def upload(
     progress = Progress(sources[0] if len(sources) == 1 else f"{len(sources)} files", total)
     several = len(sources) > 1 or not copied_name(sources[0])
     request = script_request(SCRIPT, target, "several" if several else "", root=root, why=why)
-    reading, writing = os.pipe()
-    sink = os.fdopen(writing, "wb")
+    read_fd, write_fd = os.pipe()
+    sink = os.fdopen(write_fd, "wb")
     try:
-        streams = LocalStreams(input=reading)
-        asyncio.run(exchange(api, node, request, streams, lambda: _pack(entries, sink, progress), end=reading))
+        streams = LocalStreams(input=read_fd)
+        asyncio.run(exchange(api, node, request, streams, lambda: _pack(entries, sink, progress), end=read_fd))
     finally:
         # Only after the tunnel has ended. Otherwise the node would report a truncated archive on top of the real error.
         with suppress(BrokenPipeError):
@@ -122,7 +122,8 @@ def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
 
 def _no_file(source: str) -> Refused:
     return refuse(
-        Reason.BAD_REQUEST, f"{source} is no file; `better-compute exec NODE -- tee FILE < {source}` can send it"
+        Reason.BAD_REQUEST,
+        f"{source} is not a regular file; `better-compute exec NODE -- tee FILE < {source}` can send it",
     )
 
 
@@ -157,7 +158,7 @@ def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: Progre
         if member.isfile():
             names.append(os.fsencode(name))
             with path.open("rb") as file:
-                archive.addfile(member, _Counted(file, digest, progress))
+                archive.addfile(member, _HashedFile(file, digest, progress))
             return
         archive.addfile(member)
         if member.isdir():
@@ -192,7 +193,7 @@ class _CountedSink:
         return self._written
 
 
-class _Counted(io.RawIOBase):
+class _HashedFile(io.RawIOBase):
     """A file whose bytes are hashed and counted as they are read."""
 
     def __init__(self, file: IO[bytes], digest: hashlib._Hash, progress: Progress) -> None:

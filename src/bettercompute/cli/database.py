@@ -25,10 +25,10 @@ T = TypeVar("T")
 @app.command()
 def migrate(
     config: ConfigFile = None,
-    contract: Annotated[bool, typer.Option(help="Also apply what only this release can use.")] = False,
+    contract: Annotated[bool, typer.Option(help="Also apply migrations that break older releases.")] = False,
     json: Json = False,
 ) -> None:
-    """Bring the schema up to this release. Safe to run twice, and beside a running release."""
+    """Bring the schema up to this release. Safe to run twice, and while the control plane is running."""
     from bettercompute.store import migrations
 
     where, applied = output.run(
@@ -67,11 +67,11 @@ def status(config: ConfigFile = None, json: Json = False) -> None:
 @app.command()
 def roles(
     config: ConfigFile = None,
-    show: Annotated[bool, typer.Option("--print", help="Print the statements, and run none.")] = False,
+    show: Annotated[bool, typer.Option("--print", help="Print the SQL instead of running it.")] = False,
 ) -> None:
     """Create the database role for gateways. It cannot create or change commands, or read keys and tokens.
 
-    Give each gateway a login that is a member of it. Migrations keep its privileges in step.
+    Give each gateway a login that is a member of it. Migrations keep its privileges up to date.
     """
     from bettercompute.store import roles as store_roles
 
@@ -80,7 +80,7 @@ def roles(
         return
     where, _ = output.run(lambda: _with_dsn(config, store_roles.grant))
     output.console.print(
-        f"role {store_roles.GATEWAY} may do what a gateway needs in {where}; for each gateway: CREATE ROLE name LOGIN "
+        f"role {store_roles.GATEWAY} has a gateway's privileges in {where}; for each gateway: CREATE ROLE name LOGIN "
         f"PASSWORD '...' IN ROLE {store_roles.GATEWAY}",
         markup=False,
     )
@@ -88,7 +88,7 @@ def roles(
 
 @app.command()
 def backup(
-    file: Annotated[Path, typer.Argument(help="The file to make.")], config: ConfigFile = None, json: Json = False
+    file: Annotated[Path, typer.Argument(help="The file to create.")], config: ConfigFile = None, json: Json = False
 ) -> None:
     """Save a consistent snapshot of database, keys and configuration to one file. The control plane may be running.
 
@@ -122,20 +122,20 @@ def restore(
     replace: Annotated[bool, typer.Option("--replace", help="Replace the existing database and keys.")] = False,
     json: Json = False,
 ) -> None:
-    """Bring a backup into the configured database and key folder. The control plane must be stopped."""
+    """Restore a backup into the configured database and key folder. The control plane must be stopped."""
     from bettercompute.server.backup import restore as bring_back
     from bettercompute.server.config import load
 
     interrupt_by_signals()
     restored = output.run(lambda: bring_back(load(config), file, replace=replace, now_ms=time.time_ns() // 1_000_000))
-    kept = restored.replaced_keys
+    old_keys = restored.replaced_keys
     if json:
         output.print_json(
             {
                 "made_at": restored.made_at,
                 "release": restored.release,
                 "keys": list(restored.keys),
-                "replaced_keys": kept and str(kept),
+                "replaced_keys": old_keys and str(old_keys),
                 "database": restored.database,
             }
         )
@@ -143,8 +143,8 @@ def restore(
     output.console.print(
         f"restored {restored.database} and {len(restored.keys)} key files as of {restored.made_at}", markup=False
     )
-    if kept is not None:
-        output.note(f"the keys that were here are in {kept}")
+    if old_keys is not None:
+        output.note(f"the previous keys are in {old_keys}")
     output.note(
         "locks, revocations, labels and tokens since then are gone: set them again. "
         f"Next: better-compute serve{same_options(config)}"
@@ -160,8 +160,8 @@ def _with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, 
     config = load(config_path)
 
     async def bound(dsn: str) -> tuple[str, T]:
-        done = await work(dsn)
-        return describe(config, await dumps.inspect(dsn)), done
+        result = await work(dsn)
+        return describe(config, await dumps.inspect(dsn)), result
 
     with database(config, make=make) as dsn:
         return asyncio.run(bound(dsn))

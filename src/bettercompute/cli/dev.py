@@ -26,10 +26,10 @@ POLL_S = 0.2
 
 def dev(
     folder: Annotated[
-        Path | None, typer.Option("--dir", help="Keep everything here, and continue with it. Default: temporary.")
+        Path | None, typer.Option("--dir", help="Keep all state here and reuse it next time. Default: temporary.")
     ] = None,
     nodes: Annotated[int, typer.Option(help="Real nodes to run on this host.", min=0, max=50)] = 0,
-    once: Annotated[bool, typer.Option(help="End after the first full round.")] = False,
+    once: Annotated[bool, typer.Option(help="Exit after the demo.")] = False,
     json: Json = False,
     config: Annotated[
         Path | None,
@@ -113,10 +113,10 @@ async def _until_connected(client: ApiClient, node_ids: list[str], stop: asyncio
     while node_ids and not stop.is_set():
         # Nodes may still appear connected through a gateway that was killed, or restored from a backup.
         gateways = await asyncio.to_thread(client.get, "/v1/gateways")
-        ours = max(gateways["items"], key=lambda gateway: str(gateway["started_at"]))["gateway_id"]
+        gateway_id = max(gateways["items"], key=lambda gateway: str(gateway["started_at"]))["gateway_id"]
         fleet = {node["node_id"]: node for node in await asyncio.to_thread(lambda: list(client.pages("/v1/nodes")))}
         barred = [name for name in node_ids if fleet[name]["lock"] or fleet[name]["revoked"]]
-        missing = [name for name in node_ids if name not in barred and not _is_connected(fleet[name], ours)]
+        missing = [name for name in node_ids if name not in barred and not _is_connected(fleet[name], gateway_id)]
         if not missing:
             if barred:
                 output.note(f"not connected because an operator locked or revoked them: {', '.join(barred)}")
@@ -135,8 +135,8 @@ def _is_connected(node: dict[str, Any], gateway_id: str) -> bool:
 
 def _run_demo(client: ApiClient, node_ids: list[str], *, quiet: bool) -> list[dict[str, Any]]:
     # Other machines that joined may be off; do not wait for them.
-    made = client.post("/v1/commands", {"kind": "inventory.refresh", "nodes": node_ids, "not_after_ms": 60_000})
-    return wait_for_batch(client, made, quiet=quiet)
+    batch = client.post("/v1/commands", {"kind": "inventory.refresh", "nodes": node_ids, "not_after_ms": 60_000})
+    return wait_for_batch(client, batch, quiet=quiet)
 
 
 def _show(client: ApiClient, commands: list[dict[str, Any]]) -> None:

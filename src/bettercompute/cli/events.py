@@ -24,31 +24,33 @@ def events(
     node: Annotated[str | None, typer.Option(help="Only events of this node.")] = None,
     since: Annotated[
         str | None,
-        typer.Option(help="Only events since then: 1h, 10:00, 2026-12-24; a whole number is a position of --json."),
+        typer.Option(help="Only events since then: 1h, 10:00, 2026-12-24; a whole number is a position from --json."),
     ] = None,
     limit: Annotated[
-        int | None, typer.Option(min=1, help=f"How many, counted from the newest. Default: {SHOWN}; with --since all.")
+        int | None, typer.Option(min=1, help=f"How many recent events to show. Default: {SHOWN}; with --since all.")
     ] = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
     """Show what happened in the fleet, the newest last. --json prints all fields, each event with its position."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    wanted: dict[str, Any] = {"node_id": node} | ({} if since is None else _beginning(since))
+    filters: dict[str, Any] = {"node_id": node} | ({} if since is None else _since_query(since))
     if follow:
         if since is None and not json:
-            for event in (before := _newest(client, limit or SHOWN_BEFORE, wanted)):
+            for event in (before := _newest(client, limit or SHOWN_BEFORE, filters)):
                 _print(event, json=False)
-            wanted["after"] = before[-1]["position"] if before else None
-        output.run(lambda: _follow(client, wanted, json=json))
+            filters["after"] = before[-1]["position"] if before else None
+        output.run(lambda: _follow(client, filters, json=json))
         return
     everything = limit is None and (json or since is not None)
-    found = output.each(client.pages("/v1/events", **wanted)) if everything else _newest(client, limit or SHOWN, wanted)
-    some = False
+    found = (
+        output.each(client.pages("/v1/events", **filters)) if everything else _newest(client, limit or SHOWN, filters)
+    )
+    any_printed = False
     for event in found:
-        some = True
+        any_printed = True
         _print(event, json=json)
-    if some:
+    if any_printed:
         return
     if node is not None:
         output.run(lambda: client.get(path_of("nodes", node)))  # fails if there is no such node
@@ -56,7 +58,7 @@ def events(
         output.note(f"no events{f' of {node}' if node else ''}{' since then' if since else ' yet'}")
 
 
-def _beginning(since: str) -> dict[str, Any]:
+def _since_query(since: str) -> dict[str, Any]:
     """Return the query for --since, which is a time or a position from the `--json` output."""
     text = since.strip()
     if text.isascii() and text.isdigit():
@@ -64,20 +66,20 @@ def _beginning(since: str) -> dict[str, Any]:
     return {"since": parse_past(text, now=datetime.now().astimezone()).isoformat()}
 
 
-def _newest(client: ApiClient, count: int, wanted: dict[str, Any]) -> list[dict[str, Any]]:
+def _newest(client: ApiClient, count: int, filters: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the last events, the newest at the end."""
-    query = {name: value for name, value in wanted.items() if name != "after"}
+    query = {name: value for name, value in filters.items() if name != "after"}
     events = output.each(client.pages("/v1/events", newest_first=True, **query))
-    later = takewhile(lambda event: event["position"] > wanted.get("after", 0), events)
+    later = takewhile(lambda event: event["position"] > filters.get("after", 0), events)
     return list(islice(later, count))[::-1]
 
 
-def _follow(client: ApiClient, wanted: dict[str, Any], *, json: bool) -> None:
-    for name, event in client.server_sent("/v1/events", **wanted):
+def _follow(client: ApiClient, filters: dict[str, Any], *, json: bool) -> None:
+    for name, event in client.server_sent("/v1/events", **filters):
         if name == "gap":
             output.note(f"events before position {event['first_position']} were removed by retention")
         elif name == "dropped":
-            output.note(f"dropped ({event['reason']}): {event['message']}; going on from there")
+            output.note(f"dropped ({event['reason']}): {event['message']}; resuming from there")
         else:
             _print(event, json=json)
 

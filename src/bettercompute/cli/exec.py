@@ -19,20 +19,20 @@ from bettercompute.protocol.tunnel_requests import ExecRequest, TerminalSize, pa
 from bettercompute.session.tunnels import FAILED_EXIT_CODE
 from bettercompute.system import environment
 
-# What a program needs to draw for this terminal, and to write in its language.
+# These variables describe the local terminal and locale to the remote program.
 TERMINAL_VARIABLES = ("TERM", "COLORTERM", "LANG", "LC_ALL", "LC_CTYPE")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of `exec`."""
     parser.add_argument(
-        "--tty", "-t", action="store_true", help="Give the program a terminal. A shell has one without being asked."
+        "--tty", "-t", action="store_true", help="Give the program a terminal. A shell gets one by default."
     )
     parser.add_argument(
-        "--interactive", "-i", action="store_true", help="For `-it`, as in other tools: input is passed on anyway."
+        "--interactive", "-i", action="store_true", help="Accepted so that `-it` works; input is forwarded by default."
     )
     parser.add_argument(
-        "--no-input", "-n", action="store_true", help="Leave standard input alone, for example in a loop that reads it."
+        "--no-input", "-n", action="store_true", help="Do not read standard input, for example in a loop that reads it."
     )
     parser.add_argument("--root", action="store_true", help="Run as root, not as the node's ordinary user.")
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
@@ -42,9 +42,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=VALUE",
         action="append",
         default=[],
-        help="Set a variable; NAME alone passes on the one set here.",
+        help="Set a variable; NAME alone forwards its local value.",
     )
-    parser.add_argument("--directory", metavar="PATH", default="", help="Where it runs. Default: the user's home.")
+    parser.add_argument(
+        "--directory", metavar="PATH", default="", help="The working directory. Default: the user's home."
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -55,8 +57,8 @@ def run(options: argparse.Namespace) -> int:
     size = None
     if options.tty or (not argv and on_terminal):
         size = TerminalSize(*window_size())
-        own = {name: environment()[name] for name in TERMINAL_VARIABLES if environment().get(name)}
-        variables = {**own, **variables}
+        local_variables = {name: environment()[name] for name in TERMINAL_VARIABLES if environment().get(name)}
+        variables = {**local_variables, **variables}
     request = ExecRequest(
         argv=tuple(argv),
         root=options.root,
@@ -102,10 +104,10 @@ async def _in_terminal(tunnel: Tunnel) -> Closed:
         return await attach(tunnel, LocalStreams(edit_input=EscapeKeys().filter, watch_output=terminal.modes.watch))
 
 
-def _variables(given: list[str]) -> dict[str, str]:
+def _variables(assignments: list[str]) -> dict[str, str]:
     variables = {}
-    for one in given:
-        name, equals, value = one.partition("=")
+    for assignment in assignments:
+        name, equals, value = assignment.partition("=")
         if not equals:
             if name not in environment():
                 raise refuse(Reason.BAD_REQUEST, f"--env {name}: it is not set here; write {name}=VALUE")

@@ -40,16 +40,16 @@ class Forwarding:
 
 
 def parse_forwarding(text: str) -> Forwarding:
-    """Return what `5432`, `8080:80`, `8080:10.0.0.5:80` or `8080:[fd00::1]:80` means. Refuses everything else."""
-    found = _PORTS.fullmatch(text.strip())
-    if found is not None and (found["here"] or not found["host"]):
-        there = int(found["there"])
-        here = int(found["here"] or there)
-        if here <= PORT_MAX and 0 < there <= PORT_MAX:
-            return Forwarding(here, (found["host"] or LOOPBACK).strip("[]"), there)
+    """Parse `5432`, `8080:80`, `8080:10.0.0.5:80` or `8080:[fd00::1]:80`. Refuses everything else."""
+    match = _PORTS.fullmatch(text.strip())
+    if match is not None and (match["here"] or not match["host"]):
+        remote_port = int(match["there"])
+        local_port = int(match["here"] or remote_port)
+        if local_port <= PORT_MAX and 0 < remote_port <= PORT_MAX:
+            return Forwarding(local_port, (match["host"] or LOOPBACK).strip("[]"), remote_port)
     raise refuse(
         Reason.BAD_REQUEST,
-        f"{text!a} is no port to forward: write 5432, 8080:80 or 8080:10.0.0.5:80, from 1 to {PORT_MAX}",
+        f"{text!a} is not a port to forward: write 5432, 8080:80 or 8080:10.0.0.5:80, from 1 to {PORT_MAX}",
     )
 
 
@@ -77,36 +77,36 @@ def run(options: argparse.Namespace) -> int:
 async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, address: str, why: str) -> None:
     servers = []
     # Further connections wait here, and begin as soon as one ends.
-    places = asyncio.Semaphore(TUNNELS_PER_NODE_MAX)
-    for one in forwardings:
-        request = TcpRequest(host=one.host, port=one.host_port, why=why)
+    slots = asyncio.Semaphore(TUNNELS_PER_NODE_MAX)
+    for forwarding in forwardings:
+        request = TcpRequest(host=forwarding.host, port=forwarding.host_port, why=why)
 
         async def serve(
             reader: asyncio.StreamReader, writer: asyncio.StreamWriter, request: TcpRequest = request
         ) -> None:
-            if places.locked():
-                say(f"a node takes {TUNNELS_PER_NODE_MAX} connections at once: a further one waits until one ends")
-            async with places:
+            if slots.locked():
+                say(f"a node accepts {TUNNELS_PER_NODE_MAX} connections at once: this one waits until another closes")
+            async with slots:
                 await _forward_connection(api, node, request, reader, writer)
 
         try:
-            server = await asyncio.start_server(serve, address, one.port, limit=DATA_BYTES_MAX)
+            server = await asyncio.start_server(serve, address, forwarding.port, limit=DATA_BYTES_MAX)
         except OSError as error:
-            raise _cannot_listen(error, address, one) from None
+            raise _cannot_listen(error, address, forwarding) from None
         servers.append(server)
         for sock in server.sockets:
-            here = authority_of(*sock.getsockname()[:2])
-            sys.stdout.write(f"{here} -> {authority_of(one.host, one.host_port)} of {node}\n")
+            local_address = authority_of(*sock.getsockname()[:2])
+            sys.stdout.write(f"{local_address} -> {authority_of(forwarding.host, forwarding.host_port)} of {node}\n")
     sys.stdout.flush()
     await asyncio.gather(*(server.serve_forever() for server in servers))
 
 
-def _cannot_listen(error: OSError, address: str, one: Forwarding) -> Exception:
-    where = authority_of(address, one.port)
+def _cannot_listen(error: OSError, address: str, forwarding: Forwarding) -> Exception:
+    where = authority_of(address, forwarding.port)
     if error.errno in {errno.EADDRINUSE, errno.EACCES}:
-        why = "another program listens there" if error.errno == errno.EADDRINUSE else "that port is root's"
-        other = f"{10_000 + one.port % 10_000}:{authority_of(one.host, one.host_port)}"
-        return refuse(Reason.BAD_REQUEST, f"{where}: {why}; take another port, as in {other}")
+        why = "another program listens there" if error.errno == errno.EADDRINUSE else "that port requires root"
+        other = f"{10_000 + forwarding.port % 10_000}:{authority_of(forwarding.host, forwarding.host_port)}"
+        return refuse(Reason.BAD_REQUEST, f"{where}: {why}; use another port, as in {other}")
     return refuse(Reason.BAD_REQUEST, f"{where}: {error.strerror or error}")
 
 
@@ -168,7 +168,7 @@ COMMAND = LightCommand(
     description="Forward local ports to a node.",
     arguments=(
         Argument("NODE", "The node's id."),
-        Argument("PORT", "5432, 8080:80 (here 8080), or 8080:10.0.0.5:80 for what the node reaches.", several=True),
+        Argument("PORT", "5432, 8080:80 (local:remote), or 8080:10.0.0.5:80 for a host behind the node.", several=True),
     ),
     add_options=add_options,
     run=run,

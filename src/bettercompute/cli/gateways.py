@@ -63,7 +63,7 @@ def drain(
 ) -> None:
     """Move a gateway's sessions to the others and wait until it has none. Exit code 1 if some remain.
 
-    It takes no new session from now on, until it is stopped or the drain is undone. Running commands go on.
+    It takes no new session from now on, until it is stopped or the drain is undone. Running commands continue.
     """
     timeout_s = parse_duration_ms(timeout, option="--timeout") / 1000
     client = output.run(lambda: ApiClient.from_environment(api))
@@ -75,18 +75,20 @@ def drain(
     if alone and confirmation.is_asked(yes=force):
         nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
         if nodes:
-            confirmation.confirm_nodes(f"{_ALONE}: its {nodes} nodes are without one until another starts", nodes)
+            confirmation.confirm_nodes(f"{_ALONE}: its {nodes} nodes stay offline until another starts", nodes)
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
     if alone:
-        output.note(f"{_ALONE}: these nodes are without one until another starts")
+        output.note(f"{_ALONE}: these nodes stay offline until another starts")
     try:
         gateway = output.run(lambda: _wait_until_empty(client, gateway, timeout_s=timeout_s, json=json))
     except typer.Exit as stopped:
         if stopped.exit_code == 130:
-            output.note(f"stopped waiting; the drain goes on: better-compute gateway drain {gateway_id} --undo ends it")
+            output.note(
+                f"stopped waiting; the drain continues: better-compute gateway drain {gateway_id} --undo ends it"
+            )
         raise
     if not _empty(gateway):
-        _say(gateway, "remains", _who_remains(gateway, timeout=timeout), json=json)
+        _say(gateway, "remains", _describe_remaining(gateway, timeout=timeout), json=json)
         raise typer.Exit(output.EXIT_FAILED)
     sentence = f"{gateway_id} holds no session: it may be stopped"
     if tunnels := _tunnels(gateway):
@@ -123,16 +125,16 @@ def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, timeout_s: 
     return gateway
 
 
-def _who_remains(gateway: dict[str, Any], *, timeout: str) -> str:
-    """Return the sentence about a drain that is not complete."""
+def _describe_remaining(gateway: dict[str, Any], *, timeout: str) -> str:
+    """Explain why a drain is incomplete."""
     if not gateway["nodes"]:
-        return f"{gateway['gateway_id']} has not seen the drain after {timeout}: it does not answer the database"
-    named = ", ".join(gateway["node_ids"][:NAMED_MAX]) + (", ..." if gateway["nodes"] > NAMED_MAX else "")
+        return f"{gateway['gateway_id']} has not seen the drain after {timeout}: it has lost contact with the database"
+    names = ", ".join(gateway["node_ids"][:NAMED_MAX]) + (", ..." if gateway["nodes"] > NAMED_MAX else "")
     if gateway["retired_at"] is not None:
-        return f"{gateway['gateway_id']} has ended while it held {gateway['nodes']} sessions, which reconnect: {named}"
-    sentence = f"{gateway['gateway_id']} still holds {gateway['nodes']} sessions after {timeout}: {named}"
+        return f"{gateway['gateway_id']} stopped while it held {gateway['nodes']} sessions, which reconnect: {names}"
+    sentence = f"{gateway['gateway_id']} still holds {gateway['nodes']} sessions after {timeout}: {names}"
     if not gateway["live"]:
-        return f"{sentence} (its lease has expired: it does not answer the database)"
+        return f"{sentence} (its lease has expired: it has lost contact with the database)"
     return sentence
 
 
@@ -153,7 +155,7 @@ class _Progress:
 
         self._json = json
         self._total: int = gateway["nodes"]
-        self._told = (time.monotonic(), self._total)
+        self._last_report = (time.monotonic(), self._total)
         self._bar = Progress(
             TextColumn("{task.description}"),
             BarColumn(),
@@ -180,7 +182,7 @@ class _Progress:
         self._total = max(self._total, gateway["nodes"])
         left = self._total - gateway["nodes"]
         self._bar.update(self._task, completed=left, total=self._total, tunnels=_tunnels(gateway))
-        at, before = self._told
+        at, before = self._last_report
         if gateway["nodes"] == before:
             return
         if self._json:
@@ -197,4 +199,4 @@ class _Progress:
         else:
             tunnels = f"; it has {_tunnels(gateway)}" if _tunnels(gateway) else ""
             output.note(f"{left} of {self._total} sessions have left {gateway['gateway_id']}{tunnels}")
-        self._told = (time.monotonic(), gateway["nodes"])
+        self._last_report = (time.monotonic(), gateway["nodes"])

@@ -27,9 +27,9 @@ def describe_inventory(inventory: dict[str, Any]) -> dict[str, object]:
 
 def describe_machine(system: dict[str, Any]) -> str:
     """Describe the machine's manufacturer and virtualization."""
-    made = " ".join(part for part in (system.get("vendor"), system.get("product")) if part)
+    model = " ".join(part for part in (system.get("vendor"), system.get("product")) if part)
     serial = f"serial {system['serial']}" if system.get("serial") else ""
-    return ", ".join(part for part in (made, serial, system.get("virtualization") or "bare metal") if part)
+    return ", ".join(part for part in (model, serial, system.get("virtualization") or "bare metal") if part)
 
 
 def describe_cpu(cpu: dict[str, Any]) -> str:
@@ -47,28 +47,28 @@ def describe_disk(disk: dict[str, Any]) -> str:
 
 def describe_disks(disks: Iterable[dict[str, Any]]) -> str:
     """Return disks of one kind and size together: `8 x 3.5 TiB nvme (nvme0n1 to nvme7n1)`."""
-    alike: dict[tuple[str, str], list[str]] = {}
+    groups: dict[tuple[str, str], list[str]] = {}
     for disk in disks:
         kind = describe_bytes(disk.get("size_bytes", 0)), disk.get("transport", "")
-        alike.setdefault(kind, []).append(disk.get("name", "?"))
+        groups.setdefault(kind, []).append(disk.get("name", "?"))
     words = [
         f"{names[0]} {size}"
         if len(names) == 1
         else " ".join(part for part in (f"{len(names)} x {size}", transport, f"({names[0]} to {names[-1]})") if part)
-        for (size, transport), names in alike.items()
+        for (size, transport), names in groups.items()
     ]
     return ", ".join(words) or "none"
 
 
 def describe_gpus(gpus: dict[str, Any]) -> str:
     """Return GPUs of one model together, and the driver."""
-    alike: dict[str, int] = {}
+    groups: dict[str, int] = {}
     for gpu in gpus.get("gpus", ()):
         name = gpu.get("name") or "?"
         if parts := len(gpu.get("mig_devices", ())):
             name += f" ({parts} MIG {'devices' if parts > 1 else 'device'})"
-        alike[name] = alike.get(name, 0) + 1
-    words = [f"{count} x {name}" if count > 1 else name for name, count in alike.items()]
+        groups[name] = groups.get(name, 0) + 1
+    words = [f"{count} x {name}" if count > 1 else name for name, count in groups.items()]
     driver = gpus.get("nvidia_driver_version")
     return ", ".join(words + ([f"driver {driver}"] if driver else [])) if words else "none"
 

@@ -35,7 +35,7 @@ class Answer:
 
     @property
     def is_success(self) -> bool:
-        """Whether the server did what was asked."""
+        """Whether the status is 2xx."""
         return 200 <= self.status_code < 300
 
     def json(self) -> Any:
@@ -84,27 +84,27 @@ class HttpClient:
         """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP."""
         query = "?" + urlencode(_query_pairs(params), doseq=True) if params else ""
         target = self.route.before_path + self.folder + path + query
-        sent = {**self.headers, **self.route.headers, **(headers or {})}
+        request_headers = {**self.headers, **self.route.headers, **(headers or {})}
         body: bytes | io.BytesIO | None = None
         if json is not None:
             body = json_module.dumps(json, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
-            sent["content-type"] = "application/json"
+            request_headers["content-type"] = "application/json"
         elif file is not None:
             # Send in blocks, so that the timeout applies per block and uploads over slow links succeed.
-            body, sent["content-length"] = io.BytesIO(file), str(len(file))
+            body, request_headers["content-length"] = io.BytesIO(file), str(len(file))
         connection = self._open()
-        whole = False
+        reusable = False
         try:
-            connection.request(method, target, body=body, headers=sent)
+            connection.request(method, target, body=body, headers=request_headers)
             response = connection.getresponse()
             yield response
-            whole = response.isclosed() and connection.sock is not None
+            reusable = response.isclosed() and connection.sock is not None
         except http.client.InvalidURL as error:
             raise ValueError(str(error)) from None
         except (OSError, http.client.HTTPException) as error:
             raise HttpError(str(error) or type(error).__name__) from error
         finally:
-            if whole and self._idle is None:
+            if reusable and self._idle is None:
                 self._idle = connection
             else:
                 connection.close()
@@ -127,7 +127,7 @@ class HttpClient:
 
 def _query_pairs(params: Mapping[str, object]) -> list[tuple[str, object]]:
     return [
-        (name, str(one).lower() if isinstance(one, bool) else one)
+        (name, str(item).lower() if isinstance(item, bool) else item)
         for name, value in params.items()
-        for one in (value if isinstance(value, Sequence) and not isinstance(value, str) else [value])
+        for item in (value if isinstance(value, Sequence) and not isinstance(value, str) else [value])
     ]

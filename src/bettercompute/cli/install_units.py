@@ -1,4 +1,4 @@
-"""`better-compute install-units`: have systemd run the control plane of this installation."""
+"""`better-compute install-units`: install systemd units for the control plane."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def install_units(
         typer.Option("--config", help="The configuration file. Default: /etc/better-compute/config.toml."),
     ] = None,
     role: Annotated[
-        list[str] | None, typer.Option("--role", help="A unit of its own for api, gateway or worker; may be repeated.")
+        list[str] | None, typer.Option("--role", help="A separate unit for api, gateway or worker; may be repeated.")
     ] = None,
     user: Annotated[bool, typer.Option("--user", help="Install a user service, for `systemctl --user`.")] = False,
 ) -> None:
@@ -37,15 +37,17 @@ def _install(config: Path | None, roles: list[str], *, own: bool) -> None:
 
     where = units.places(NAME, own=own, config=config, variables=environment())
     module = "bettercompute.cli.better_compute"
-    wanted = {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
-    texts = {name: units.unit(NAME, where, command=[module, *words], unit_name=name) for name, words in wanted.items()}
+    commands = {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
+    texts = {
+        name: units.unit(NAME, where, command=[module, *words], unit_name=name) for name, words in commands.items()
+    }
     for path in units.install(NAME, where, texts, user="" if own else NAME):
         output.console.print(str(path), markup=False)
     units.compile_byte_code()
     program = f"{'' if own else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
     option = f"--config {shlex.quote(str(where.config))}"
     output.note(
-        f"next, once for an installation:\n  {program} pki init {option}\n"
+        f"next, once per installation:\n  {program} pki init {option}\n"
         f"  {program} pki issue-gateway --san NAME_THAT_NODES_DIAL {option}\n"
         f"then:\n  systemctl {'--user ' * own}enable --now {' '.join(texts)}"
     )

@@ -47,10 +47,10 @@ def _named_file(text: str) -> str:
         is_file = not text.startswith("@") and text != "-" and Path(text).is_file()
     except (OSError, ValueError):  # too long for a name, or with a NUL
         return ""
-    return f" (as in @{text}, which is there)" if is_file else ""
+    return f" (did you mean @{text}?)" if is_file else ""
 
 
 def _kind(value: object) -> str:
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
-    return "a list" if isinstance(value, list) else "a text" if isinstance(value, str) else "a number"
+    return "a list" if isinstance(value, list) else "a string" if isinstance(value, str) else "a number"

@@ -24,5 +24,5 @@ def key_folder(config: Path | None, folder: Path | None) -> KeyFolder:
 
 def same_options(config: Path | None, folder: Path | None = None) -> str:
     """Return the options that a suggested next command needs to find the same keys."""
-    given = (("--config", config), ("--dir", folder))
-    return "".join(f" {name} {shlex.quote(str(value))}" for name, value in given if value is not None)
+    options = (("--config", config), ("--dir", folder))
+    return "".join(f" {name} {shlex.quote(str(value))}" for name, value in options if value is not None)

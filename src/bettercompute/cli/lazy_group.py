@@ -30,15 +30,15 @@ class _LazyCommands(Mapping[str, Any]):
 
     def __init__(self, table: Mapping[str, Late]) -> None:
         self._table = table
-        self._made: dict[str, Any] = {}
+        self._cache: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
-        if name not in self._made:
-            late = self._table[name]
-            module, _, attribute = late.where.partition(":")
-            found = getattr(import_module(module), attribute)
-            self._made[name] = _command(name, found, takes_program=late.takes_program)
-        return self._made[name]
+        if name not in self._cache:
+            entry = self._table[name]
+            module, _, attribute = entry.where.partition(":")
+            target = getattr(import_module(module), attribute)
+            self._cache[name] = _command(name, target, takes_program=entry.takes_program)
+        return self._cache[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._table)
@@ -52,7 +52,9 @@ class CommandGroup(TyperGroup):
 
     def summaries(self) -> list[tuple[str, str]]:
         """Return the name and the first sentence of each command."""
-        return [(name, one.get_short_help_str(WHOLE)) for name, one in self.commands.items() if not one.hidden]
+        return [
+            (name, command.get_short_help_str(WHOLE)) for name, command in self.commands.items() if not command.hidden
+        ]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
         """Write the list of commands into the help."""
@@ -81,7 +83,7 @@ def late_group(table: Mapping[str, Late]) -> type[TyperGroup]:
             super().__init__(**{**options, "commands": _LazyCommands(table)})
 
         def summaries(self) -> list[tuple[str, str]]:
-            return [(name, late.summary) for name, late in table.items()]
+            return [(name, entry.summary) for name, entry in table.items()]
 
         def main(self, *arguments: Any, **options: Any) -> Any:
             return usage_errors.guarded(super().main, *arguments, **options)
@@ -98,12 +100,12 @@ class _ListedCommand(TyperCommand):
         actions = light.parser()._actions  # noqa: SLF001 - as above
         arguments = [
             TyperArgument(
-                param_decls=[one.name.lower()],
-                required=one.required,
-                nargs=-1 if one.several else 1,
-                help=one.help,
+                param_decls=[argument.name.lower()],
+                required=argument.required,
+                nargs=-1 if argument.several else 1,
+                help=argument.help,
             )
-            for one in light.arguments
+            for argument in light.arguments
         ]
         options = [
             TyperOption(
@@ -135,15 +137,15 @@ class _ListedCommand(TyperCommand):
         return self._light.main(options)
 
 
-def _command(name: str, found: Any, *, takes_program: bool) -> Any:
+def _command(name: str, target: Any, *, takes_program: bool) -> Any:
     # Help without rich's frames: drawing them costs more than everything else that `--help` does.
-    if isinstance(found, LightCommand):
-        return _ListedCommand(found)
+    if isinstance(target, LightCommand):
+        return _ListedCommand(target)
     holder = typer.Typer(add_completion=False, rich_markup_mode=None)
-    if isinstance(found, typer.Typer):
-        holder.add_typer(found, name=name, cls=CommandGroup)
+    if isinstance(target, typer.Typer):
+        holder.add_typer(target, name=name, cls=CommandGroup)
     else:
-        holder.command(name, cls=ProgramCommand if takes_program else None)(found)
+        holder.command(name, cls=ProgramCommand if takes_program else None)(target)
     command = get_group(holder).commands[name]
     offer_ca_file(command)
     return command

@@ -48,7 +48,7 @@ class Argument:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LightCommand:
-    """A command with its options, arguments and work."""
+    """A command with its options, its arguments and the function that runs it."""
 
     name: str
     description: str
@@ -107,9 +107,9 @@ class LightCommand:
             options, unknown = parser.parse_known_intermixed_args(arguments)
         if unknown:
             parser.error(parser.unknown(unknown[0]))
-        missing = [one.name for one in self.arguments if one.required][len(options.words) :]
+        missing = [argument.name for argument in self.arguments if argument.required][len(options.words) :]
         if missing and not options.help:
-            parser.error(f"{missing[0]} is missing; `{parser.prog} --help` shows what it is")
+            parser.error(f"{missing[0]} is missing; `{parser.prog} --help` describes it")
         return options
 
 

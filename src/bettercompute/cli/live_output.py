@@ -24,7 +24,7 @@ LINE_CHARACTERS_MAX = 4_096
 COLOURS = ("cyan", "magenta", "yellow", "blue", "green")
 
 
-class _Followed:
+class _OutputCursor:
     """The read position in one command's output."""
 
     def __init__(self, node_id: str) -> None:
@@ -59,19 +59,19 @@ class LiveOutput:
 
     def __init__(self, client: ApiClient) -> None:
         self._client = client
-        self._followed: dict[str, _Followed] = {}
+        self._followed: dict[str, _OutputCursor] = {}
 
     def show(self, batch_id: str, waiting: Mapping[str, str]) -> None:
         """Print the new output of unfinished commands. If the API is unreachable, a later call catches up."""
         for command_id, node_id in islice(waiting.items(), FOLLOWED_MAX):
-            self._followed.setdefault(command_id, _Followed(node_id))
+            self._followed.setdefault(command_id, _OutputCursor(node_id))
         path = path_of("batches", batch_id, "output")
         while waiting:
-            asked = [
+            offsets = [
                 f"{command_id}:{self._followed[command_id].next_offset}" for command_id in self._ids_to_poll(waiting)
             ]
             try:
-                answer = self._client.get(path, command=asked)
+                answer = self._client.get(path, command=offsets)
             except Unavailable:
                 return
             for item in answer["items"]:
@@ -88,7 +88,7 @@ class LiveOutput:
     def _ids_to_poll(self, waiting: Mapping[str, str]) -> list[str]:
         return [command_id for command_id in self._followed if command_id in waiting][:FOLLOWED_MAX]
 
-    def _show_one(self, followed: _Followed, item: dict[str, Any]) -> None:
+    def _show_one(self, followed: _OutputCursor, item: dict[str, Any]) -> None:
         for piece in item["pieces"]:
             if piece["dropped_bytes"]:
                 output.note(f"{followed.node_id}: [{piece['dropped_bytes']} bytes of output were dropped here]")
@@ -100,7 +100,7 @@ class LiveOutput:
             if stage:
                 output.note(f"{followed.node_id}: {stage}")
 
-    def _print(self, followed: _Followed, lines: list[str]) -> None:
+    def _print(self, followed: _OutputCursor, lines: list[str]) -> None:
         from rich.text import Text
 
         style = COLOURS[sum(followed.node_id.encode()) % len(COLOURS)]

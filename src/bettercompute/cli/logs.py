@@ -43,23 +43,23 @@ def logs(
     node: Annotated[str, typer.Argument(help="The node's id.")],
     unit: Annotated[list[str] | None, typer.Option("--unit", "-u", help="Only this unit; may be repeated.")] = None,
     since: Annotated[
-        str | None, typer.Option(help="Only what was logged since then: 30m, 2h, 10:00, 2026-12-24T10:00.")
+        str | None, typer.Option(help="Only lines since this time: 30m, 2h, 10:00, 2026-12-24T10:00.")
     ] = None,
-    until: Annotated[str | None, typer.Option(help="Only what was logged before: as --since.")] = None,
+    until: Annotated[str | None, typer.Option(help="Only lines before this time; same formats as --since.")] = None,
     grep: Annotated[str, typer.Option(metavar="TEXT", help="Only lines that contain this text.")] = "",
     lines: Annotated[
         int | None, typer.Option("--lines", "-n", help="Only the last N lines. Default: the last 64 KiB.", min=1)
     ] = None,
     file: Annotated[
         list[str] | None,
-        typer.Option("--file", metavar="PATH", help="This file instead, below a folder that the node allows."),
+        typer.Option("--file", metavar="PATH", help="Read this file instead; the node must allow its folder."),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")] = False,
     api: Api = None,
 ) -> None:
     """Print what a node has logged: its journal, or files."""
     if file and (unit or since or until):
-        output.fail("--file: --unit, --since and --until are of the journal; use --grep", code=output.EXIT_USAGE)
+        output.fail("--file: --unit, --since and --until apply only to the journal; use --grep", code=output.EXIT_USAGE)
     if follow and until:
         output.fail("--until has no meaning with --follow: leave one of them out", code=output.EXIT_USAGE)
     now = datetime.now().astimezone()
@@ -89,32 +89,32 @@ def logs(
 
 
 def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
-    """Run the command, print its output as it comes, and return the command as it ended."""
+    """Run the command, print its output as it comes, and return the finished command."""
     # An interrupted request may have created the command. Repeating it with this key returns the command's id.
     key, command_id, ended = system_world().ids.uuid7(), "", False
     try:
-        made = client.post("/v1/commands", body, idempotency_key=key)
-        command_id = made["commands"][0]["id"]
-        if made["without_session"]:
+        batch = client.post("/v1/commands", body, idempotency_key=key)
+        command_id = batch["commands"][0]["id"]
+        if batch["without_session"]:
             output.fail(f"{body['nodes'][0]} is not connected: nothing can be read", code=output.EXIT_UNAVAILABLE)
-        printed, silence = _Printed(client, command_id), _Silence(client, body["nodes"][0], command_id)
+        printer, explainer = _OutputPrinter(client, command_id), _WaitExplainer(client, body["nodes"][0], command_id)
         while True:
             command: dict[str, Any] = patiently(
                 lambda: client.get(path_of("commands", command_id)), until=time.monotonic() + RESTART_S
             )
             ended = command["state"] in TERMINAL
             # All output is stored before the command is marked as finished.
-            printed.print_new(final=ended)
+            printer.print_new(final=ended)
             if ended:
                 return command
-            silence.explain(command["state"])
+            explainer.explain(command["state"])
             time.sleep(POLL_S)  # the API has no stream of one command's output
     finally:
         if not ended:
             _cancel(client, command_id, lambda: client.post("/v1/commands", body, idempotency_key=key))
 
 
-class _Silence:
+class _WaitExplainer:
     """Explains why there is no output: the command is queued, or the node is offline. Prints each reason once."""
 
     def __init__(self, client: ApiClient, node_id: str, command_id: str) -> None:
@@ -122,26 +122,28 @@ class _Silence:
         self._node_path, self._why_path = path_of("nodes", node_id), path_of("commands", command_id, "why")
         self._reason_due_at = time.monotonic() + REASON_AFTER_S
         self._node_due_at = time.monotonic() + NODE_EVERY_S
-        self._away = False
+        self._offline = False
 
     def explain(self, command_state: str) -> None:
         now = time.monotonic()
         if command_state == "pending" and now >= self._reason_due_at:
             self._reason_due_at = float("inf")
-            output.note(f"[waiting: {self._ask(self._why_path)['reasons'][0]['sentence']}]")
+            output.note(f"[waiting: {self._get(self._why_path)['reasons'][0]['sentence']}]")
         if now >= self._node_due_at:
             self._node_due_at = now + NODE_EVERY_S
-            away = self._ask(self._node_path)["state"] != "connected"
-            if away != self._away:
-                output.note("[the node is not connected; its lines follow when it is]" if away else "[connected again]")
-            self._away = away
+            offline = self._get(self._node_path)["state"] != "connected"
+            if offline != self._offline:
+                output.note(
+                    "[the node is not connected; output resumes on reconnect]" if offline else "[connected again]"
+                )
+            self._offline = offline
 
-    def _ask(self, path: str) -> dict[str, Any]:
+    def _get(self, path: str) -> dict[str, Any]:
         answer: dict[str, Any] = patiently(lambda: self._client.get(path), until=time.monotonic() + RESTART_S)
         return answer
 
 
-class _Printed:
+class _OutputPrinter:
     """The part of a command's output that has been printed."""
 
     def __init__(self, client: ApiClient, command_id: str) -> None:
@@ -169,20 +171,20 @@ class _Printed:
         sys.stdout.flush()
 
 
-def _cancel(client: ApiClient, command_id: str, ask_again: Callable[[], dict[str, Any]]) -> None:
+def _cancel(client: ApiClient, command_id: str, repeat_request: Callable[[], dict[str, Any]]) -> None:
     try:
-        path = path_of("commands", command_id or ask_again()["commands"][0]["id"], "cancel")
-        client.post(path, {"reason": "its reader has gone"})
+        path = path_of("commands", command_id or repeat_request()["commands"][0]["id"], "cancel")
+        client.post(path, {"reason": "the client stopped reading"})
     except BetterComputeError as error:
         # Without an id the first request has failed, too, and its error is printed.
         if command_id:
             cure = f"`better-compute commands cancel {command_id}` ends it"
-            output.note(f"the node still reads its logs; {cure}: {error.message}")
+            output.note(f"the node is still reading its logs; {cure}: {error.message}")
 
 
 def _explain_end(command: dict[str, Any], *, follow: bool) -> None:
     if follow and command["reason"] == "timeout":
-        output.note(f"followed for {FOLLOW_MS // 3_600_000} hours; start it again to go on")
+        output.note(f"followed for {FOLLOW_MS // 3_600_000} hours; run it again to continue")
         return
     if command["reason"] == "upload-not-allowed":
         output.fail(f"{command['node_id']}: its `bcd` cannot print logs yet: upgrade it, or have the logs uploaded")

@@ -19,13 +19,13 @@ _RANGE = re.compile(r"\s*(\d{1,18})\s*(?:-\s*(\d{1,18})\s*)?", re.ASCII)
 
 def fold(names: Iterable[str]) -> str:
     """Return the names in order, folding those that differ in one number into a range."""
-    alike: dict[tuple[str, str], list[str]] = {}
+    groups: dict[tuple[str, str], list[str]] = {}
     for name in sorted(set(names)):
-        found = _NUMBERED.fullmatch(name)
-        key = (found[1], found[3]) if found else (name, "")
-        alike.setdefault(key, []).append(found[2] if found else "")
+        match = _NUMBERED.fullmatch(name)
+        key = (match[1], match[3]) if match else (name, "")
+        groups.setdefault(key, []).append(match[2] if match else "")
     words = []
-    for (before, after), numbers in alike.items():
+    for (before, after), numbers in groups.items():
         if len(numbers) < FOLDED_MIN:
             words += [f"{before}{number}{after}" for number in numbers]
         else:
@@ -53,14 +53,14 @@ def unfold(text: str) -> list[str]:
 
 
 def _names(word: str) -> Iterator[str]:
-    found = _RANGES.fullmatch(word)
-    if found is None:
+    match = _RANGES.fullmatch(word)
+    if match is None:
         yield word
         return
-    for part in found[2].split(","):
+    for part in match[2].split(","):
         bounds = _RANGE.fullmatch(part)
         first, last = (bounds[1], bounds[2] or bounds[1]) if bounds else ("1", "0")
         if not 0 <= int(last) - int(first) < RANGE_MAX:
-            raise ValueError(f"{word}: {part.strip() or 'nothing'} is no range of nodes: write web-[1-40,42]")
+            raise ValueError(f"{word}: {part.strip() or 'nothing'} is not a range of nodes: write web-[1-40,42]")
         for number in range(int(first), int(last) + 1):
-            yield f"{found[1]}{str(number).zfill(len(first))}{found[3]}"
+            yield f"{match[1]}{str(number).zfill(len(first))}{match[3]}"

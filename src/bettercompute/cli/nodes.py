@@ -29,10 +29,10 @@ app = typer.Typer(no_args_is_help=True, help="The fleet's nodes.")
 
 def standing_of(node: dict[str, Any]) -> str:
     """Return the node's restriction in one word, or a dash if it may connect."""
-    barred = [name for name in ("revoked", "quarantined") if node[name]]
+    restrictions = [name for name in ("revoked", "quarantined") if node[name]]
     if node["lock"]:
-        barred.append("locked")
-    return ",".join(barred) or "-"
+        restrictions.append("locked")
+    return ",".join(restrictions) or "-"
 
 
 # The columns of `nodes list`, each with a function that reads its value from a node. Scripts rely on their order, so
@@ -66,9 +66,9 @@ def list_nodes(
     wide: Wide = False,
 ) -> None:
     """List nodes with their state, their host details, and when they were last seen."""
-    wanted = {"state": state, "site": site, "selector": selector}
+    filters = {"state": state, "site": site, "selector": selector}
     client = output.run(lambda: ApiClient.from_environment(api))
-    nodes = output.each(client.pages("/v1/nodes", **wanted))
+    nodes = output.each(client.pages("/v1/nodes", **filters))
     if json:
         for node in nodes:
             output.print_json(node)
@@ -78,8 +78,8 @@ def list_nodes(
         ([value(node) for _, value in LISTED] for node in nodes),
         order=("node", "state", "standing", "seen", "host", "address", "system", "site", "role", "daemon", "gateway"),
         wide=wide,
-        empty=(lambda: _none_match(client, wanted))
-        if any(wanted.values())
+        empty=(lambda: _none_match(client, filters))
+        if any(filters.values())
         else "no nodes: create a join token with `better-compute token create`, then run `bcd join` on a machine",
     )
 
@@ -88,8 +88,8 @@ def _host(node: dict[str, Any]) -> dict[str, str]:
     return node.get("host") or {}
 
 
-def _none_match(client: ApiClient, wanted: dict[str, str | None]) -> str:
-    parts = [f"site={wanted['site']}" if wanted["site"] else None, wanted["selector"]]
+def _none_match(client: ApiClient, filters: dict[str, str | None]) -> str:
+    parts = [f"site={filters['site']}" if filters["site"] else None, filters["selector"]]
     selector = ",".join(part for part in parts if part)
     likely = output.run(lambda: likely_label(client, selector)) if selector else ""
     return f"no nodes match: {likely or '`nodes list` without options shows all'}"
@@ -97,11 +97,11 @@ def _none_match(client: ApiClient, wanted: dict[str, str | None]) -> str:
 
 @app.command()
 def show(node_id: str, api: Api = None, json: Json = False) -> None:
-    """Show one node: which machine it is, its session, what is wrong with it, its hardware and what it does."""
+    """Show one node: its host, session, health, hardware and unfinished commands."""
     client = output.run(lambda: ApiClient.from_environment(api))
     node = output.run(lambda: client.get(path_of("nodes", node_id)))
-    held = output.run(lambda: client.get(path_of("nodes", node_id, "certificates")))
-    node |= {"identity_generation": held["identity_generation"], "certificates": held["items"]}
+    certificates = output.run(lambda: client.get(path_of("nodes", node_id, "certificates")))
+    node |= {"identity_generation": certificates["identity_generation"], "certificates": certificates["items"]}
     if json:
         output.print_json(node)
         return
@@ -151,10 +151,12 @@ def _print_node(node: dict[str, Any]) -> None:
     print_load(node)
     print_refusals(node["refusals"])
     print_inventory(inventory)
-    own = inventory.get("facts", {}).get("facts", ())
-    output.print_facts({fact["name"]: fact.get("value") or "(empty)" for fact in own[:FACTS_SHOWN]}, title="Own facts")
-    if len(own) > FACTS_SHOWN:
-        output.note(f"  and {len(own) - FACTS_SHOWN} more: --json shows all")
+    custom_facts = inventory.get("facts", {}).get("facts", ())
+    output.print_facts(
+        {fact["name"]: fact.get("value") or "(empty)" for fact in custom_facts[:FACTS_SHOWN]}, title="Own facts"
+    )
+    if len(custom_facts) > FACTS_SHOWN:
+        output.note(f"  and {len(custom_facts) - FACTS_SHOWN} more: --json shows all")
     output.print_facts({label["key"]: label["value"] or "(empty)" for label in node["labels"]}, title="Labels")
     output.print_facts(
         {
@@ -189,7 +191,7 @@ def _health(node: dict[str, Any]) -> dict[str, object]:
         facts["spec"] = f"generation {node['spec_generation']}, " + (
             "applied"
             if converged
-            else f"applied is {node['applied_generation']}: `spec get {node['node_id']}` says why"
+            else f"node is at {node['applied_generation']}: `spec get {node['node_id']}` says why"
         )
     return facts
 
@@ -259,7 +261,7 @@ def _since(moment: str) -> str:
 @app.command()
 def events(
     node_id: str,
-    limit: Annotated[int, typer.Option(min=1, help="How many, counted from the newest.")] = 50,
+    limit: Annotated[int, typer.Option(min=1, help="How many recent events to show.")] = 50,
     api: Api = None,
     json: Json = False,
 ) -> None:
@@ -282,13 +284,13 @@ def events(
         if json:
             output.print_json(event)
             continue
-        again = "  (recovered)" if event["recovered"] else ""
+        marker = "  (recovered)" if event["recovered"] else ""
         if output.on_terminal():
             about = output.one_line(describe_fields(event["payload"]))
-            output.console.print(f"{local(event['at'])}  {event['type']}{again}  {about}".rstrip(), markup=False)
+            output.console.print(f"{local(event['at'])}  {event['type']}{marker}  {about}".rstrip(), markup=False)
             continue
         payload = json_module.dumps(event["payload"], ensure_ascii=False)
-        output.console.print(f"{event['at']}  {event['seq']}  {event['type']}{again}  {payload}", markup=False)
+        output.console.print(f"{event['at']}  {event['seq']}  {event['type']}{marker}  {payload}", markup=False)
 
 
 @app.command()
@@ -298,17 +300,17 @@ def label(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Set and remove labels of a node, by which selectors find it."""
+    """Set or remove a node's labels, which selectors match."""
     changes = [change.strip() for change in changes]
     pairs = [change.split("=", 1) for change in changes if "=" in change]
-    wanted = {key.strip(): value.strip() for key, value in pairs}
+    new_labels = {key.strip(): value.strip() for key, value in pairs}
     removed = [change.removesuffix("-") for change in changes if "=" not in change]
     wrong = [change for change in changes if "=" not in change and not change.endswith("-")]
     if wrong:
         output.fail(f"{wrong[0]!r}: write KEY=VALUE to set a label, KEY- to remove it", code=output.EXIT_USAGE)
     answer = output.run(
         lambda: ApiClient.from_environment(api).patch(
-            path_of("nodes", node_id, "labels"), {"set": wanted, "remove": removed}
+            path_of("nodes", node_id, "labels"), {"set": new_labels, "remove": removed}
         )
     )
     if json:
@@ -389,7 +391,7 @@ def revoke(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """End a node's identity: session, certificates, and commands not sent yet. Only a new join token brings it back."""
+    """Revoke a node's certificates, close its session and cancel unsent commands. It needs a new token to rejoin."""
     ended = output.run(
         lambda: ApiClient.from_environment(api).post(path_of("nodes", node_id, "revoke"), {"reason": reason})
     )

@@ -12,8 +12,8 @@ Api = Annotated[
     str | None,
     typer.Option("--api", metavar="URL", help=API_HELP),
 ]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON, one object a line.")]
-Wide = Annotated[bool, typer.Option("--wide", help="Show every column, also those that do not fit the terminal.")]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON, one object per line.")]
+Wide = Annotated[bool, typer.Option("--wide", help="Show every column, even those that do not fit the terminal.")]
 
 # What `run` and `script` have in common.
 Node = Annotated[list[str] | None, typer.Option("--node", help="A node's id, a,b,c or web-[1-40]; may be repeated.")]

@@ -121,8 +121,8 @@ def counted(count: int, thing: str) -> str:
 
 def each(items: Iterable[T]) -> Iterator[T]:
     """Yield the items of a paged listing. Errors end the command, as in `run`."""
-    waiting, end = iter(items), object()
-    while (item := run(lambda: next(waiting, end))) is not end:
+    remaining, end = iter(items), object()
+    while (item := run(lambda: next(remaining, end))) is not end:
         yield cast("T", item)
 
 
@@ -167,13 +167,13 @@ def run(action: Callable[[], T]) -> T:
 
 def _in_options(sentence: str) -> str:
     """Replace the request field names in an API error with the options that the user typed."""
-    written = {argument.partition("=")[0] for argument in sys.argv[1:] if argument.startswith("--")}
+    typed_options = {argument.partition("=")[0] for argument in sys.argv[1:] if argument.startswith("--")}
     durations = False
 
     def option(found: re.Match[str]) -> str:
         nonlocal durations
         name = "--" + found[0].removesuffix("_ms").replace("_", "-")
-        if name not in written:
+        if name not in typed_options:
             return found[0]
         durations = durations or found[0].endswith("_ms")
         return name

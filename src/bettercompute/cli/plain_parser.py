@@ -14,7 +14,7 @@ EXIT_USAGE: Final = 2
 
 _CHOICE = re.compile(r"invalid choice: '(.*?)'.*\(choose from (.*)\)$", re.DOTALL)
 _REWORDED: Final = (
-    (re.compile(r"^the following arguments are required: (.*)$"), r"\1 is missing; --help shows what there is"),
+    (re.compile(r"^the following arguments are required: (.*)$"), r"\1 is missing; --help lists the choices"),
     (re.compile(r"^argument (.*): expected one argument$"), r"\1 needs a value"),
 )
 
@@ -35,7 +35,7 @@ class PlainParser(argparse.ArgumentParser):
     def unknown(self, word: str) -> str:
         """Return the error message for an unrecognized argument."""
         if not word.startswith("-"):
-            return f"{word} is more than it takes; `{self.prog} --help` shows how it is used"
+            return f"unexpected argument {word}; `{self.prog} --help` shows how it is used"
         names = [name for action in self._actions for name in action.option_strings]
         near = spelling.nearest(word.partition("=")[0], names)
         cure = f"did you mean {near}?" if near else f"`{self.prog} --help` lists them"

@@ -92,7 +92,7 @@ def _read(path: Path) -> tuple[dict[str, str], str]:
     for name, value in found.items():
         plain = name.casefold()
         if not str(value).isprintable():
-            raise _refuse(f"profile file {path}: {name} holds a line break or control character: take it out")
+            raise _refuse(f"profile file {path}: {name} contains a line break or control character: remove it")
         if plain in KEYS and not isinstance(value, dict | list):
             values[plain] = str(value)
         elif not problem:

@@ -28,9 +28,9 @@ def write_identity(
     disk = LocalFiles()
     try:
         durable_files.make_folders(disk, out.absolute())
-        strangers = sorted(set(disk.names(out)) - {identity_file.KEY_FILE})
-        if strangers:
-            raise refuse(Reason.CONFLICT, f"{out} is not empty ({', '.join(strangers[:5])}): name another folder")
+        other_files = sorted(set(disk.names(out)) - {identity_file.KEY_FILE})
+        if other_files:
+            raise refuse(Reason.CONFLICT, f"{out} is not empty ({', '.join(other_files[:5])}): name another folder")
         key_path = out / identity_file.KEY_FILE
         key_pem = disk.read(key_path)
         if key_pem is None:

@@ -20,7 +20,7 @@ from bettercompute.errors import Unavailable
 ROWS, COLUMNS = 24, 80
 _ENDING_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
 
-# A program sets and resets private modes of the window by sequences such as `ESC [ ? 1049 h`.
+# A program sets and resets private terminal modes by sequences such as `ESC [ ? 1049 h`.
 _MODES: Final = re.compile(rb"\x1b\[\?([\d;]+)([hl])")
 _SEQUENCE_BYTES_MAX: Final = 32
 # For each mode: its final letter (set or reset) at a shell prompt, and the sequence that restores it.
@@ -50,7 +50,7 @@ _AT_PROMPT: Final = {
 
 
 class WindowModes:
-    """Remembers which modes of the window a program has changed."""
+    """Remembers which terminal modes a program has changed."""
 
     def __init__(self) -> None:
         self._changed: dict[bytes, bytes] = {}
@@ -94,7 +94,7 @@ class EscapeKeys:
             if self._held:
                 self._held = False
                 if key == ord("."):
-                    raise LeftTunnel("left by ~. : what ran in this terminal is ended")
+                    raise LeftTunnel("disconnected with `~.`: the remote program is terminated")
                 sent += b"~"
                 if key == ord("~"):
                     self._line_begins = False

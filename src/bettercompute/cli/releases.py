@@ -1,4 +1,4 @@
-"""`better-compute releases`: sign releases of `bcd` and hand them to the control plane. The key stays here."""
+"""`better-compute releases`: sign releases of `bcd` and hand them to the control plane. The key stays local."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ app = typer.Typer(no_args_is_help=True, help="Signed releases of bcd, for `rollo
 
 @app.command()
 def keygen(
-    out: Annotated[Path, typer.Option(help="The file for the private key. The public one gets .pub after it.")],
+    out: Annotated[Path, typer.Option(help="The file for the private key. The public key goes to FILE.pub.")],
     json: Json = False,
 ) -> None:
     """Make a key that signs releases. Hosts pin its public half; keep the private one away from the control plane."""

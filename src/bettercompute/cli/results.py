@@ -1,6 +1,6 @@
-"""How a run ended: what each node answered, in a line or a row of a table, and which nodes failed.
+"""Summarize a run: one line or table row for each node's result, then the nodes that failed.
 
-`--json` and `commands show` have all of it.
+`--json` and `commands show` give the full results.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
     failed = [command for command in ordered if command["state"] != "succeeded"]
     output.console.print(f"{len(commands) - len(failed)} of {len(commands)} succeeded", markup=False)
     # Nodes that failed for the same reason share one line.
-    same_end: dict[str, list[str]] = {}
+    nodes_by_outcome: dict[str, list[str]] = {}
     for command in failed:
         if command["state"] in TERMINAL:
             parts = (command["reason"], command["message"])
             why = ": ".join(part for part in parts if part and part != command["state"])
-            ending = command["state"] + (f" ({why})" if why else "")
+            outcome = command["state"] + (f" ({why})" if why else "")
         else:
-            ending = f"did not answer, the command is still {command['state']} ({command['id']})"
-        same_end.setdefault(ending, []).append(command["node_id"])
-    for ending, node_ids in same_end.items():
-        output.console.print(output.one_line(f"{', '.join(node_ids)}: {ending}"), style="red", markup=False)
+            outcome = f"did not answer, the command is still {command['state']} ({command['id']})"
+        nodes_by_outcome.setdefault(outcome, []).append(command["node_id"])
+    for outcome, node_ids in nodes_by_outcome.items():
+        output.console.print(output.one_line(f"{', '.join(node_ids)}: {outcome}"), style="red", markup=False)
     if failed:
-        output.note(f"all of it: better-compute commands show {failed[0]['id']}")
+        output.note(f"details: better-compute commands show {failed[0]['id']}")
 
 
 def print_results(commands: Sequence[dict[str, Any]]) -> None:
@@ -64,33 +64,33 @@ def print_results(commands: Sequence[dict[str, Any]]) -> None:
             empty="no results",
         )
     if len(commands) > ROWS_MAX:
-        output.note(f"and {len(commands) - ROWS_MAX} nodes more: --json prints every result")
+        output.note(f"and {len(commands) - ROWS_MAX} more nodes: --json prints every result")
 
 
 def print_result(kind: str, result: Result) -> None:
     """Print one command's result, formatted if its kind has a formatter, otherwise raw."""
-    if kind not in _WORDS:
+    if kind not in _FORMATTERS:
         output.console.print_json(data=result)
         return
     output.console.print(f"  {output.one_line(describe_result(kind, result))}", markup=False)
     for row in _gpu_rows(result) if kind == "diag.nvml" else ():
         named = zip(_GPU_FACTS, row, strict=True)
         output.console.print("  " + ", ".join(f"{name} {value}".strip() for name, value in named if value != ""))
-    output.note("  all of it: --json")
+    output.note("  details: --json")
 
 
 def describe_result(kind: str, result: Result) -> str:
     """Return a result in one line. For a kind without a formatter, use the first fields."""
-    return _WORDS.get(kind, describe_fields)(result)
+    return _FORMATTERS.get(kind, describe_fields)(result)
 
 
 def _refresh(result: Result) -> str:
     sections = result.get("sections", ())
     changed = [section["name"] for section in sections if section.get("changed")]
     unread = [f"{section['name']} ({gaps})" for section in sections if (gaps := _gaps(section))]
-    words = f"{output.counted(len(sections), 'section')} read, "
-    words += f"changed: {', '.join(changed)}" if changed else "nothing changed"
-    return words + (f"; incomplete: {', '.join(unread)}" if unread else "")
+    summary = f"{output.counted(len(sections), 'section')} read, "
+    summary += f"changed: {', '.join(changed)}" if changed else "nothing changed"
+    return summary + (f"; incomplete: {', '.join(unread)}" if unread else "")
 
 
 def _gaps(section: Result) -> str:
@@ -108,11 +108,11 @@ def _logs(result: Result) -> str:
     lines = int(result.get("lines", 0))
     if not lines:
         gaps = [f"{gap['what']}: {gap['reason']}" for gap in result.get("unreadable", ())]
-        return f"no lines: {'; '.join(gaps[:NAMED_MAX]) or 'nothing was logged that this asks for'}"
-    words = f"{output.counted(lines, 'line')}, {describe_bytes(result.get('read_bytes', 0))}"
+        return f"no lines: {'; '.join(gaps[:NAMED_MAX]) or 'nothing that matches was logged'}"
+    summary = f"{output.counted(lines, 'line')}, {describe_bytes(result.get('read_bytes', 0))}"
     if result.get("uploaded_bytes"):
-        words += f", uploaded as {describe_bytes(result['uploaded_bytes'])}"
-    return words + ("; cut short by the size bound" if result.get("truncated") else "")
+        summary += f", uploaded as {describe_bytes(result['uploaded_bytes'])}"
+    return summary + ("; truncated at the size limit" if result.get("truncated") else "")
 
 
 def _reboot(result: Result) -> str:
@@ -122,8 +122,8 @@ def _reboot(result: Result) -> str:
 def _reset(result: Result) -> str:
     gpus = result.get("gpus", ())
     missed = [gpu for gpu in gpus if not gpu.get("reset")]
-    words = f"{len(gpus) - len(missed)} of {output.counted(len(gpus), 'GPU')} reset"
-    return "; ".join([words, *(f"{gpu.get('uuid', '?')}: {gpu.get('message', '')}" for gpu in missed[:NAMED_MAX])])
+    summary = f"{len(gpus) - len(missed)} of {output.counted(len(gpus), 'GPU')} reset"
+    return "; ".join([summary, *(f"{gpu.get('uuid', '?')}: {gpu.get('message', '')}" for gpu in missed[:NAMED_MAX])])
 
 
 def _upgrade(result: Result) -> str:
@@ -139,9 +139,9 @@ def _script(result: Result) -> str:
     """Return the exit code, and the last line of what the program wrote."""
     written = base64.b64decode((result.get("stdout") or result.get("stderr") or {}).get("data", ""))
     *before, last = written.decode(errors="replace").rstrip().split("\n")
-    words = f"exit code {result.get('exit_code', 0)}"
-    words += f", after {output.counted(len(before), 'line')}" if before else ""
-    return words + (f": {last}" if last else "")
+    summary = f"exit code {result.get('exit_code', 0)}"
+    summary += f", after {output.counted(len(before), 'line')}" if before else ""
+    return summary + (f": {last}" if last else "")
 
 
 def _driver(result: Result) -> str:
@@ -149,7 +149,7 @@ def _driver(result: Result) -> str:
     return text if len(text) <= OUTPUT_CHARACTERS_MAX else f"{text[:OUTPUT_CHARACTERS_MAX]}... (--json has the rest)"
 
 
-_WORDS: Final[Mapping[str, Callable[[Result], str]]] = {
+_FORMATTERS: Final[Mapping[str, Callable[[Result], str]]] = {
     "inventory.refresh": _refresh,
     "logs.collect": _logs,
     "node.reboot": _reboot,
@@ -207,7 +207,7 @@ def _gpu_errors(gpu: Result) -> str:
         "needs a reset to remap rows" if gpu.get("remap_pending") else "",
         f"{gpu['remapped_rows']} rows remapped" if gpu.get("remapped_rows") else "",
         f"{gpu['ecc_corrected']} corrected" if int(gpu.get("ecc_corrected", 0)) else "",
-        f"held down: {', '.join(gpu['throttle_reasons'])}" if gpu.get("throttle_reasons") else "",
+        f"throttled: {', '.join(gpu['throttle_reasons'])}" if gpu.get("throttle_reasons") else "",
         f"{len(gpu['unreadable'])} values not readable" if gpu.get("unreadable") else "",
     ]
     return ", ".join(part for part in found if part)

@@ -29,44 +29,44 @@ OVER: Final = frozenset({"succeeded", "failed", "cancelled"})
 
 
 class RolloutWatch:
-    """A rollout as it was seen last."""
+    """Polls a rollout and keeps its latest status."""
 
     def __init__(self, client: ApiClient, rollout: dict[str, Any], *, live: Live | None = None) -> None:
         self.rollout = rollout
         self._client = client
         self._live = live
         self._id: str = rollout["rollout_id"]
-        self._at_work: dict[str, str] = {}
+        self._running: dict[str, str] = {}
         """Maps each command that is not known to have finished to its node."""
         self._ended: set[str] = set()
-        self._said_who_is_awaited = False
+        self._reported_waiting = False
 
     def follow(self, progress: Callable[[str, str], None], *, until: float = math.inf) -> None:
         """Call `progress` with each node that ends and its state, until the rollout is over or has halted.
 
         `until` is the time on the monotonic clock at which to stop waiting for running nodes.
         """
-        self._take(self._nodes(state="running"), progress)
+        self._show_updates(self._nodes(state="running"), progress)
         while not self._has_stopped() and time.monotonic() < until:
-            before, often_ms = self.rollout, LIVE_WAIT_MS if self._live and self._at_work else WAIT_MS
-            left_ms = min(often_ms, max(0, int(1000 * min(until - time.monotonic(), WAIT_MS))))
-            self.rollout = self._ask(path_of("rollouts", self._id), since=before["revision"], wait_ms=left_ms)
+            before, interval_ms = self.rollout, LIVE_WAIT_MS if self._live and self._running else WAIT_MS
+            left_ms = min(interval_ms, max(0, int(1000 * min(until - time.monotonic(), WAIT_MS))))
+            self.rollout = self._get(path_of("rollouts", self._id), since=before["revision"], wait_ms=left_ms)
             changed = self.rollout["revision"] != before["revision"]
-            self._take(self._nodes(since=before["revision"]) if changed else [], progress)
-            self._remark(before)
+            self._show_updates(self._nodes(since=before["revision"]) if changed else [], progress)
+            self._report_changes(before)
 
     def _has_stopped(self) -> bool:
         state = self.rollout["state"]
         return state in OVER | {"halted"} and not self.rollout["nodes"]["running"]
 
-    def _ask(self, path: str, **query: Any) -> Any:
+    def _get(self, path: str, **query: Any) -> Any:
         return patiently(lambda: self._client.get(path, **query), until=time.monotonic() + RESTART_S)
 
     def _nodes(self, **query: Any) -> list[dict[str, Any]]:
         path = f"{path_of('rollouts', self._id)}/nodes"
         return patiently(lambda: list(self._client.pages(path, **query)), until=time.monotonic() + RESTART_S)
 
-    def _take(self, nodes: Sequence[dict[str, Any]], progress: Callable[[str, str], None]) -> None:
+    def _show_updates(self, nodes: Sequence[dict[str, Any]], progress: Callable[[str, str], None]) -> None:
         """Show updates for these nodes and for those still running. A node may appear twice."""
         ended = []
         for node in nodes:
@@ -76,24 +76,24 @@ class RolloutWatch:
                 self._ended.add(node["node_id"])
                 ended.append(node)
             if node["command_id"] is not None and (node["state"] == "running" or node in ended):
-                self._at_work[node["command_id"]] = node["node_id"]
-        if self._live is not None and self._at_work:
-            self._live.show(self._id, self._at_work)
+                self._running[node["command_id"]] = node["node_id"]
+        if self._live is not None and self._running:
+            self._live.show(self._id, self._running)
         for node in ended:
-            if self._at_work.pop(node["command_id"], None) is not None and self._live is not None:
+            if self._running.pop(node["command_id"], None) is not None and self._live is not None:
                 self._live.end(node["command_id"])
             progress(node["node_id"], node["state"])
 
-    def _remark(self, before: dict[str, Any]) -> None:
+    def _report_changes(self, before: dict[str, Any]) -> None:
         """Report an approval or a pause, and how many nodes the rollout waits for."""
         rollout = self.rollout
         if before["approvals_required"] and not rollout["approvals_required"] and rollout["state"] == "running":
-            output.note("approved: the first nodes are asked")
+            output.note("approved: starting the first nodes")
         if rollout["state"] == "paused" != before["state"]:
             output.note(f"{rollout['message']}; {ways_on(rollout)}")
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
-        if waits and not self._said_who_is_awaited:
-            self._said_who_is_awaited = True
+        if waits and not self._reported_waiting:
+            self._reported_waiting = True
             output.note(
                 f"waiting for {output.counted(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
                 f"{self._id} --state waiting` says why"
@@ -135,7 +135,7 @@ class Ended:
 
 
 def follow_begun(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]:
-    """Follow a rollout that this command has begun or resumed, and return it as it ended. Ctrl-C pauses it."""
+    """Follow a rollout that this command has begun or resumed, and return its final status. Ctrl-C pauses it."""
     watch = RolloutWatch(client, rollout, live=None if quiet or not rollout["kind"] else LiveOutput(client))
     nodes = rollout["nodes"]
     title = rollout["kind"] or ", ".join(rollout["sections"])
@@ -146,7 +146,7 @@ def follow_begun(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> 
         _pause(client, rollout["rollout_id"])
         raise typer.Exit(EXIT_INTERRUPTED) from None
     except Unavailable:
-        output.note(f"stopped watching; the rollout goes on: better-compute rollouts watch {rollout['rollout_id']}")
+        output.note(f"stopped watching; the rollout continues: better-compute rollouts watch {rollout['rollout_id']}")
         raise
     return watch.rollout
 
@@ -157,11 +157,11 @@ def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
 
     def read() -> Ended:
         nodes = list(client.pages(f"{path_of('rollouts', rollout_id)}/nodes"))
-        asked = {node["command_id"]: node["node_id"] for node in nodes if node["state"] != "waiting"}
-        asked.pop(None, None)
-        found = client.pages("/v1/commands", batch_id=rollout_id) if asked else iter(())
-        commands = [command for command in found if command["id"] in asked]
-        rest = {node["node_id"] for node in nodes} - set(asked.values())
+        node_by_command = {node["command_id"]: node["node_id"] for node in nodes if node["state"] != "waiting"}
+        node_by_command.pop(None, None)
+        found = client.pages("/v1/commands", batch_id=rollout_id) if node_by_command else iter(())
+        commands = [command for command in found if command["id"] in node_by_command]
+        rest = {node["node_id"] for node in nodes} - set(node_by_command.values())
         unable: dict[str, list[str]] = {}
         for node in nodes:
             if node["state"] == "failed" and node["command_id"] is None:
@@ -174,14 +174,14 @@ def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
 def ways_on(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
     rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
-    # After a failed canary, people must know that resuming is no retry: it sends the change to all the others.
+    # After a failed canary, people must know that resuming is not a retry: it sends the change to all the others.
     rest = (
-        f" with the {output.counted(nodes['waiting'], 'other node')} (--retry-failed: the failed too)"
+        f" with the {output.counted(nodes['waiting'], 'other node')} (--retry-failed includes failed nodes)"
         if nodes["failed"] and nodes["waiting"]
         else ""
     )
     return (
-        f"`better-compute rollouts resume {rollout_id}` goes on{rest}, "
+        f"`better-compute rollouts resume {rollout_id}` continues{rest}, "
         f"`better-compute rollouts cancel {rollout_id}` ends it"
     )
 
@@ -189,14 +189,14 @@ def ways_on(rollout: dict[str, Any]) -> str:
 def _pause(client: ApiClient, rollout_id: str) -> None:
     path = path_of("rollouts", rollout_id)
     try:
-        shown = patiently(lambda: client.post(f"{path}/pause", {}), until=time.monotonic() + STOP_S)
+        rollout = patiently(lambda: client.post(f"{path}/pause", {}), until=time.monotonic() + STOP_S)
     except Refused as refusal:  # it has stopped by itself
         output.note(refusal.message)
     except Unavailable as error:
-        output.note(f"the rollout goes on ({error.message}): better-compute rollouts pause {rollout_id}")
+        output.note(f"the rollout continues ({error.message}): better-compute rollouts pause {rollout_id}")
     else:
-        nodes = shown["nodes"]
+        nodes = rollout["nodes"]
         output.note(
-            f"paused: {output.counted(nodes['running'], 'node')} at work, {nodes['waiting']} not asked; "
-            + ways_on(shown)
+            f"paused: {output.counted(nodes['running'], 'node')} running, {nodes['waiting']} not asked; "
+            + ways_on(rollout)
         )

@@ -23,7 +23,7 @@ app = typer.Typer(no_args_is_help=True, help="Apply changes to many nodes, a few
 SPEC_BYTES_MAX: Final = 2 << 20
 NAMED_MAX: Final = 3
 
-Rollout = Annotated[str, typer.Argument(metavar="ROLLOUT", help="Its id, or the beginning of it.")]
+Rollout = Annotated[str, typer.Argument(metavar="ROLLOUT", help="Its id, or a unique prefix.")]
 AtOnce = Annotated[str, typer.Option(metavar="N|P%", help="At most this many nodes at once.")]
 Canary = Annotated[str, typer.Option(metavar="N|P%|LABELS", help="These nodes go first; '' for none.")]
 NotAfter = Annotated[str | None, typer.Option(help="Wait this long for offline nodes, at most 7d. Default: 24h.")]
@@ -77,12 +77,12 @@ def list_rollouts(
 def show(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     """Show a rollout's progress, and what it waits for."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    shown = output.run(lambda: client.get(path_of("rollouts", rollout)))
+    status = output.run(lambda: client.get(path_of("rollouts", rollout)))
     if json:
-        output.print_json(shown)
+        output.print_json(status)
         return
-    _print(client, shown)
-    _print_reasons(client, shown, state="failed", style="red")
+    _print(client, status)
+    _print_reasons(client, status, state="failed", style="red")
 
 
 @app.command()
@@ -115,13 +115,13 @@ def nodes(
 def watch(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     """Follow a rollout to its end; Ctrl-C only stops watching. Exit code 0 if it has succeeded."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    watched = RolloutWatch(client, output.run(lambda: client.get(path_of("rollouts", rollout))))
-    counts = watched.rollout["nodes"]
+    watcher = RolloutWatch(client, output.run(lambda: client.get(path_of("rollouts", rollout))))
+    counts = watcher.rollout["nodes"]
     with Progress(
-        counts["waiting"] + counts["running"], kind=_describe_change(watched.rollout), quiet=json
+        counts["waiting"] + counts["running"], kind=_describe_change(watcher.rollout), quiet=json
     ) as progress:
-        output.run(lambda: watched.follow(progress))
-    _finish(client, watched.rollout, json=json)
+        output.run(lambda: watcher.follow(progress))
+    _finish(client, watcher.rollout, json=json)
 
 
 @app.command()
@@ -173,8 +173,8 @@ def spec(
     json: Json = False,
 ) -> None:
     """Set sections of the spec on many nodes. Nodes that have them already are skipped; other sections stay."""
-    given = read_object(value, name="the spec", limit_bytes=SPEC_BYTES_MAX, array="." in (section or ""))
-    wanted = RunOptions(
+    content = read_object(value, name="the spec", limit_bytes=SPEC_BYTES_MAX, array="." in (section or ""))
+    run_options = RunOptions(
         node=node,
         selector=selector,
         all_nodes=all_nodes,
@@ -185,8 +185,8 @@ def spec(
         window=window,
         not_after=not_after,
     )
-    change = {"sections": given if section is None else {section: given}, "why": why}
-    _begin(change, wanted, detach=detach, api=api, json=json)
+    change = {"sections": content if section is None else {section: content}, "why": why}
+    _begin(change, run_options, detach=detach, api=api, json=json)
 
 
 @app.command()
@@ -211,7 +211,7 @@ def upgrade(
     json: Json = False,
 ) -> None:
     """Upgrade bcd on many nodes. Nodes that run the version, are pinned or have no release keys are skipped."""
-    wanted = RunOptions(
+    run_options = RunOptions(
         node=node,
         selector=selector,
         all_nodes=all_nodes,
@@ -224,30 +224,30 @@ def upgrade(
         not_before=not_before,
         not_after=not_after,
     )
-    _begin({"version": version, "why": why}, wanted, detach=detach, api=api, json=json)
+    _begin({"version": version, "why": why}, run_options, detach=detach, api=api, json=json)
 
 
-def _begin(change: dict[str, Any], wanted: RunOptions, *, detach: bool, api: str | None, json: bool) -> None:
-    body = request_body(wanted) | change
+def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api: str | None, json: bool) -> None:
+    body = request_body(run_options) | change
     client = output.run(lambda: ApiClient.from_environment(api))
-    begun = output.run(lambda: begin_rollout(client, body, wanted))
+    rollout = output.run(lambda: begin_rollout(client, body, run_options))
     if not detach:
-        _finish(client, output.run(lambda: follow_begun(client, begun, quiet=json)), json=json)
+        _finish(client, output.run(lambda: follow_begun(client, rollout, quiet=json)), json=json)
     elif json:
-        output.print_json(begun)
+        output.print_json(rollout)
     else:
-        output.console.print(begun["rollout_id"], markup=False)
+        output.console.print(rollout["rollout_id"], markup=False)
 
 
 def _change(rollout: str, action: str, body: dict[str, Any], *, api: str | None, json: bool) -> None:
     client = output.run(lambda: ApiClient.from_environment(api))
-    shown = output.run(lambda: client.post(path_of("rollouts", rollout, action), body))
+    status = output.run(lambda: client.post(path_of("rollouts", rollout, action), body))
     if json:
-        output.print_json(shown)
+        output.print_json(status)
     else:
-        _print(client, shown)
-        if shown["state"] == "running":
-            output.note(f"to follow it: better-compute rollouts watch {shown['rollout_id']}")
+        _print(client, status)
+        if status["state"] == "running":
+            output.note(f"to follow it: better-compute rollouts watch {status['rollout_id']}")
 
 
 def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
@@ -263,17 +263,17 @@ def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
 
 
 def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:
-    alike: dict[str, list[str]] = {}
+    nodes_by_reason: dict[str, list[str]] = {}
     for node in output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state=state)):
-        alike.setdefault(_describe_reason(node), []).append(node["node_id"])
-    for why, names in alike.items():
+        nodes_by_reason.setdefault(_describe_reason(node), []).append(node["node_id"])
+    for why, names in nodes_by_reason.items():
         output.console.print(output.one_line(f"{fold(names)}: {why}"), style=style, markup=False)
 
 
 def _print(client: ApiClient, rollout: dict[str, Any]) -> None:
     output.console.print(output.one_line(_headline(rollout)), markup=False)
     if rollout["state"] not in OVER:
-        output.console.print(output.one_line(_next(client, rollout)), markup=False)
+        output.console.print(output.one_line(_describe_next(client, rollout)), markup=False)
 
 
 def _headline(rollout: dict[str, Any]) -> str:
@@ -286,7 +286,7 @@ def _headline(rollout: dict[str, Any]) -> str:
     return f"{_describe_change(rollout)} by {rollout['created_by']}, {rollout['state']}: {', '.join(parts)}"
 
 
-def _next(client: ApiClient, rollout: dict[str, Any]) -> str:
+def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
     """Return what must happen before the next node starts, and which failure halts the rollout."""
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
@@ -304,22 +304,22 @@ def _next(client: ApiClient, rollout: dict[str, Any]) -> str:
         case "canaries" if not rollout["nodes"]["running"]:
             when = "when a canary connects"
         case "nodes" if not rollout["nodes"]["running"]:
-            when = f"when one of them can be asked: better-compute rollouts nodes {rollout_id} --state waiting"
+            when = f"when one of them is available: better-compute rollouts nodes {rollout_id} --state waiting"
         case _ if not rollout["nodes"]["running"]:
             when = "now"
         case _:
-            when = f"when {_at_work(client, rollout_id)} has ended"
+            when = f"when {_running_nodes(client, rollout_id)} has ended"
     limit = rollout["max_failures"]
     halts = f"halts at the {'next' if rollout['nodes']['failed'] and not limit else _ordinal(limit + 1)} failure"
-    return f"next node: {when}; {halts}" if rollout["nodes"]["waiting"] else "every node was asked"
+    return f"next node: {when}; {halts}" if rollout["nodes"]["waiting"] else "every node was started"
 
 
-def _at_work(client: ApiClient, rollout_id: str) -> str:
+def _running_nodes(client: ApiClient, rollout_id: str) -> str:
     path = f"{path_of('rollouts', rollout_id)}/nodes"
     running = [
         node["node_id"] for node in output.run(lambda: client.get(path, state="running", limit=NAMED_MAX + 1))["items"]
     ]
-    return " or ".join(running) if 0 < len(running) <= NAMED_MAX else "one of those at work"
+    return " or ".join(running) if 0 < len(running) <= NAMED_MAX else "one of the running nodes"
 
 
 def _ordinal(number: int) -> str:

@@ -47,8 +47,8 @@ Except = Annotated[
 ]
 
 _NEXT_STEP = {
-    StageName.PREPARE: "see `better-compute pki trust-version` until nodes hold it, then --stage switch",
-    StageName.SWITCH: "see docs/rotation.md for what is to be done before --stage retire",
+    StageName.PREPARE: "check `better-compute pki trust-version` until nodes have it, then --stage switch",
+    StageName.SWITCH: "see docs/rotation.md for the steps before --stage retire",
     StageName.RETIRE: "the rotation is finished",
 }
 
@@ -117,14 +117,14 @@ def trust_version(
     if json:
         output.print_json({**trust, "nodes": nodes})
         return
-    holding = [held for held in trust["holders"] if held["version"] >= trust["version"]]
+    holding = [holders for holders in trust["holders"] if holders["version"] >= trust["version"]]
     output.print_facts(
         {
             "version": trust["version"],
             "published": dated(trust["published_at"]),
             "size": f"{trust['bundle_bytes']} bytes",
-            "held by": f"{sum(held['nodes'] for held in holding)} of "
-            f"{sum(held['nodes'] for held in trust['holders'])} nodes",
+            "held by": f"{sum(holders['nodes'] for holders in holding)} of "
+            f"{sum(holders['nodes'] for holders in trust['holders'])} nodes",
             "approver set": f"epoch {trust['approver_set_epoch']}" if trust["approver_set_epoch"] else "none",
         }
     )
@@ -164,7 +164,7 @@ def _rotate(
     from bettercompute.pki.rotation import Purpose
 
     if excepted and stage is StageName.PREPARE:
-        output.fail("--except goes with the stages switch and retire: prepare waits for nobody", code=output.EXIT_USAGE)
+        output.fail("--except applies only to switch and retire: prepare waits for no node", code=output.EXIT_USAGE)
     purpose = Purpose(name)
     client = output.run(lambda: ApiClient.from_environment(api))
     rotated = output.run(lambda: run_stage(client, folder, purpose, stage, excepted=excepted or ()))
@@ -178,7 +178,7 @@ def _rotate(
             )
     if rotated["left_behind"]:
         output.note(
-            f"left behind: {', '.join(rotated['left_behind'])}; if one of these comes after all and is turned away, "
+            f"left behind: {', '.join(rotated['left_behind'])}; if one of these returns and is refused, "
             "give it a new token (`bcd rejoin`)"
         )
     output.note(f"trust version {rotated['trust_version']} is in force; {_NEXT_STEP[stage]}")

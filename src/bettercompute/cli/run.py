@@ -45,7 +45,7 @@ LIVE_WAIT_MS = 500
 # The poll interval while the run awaits approval.
 APPROVAL_WAIT_MS = 2_000
 NAMED_MAX = 10
-# The reason with which the API refuses a path that it does not have.
+# The API's reason code for an unknown route.
 NO_ROUTE = "http"
 
 
@@ -119,7 +119,7 @@ def run(
     json: Json = False,
 ) -> None:
     """Run a command on nodes and wait for all results. Exit code 0 only if all succeeded."""
-    wanted = RunOptions(
+    run_options = RunOptions(
         node=node,
         selector=selector,
         all_nodes=all_nodes,
@@ -137,50 +137,58 @@ def run(
         yes=yes,
         json=json,
     )
-    body = request_body(wanted) | {
+    body = request_body(run_options) | {
         "kind": kind,
         "payload": read_object(payload, name="--payload", limit_bytes=PAYLOAD_BYTES_MAX),
     }
-    begun = begin(body, wanted, api=api)
+    begun = begin(body, run_options, api=api)
     if begun is not None:
         _drive(begun, json=json)
 
 
-def request_body(wanted: RunOptions) -> dict[str, Any]:
+def request_body(run_options: RunOptions) -> dict[str, Any]:
     """Return the request for a run, without kind and payload. Exits with an error for an invalid option."""
     try:
-        node = [name for text in wanted.node or () for name in node_names.unfold(text)]
+        node = [name for text in run_options.node or () for name in node_names.unfold(text)]
     except ValueError as error:
         output.fail(str(error), code=output.EXIT_USAGE)
-    if [bool(node), wanted.selector is not None, wanted.all_nodes].count(True) != 1:
+    if [bool(node), run_options.selector is not None, run_options.all_nodes].count(True) != 1:
         output.fail(
             "name the nodes: --node ID (may be repeated), --selector LABELS or --all; one of the three",
             code=output.EXIT_USAGE,
         )
-    if wanted.max_failures is not None and not wanted.is_rollout:
-        output.fail("--max-failures needs --max-concurrency: else all nodes are asked at once", code=output.EXIT_USAGE)
+    if run_options.max_failures is not None and not run_options.is_rollout:
+        output.fail("--max-failures needs --max-concurrency: otherwise all nodes start at once", code=output.EXIT_USAGE)
     body: dict[str, Any] = {
-        "not_after_ms": parse_duration_ms(wanted.deadline, option="--not-after", at_most_ms=MAX_NOT_AFTER_MS)
+        "not_after_ms": parse_duration_ms(run_options.deadline, option="--not-after", at_most_ms=MAX_NOT_AFTER_MS)
     }
-    if wanted.timeout is not None:
-        body["timeout_ms"] = parse_duration_ms(wanted.timeout, option="--timeout", at_most_ms=MAX_TIMEOUT_MS)
-    if wanted.not_before is not None:
-        body["not_before_ms"] = parse_duration_ms(wanted.not_before, option="--not-before", at_most_ms=MAX_NOT_AFTER_MS)
-    if wanted.unbatched:
+    if run_options.timeout is not None:
+        body["timeout_ms"] = parse_duration_ms(run_options.timeout, option="--timeout", at_most_ms=MAX_TIMEOUT_MS)
+    if run_options.not_before is not None:
+        body["not_before_ms"] = parse_duration_ms(
+            run_options.not_before, option="--not-before", at_most_ms=MAX_NOT_AFTER_MS
+        )
+    if run_options.unbatched:
         body["unbatched"] = True
-    return body | ({"all": True} if wanted.all_nodes else {"nodes": node} if node else {"selector": wanted.selector})
+    return body | (
+        {"all": True} if run_options.all_nodes else {"nodes": node} if node else {"selector": run_options.selector}
+    )
 
 
-def begin(body: dict[str, Any], wanted: RunOptions, *, api: str | None, says_who_is_away: bool = True) -> Begun | None:
+def begin(
+    body: dict[str, Any], run_options: RunOptions, *, api: str | None, report_offline: bool = True
+) -> Begun | None:
     """Create a run's commands or a rollout, after any confirmation. Return None if there is nothing to wait for.
 
     Prints the error and raises `typer.Exit` on failure.
     """
     client = output.run(lambda: ApiClient.from_environment(api))
-    if wanted.dry_run:
-        _print_preview(output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body)), json=wanted.json)
+    if run_options.dry_run:
+        _print_preview(
+            output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body)), json=run_options.json
+        )
         return None
-    if len(body.get("nodes", ())) != 1 and confirmation.is_asked(yes=wanted.yes):
+    if len(body.get("nodes", ())) != 1 and confirmation.is_asked(yes=run_options.yes):
         preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
         # A run that needs approval needs no prompt: approvers review it before anything is sent.
         if preview.get("destructive") and not preview["approvals_required"]:
@@ -191,37 +199,48 @@ def begin(body: dict[str, Any], wanted: RunOptions, *, api: str | None, says_who
             # Run on the nodes that were shown, even if more match by now.
             body = _without(body, "all", "selector") | {"nodes": nodes}
     if body.get("not_before_ms"):
-        output.note(_later_sentence(body["not_before_ms"]))
-    if wanted.is_rollout:
-        rollout = output.run(lambda: _unless_too_old(lambda: begin_rollout(client, body, wanted)))
-        return _begin_client_driven(client, body, wanted) if rollout is None else _begun(client, rollout, wanted)
-    made = output.run(lambda: selector_hints.post(client, "/v1/commands", body))
+        output.note(_delay_sentence(body["not_before_ms"]))
+    if run_options.is_rollout:
+        rollout = output.run(lambda: _unless_too_old(lambda: begin_rollout(client, body, run_options)))
+        return (
+            _begin_client_driven(client, body, run_options)
+            if rollout is None
+            else _announce_rollout(client, rollout, run_options)
+        )
+    batch = output.run(lambda: selector_hints.post(client, "/v1/commands", body))
     state = Run(kind=body["kind"])
-    state.add(made)
-    if made["approvals_required"]:
-        output.note(_approval_sentence(made, not_after=wanted.deadline))
-    if made["without_session"] and (says_who_is_away or wanted.detach):
-        output.note(_waiting_sentence(made, not_after=wanted.deadline, detach=wanted.detach))
-    if wanted.detach:
-        _print_made(made, json=wanted.json)
+    state.add(batch)
+    if batch["approvals_required"]:
+        output.note(_approval_sentence(batch, not_after=run_options.deadline))
+    if batch["without_session"] and (report_offline or run_options.detach):
+        output.note(_waiting_sentence(batch, not_after=run_options.deadline, detach=run_options.detach))
+    if run_options.detach:
+        _print_batch(batch, json=run_options.json)
         return None
     return Begun(client=client, body=body, state=state)
 
 
-def begin_rollout(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -> dict[str, Any]:
+def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
     """Start a rollout with these options. Retrying after a lost response does not create a second one."""
-    request = body | {"max_failures": wanted.max_failures or "0", "max_concurrency": wanted.max_concurrency or "100%"}
-    if wanted.not_after is None:
+    request = body | {
+        "max_failures": run_options.max_failures or "0",
+        "max_concurrency": run_options.max_concurrency or "100%",
+    }
+    if run_options.not_after is None:
         request = _without(request, "not_after_ms")  # its default depends on the window
-    request |= {name: text for name, text in (("canary", wanted.canary), ("window", wanted.window)) if text is not None}
-    if wanted.soak is not None:
-        request["soak_ms"] = parse_duration_ms(wanted.soak, option="--soak", at_most_ms=MAX_NOT_AFTER_MS)
+    request |= {
+        name: text
+        for name, text in (("canary", run_options.canary), ("window", run_options.window))
+        if text is not None
+    }
+    if run_options.soak is not None:
+        request["soak_ms"] = parse_duration_ms(run_options.soak, option="--soak", at_most_ms=MAX_NOT_AFTER_MS)
     key = system_world().ids.uuid7()
-    made: dict[str, Any] = patiently(
+    rollout: dict[str, Any] = patiently(
         lambda: selector_hints.post(client, "/v1/rollouts", request, idempotency_key=key),
         until=time.monotonic() + RESTART_S,
     )
-    return made
+    return rollout
 
 
 def _unless_too_old(request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
@@ -234,42 +253,46 @@ def _unless_too_old(request: Callable[[], dict[str, Any]]) -> dict[str, Any] | N
         return None
 
 
-def _begun(client: ApiClient, rollout: dict[str, Any], wanted: RunOptions) -> Begun | None:
+def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: RunOptions) -> Begun | None:
     if rollout["approvals_required"]:
-        output.note(_approval_sentence(rollout | {"batch_id": rollout["rollout_id"]}, not_after=wanted.deadline))
-    if not wanted.detach:
+        output.note(_approval_sentence(rollout | {"batch_id": rollout["rollout_id"]}, not_after=run_options.deadline))
+    if not run_options.detach:
         state = Run(kind=rollout["kind"], batch_id=rollout["rollout_id"], size=rollout["nodes"]["total"])
         return Begun(client=client, body={}, state=state, rollout=rollout)
-    if wanted.json:
+    if run_options.json:
         output.print_json(rollout)
     else:
         output.console.print(rollout["rollout_id"], markup=False)
-        output.note(f"how it stands: better-compute rollouts show {rollout['rollout_id']}")
+        output.note(f"to check progress: better-compute rollouts show {rollout['rollout_id']}")
     return None
 
 
-def _begin_client_driven(client: ApiClient, body: dict[str, Any], wanted: RunOptions) -> Begun:
+def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> Begun:
     """Start a rolling run that the CLI drives itself."""
-    if wanted.detach or wanted.max_concurrency is None or (wanted.canary, wanted.soak, wanted.window) != (None,) * 3:
+    if (
+        run_options.detach
+        or run_options.max_concurrency is None
+        or (run_options.canary, run_options.soak, run_options.window) != (None,) * 3
+    ):
         output.fail(
-            "the control plane is of an older release, which has no rollouts: upgrade it, or use --max-concurrency "
+            "the control plane runs an older release, which has no rollouts: upgrade it, or use --max-concurrency "
             "without --canary, --soak, --window and --detach",
             code=output.EXIT_USAGE,
         )
     preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
     nodes = [item["node_id"] for item in preview["nodes"]]
     rolling = Rolling(
-        at_once=max(1, share_of(wanted.max_concurrency, len(nodes), option="--max-concurrency")),
-        failures_max=share_of(wanted.max_failures or "0", len(nodes), option="--max-failures"),
+        at_once=max(1, share_of(run_options.max_concurrency, len(nodes), option="--max-concurrency")),
+        failures_max=share_of(run_options.max_failures or "0", len(nodes), option="--max-failures"),
     )
     body = _without(body, "all", "selector", "nodes")
     state = Run(kind=body["kind"], not_asked=nodes)
     if preview["approvals_required"]:
         # Approvers sign the whole batch: all its commands are made now, and released step by step.
         body["stepwise"] = True
-        made = output.run(lambda: client.post("/v1/commands", body | {"nodes": nodes}))
-        state.hold(made)
-        output.note(_approval_sentence(made, not_after=wanted.deadline))
+        batch = output.run(lambda: client.post("/v1/commands", body | {"nodes": nodes}))
+        state.hold(batch)
+        output.note(_approval_sentence(batch, not_after=run_options.deadline))
     else:
         # Each step is a request of its own, with the time that is left.
         state.sends_from = time.monotonic() + body.pop("not_before_ms", 0) / 1000
@@ -281,7 +304,7 @@ def _without(body: dict[str, Any], *names: str) -> dict[str, Any]:
 
 
 def resume(
-    batch: Annotated[str, typer.Argument(help="The rollout, or the batch of a run that an older command line led.")],
+    batch: Annotated[str, typer.Argument(help="The rollout, or the batch of a run that an older CLI started.")],
     max_concurrency: Annotated[str, typer.Option(metavar="N|P%", help="At most this many nodes at once.")],
     max_failures: Annotated[
         str, typer.Option(metavar="N|P%", help="Halt when more nodes than this fail from now on.")
@@ -300,7 +323,7 @@ def resume(
     commands = output.run(lambda: list(client.pages("/v1/commands", batch_id=batch)))
     state = resumed(batch, commands)
     if not state.held:
-        output.fail(f"batch {batch} holds no command back: there is nothing to lead on", code=output.EXIT_USAGE)
+        output.fail(f"batch {batch} has no held commands: there is nothing to resume", code=output.EXIT_USAGE)
     rolling = Rolling(
         at_once=max(1, share_of(max_concurrency, len(commands), option="--max-concurrency")),
         failures_max=share_of(max_failures, len(commands), option="--max-failures"),
@@ -319,8 +342,8 @@ def _drive(begun: Begun, *, json: bool) -> None:
     except typer.Exit:
         leave(client, state)
         raise
-    unasked = {state.held[node] for node in state.not_asked if node in state.held}
-    commands = [command for command in commands if command["id"] not in unasked]
+    unreleased = {state.held[node] for node in state.not_asked if node in state.held}
+    commands = [command for command in commands if command["id"] not in unreleased]
     _print_commands(commands, json=json)
     print_not_asked(client, state)
     if state.not_asked or any(command["state"] != "succeeded" for command in commands):
@@ -349,7 +372,7 @@ def leave(client: ApiClient, state: Run) -> None:
     if state.batch_id:
         rest = stop_rest(client, state, within_s=STOP_S)
         output.note(
-            f"stopped waiting; the commands go on: better-compute commands list --batch {state.batch_id}"
+            f"stopped waiting; the commands keep running: better-compute commands list --batch {state.batch_id}"
             + (f"; {output.counted(len(state.not_asked), 'node')} not asked" if state.not_asked else "")
             + (f"; {rest}" if rest else "")
         )
@@ -394,7 +417,7 @@ def proceed(
 ) -> None:
     """Drive a run until all its commands have finished or can no longer finish.
 
-    `on_silence` is called when a wait of `wait_ms` brought no news.
+    `on_silence` is called when a wait of `wait_ms` ends with no finished command.
     """
     client, state, rolling = begun.client, begun.state, begun.rolling
     while True:
@@ -404,10 +427,10 @@ def proceed(
         unapproved = state.approval == "waiting" and bool(state.not_asked)
         if not (state.waiting or unapproved) or left_s <= 0:
             return
-        often_ms = APPROVAL_WAIT_MS if unapproved else LIVE_WAIT_MS if live is not None else wait_ms
-        path, news_ms = path_of("batches", state.batch_id), max(0, min(often_ms, int(left_s * 1000)))
+        interval_ms = APPROVAL_WAIT_MS if unapproved else LIVE_WAIT_MS if live is not None else wait_ms
+        path, poll_ms = path_of("batches", state.batch_id), max(0, min(interval_ms, int(left_s * 1000)))
         batch = patiently(
-            lambda path=path, wait_ms=news_ms: client.get(  # type: ignore[misc]
+            lambda path=path, wait_ms=poll_ms: client.get(  # type: ignore[misc]
                 path, wait_ms=wait_ms, since=state.cursor, size=state.size
             ),
             until=state.gives_up_at,
@@ -433,31 +456,31 @@ def _name_list(node_ids: Sequence[str]) -> str:
     return ", ".join(node_ids[:NAMED_MAX]) + more
 
 
-def _waiting_sentence(made: dict[str, Any], *, not_after: str, detach: bool) -> str:
-    """Say which nodes are away, how long their commands wait, and how to stop that."""
+def _waiting_sentence(batch: dict[str, Any], *, not_after: str, detach: bool) -> str:
+    """Say which nodes are offline, how long their commands wait, and how to stop that."""
     stop = "" if detach else "Ctrl-C stops waiting here; "
     return (
         f"not connected: "
-        f"{_name_list(made['without_session'])}. Their commands wait for up to {not_after} (--not-after).\n"
+        f"{_name_list(batch['without_session'])}. Their commands wait for up to {not_after} (--not-after).\n"
         f"{stop}`better-compute commands cancel ID` ends a command, and this lists them:\n"
-        f"better-compute commands list --batch {made['batch_id']}"
+        f"better-compute commands list --batch {batch['batch_id']}"
     )
 
 
-def _later_sentence(not_before_ms: int) -> str:
-    """Return why commands of the run wait, if they do."""
+def _delay_sentence(not_before_ms: int) -> str:
+    """Explain that the run has a delayed start."""
     return (
         f"nothing is sent before {format_age(not_before_ms)} from now; --detach does not wait, and `better-compute "
         "commands cancel` ends what was not sent"
     )
 
 
-def _approval_sentence(made: dict[str, Any], *, not_after: str) -> str:
+def _approval_sentence(batch: dict[str, Any], *, not_after: str) -> str:
     """Return what a run that needs approval waits for."""
-    signers = output.counted(made["approvals_required"], "approver")
+    signers = output.counted(batch["approvals_required"], "approver")
     return (
-        f"APPROVAL_REQUIRED: {made['kind']} is destructive, and {signers} must sign the "
-        f"batch before any of it is sent, within {not_after}: better-compute approve {made['batch_id']}"
+        f"APPROVAL_REQUIRED: {batch['kind']} is destructive, and {signers} must sign the "
+        f"batch before any of it is sent, within {not_after}: better-compute approve {batch['batch_id']}"
     )
 
 
@@ -472,12 +495,12 @@ def _print_preview(preview: dict[str, Any], *, json: bool) -> None:
     signers = preview["approvals_required"]
     approvals = f"; {output.counted(signers, 'approver')} would have to sign" if signers else ""
     nodes = output.counted(len(preview["nodes"]), "node")
-    output.note(f"{preview['kind']} would be asked of {nodes}; none was asked{approvals}")
+    output.note(f"{preview['kind']} would run on {nodes}; nothing was sent{approvals}")
 
 
-def _print_made(made: dict[str, Any], *, json: bool) -> None:
+def _print_batch(batch: dict[str, Any], *, json: bool) -> None:
     if json:
-        output.print_json(made)
+        output.print_json(batch)
         return
-    for command in made["commands"]:
+    for command in batch["commands"]:
         output.console.print(f"{command['id']}  {command['node_id']}", markup=False)

@@ -52,7 +52,7 @@ STRAGGLERS_AFTER_S: Final = 30.0
 STOPS_WITHIN_S: Final = 15.0
 NEWS_WAIT_MS: Final = 2_000
 EXPLAINED_MAX: Final = 10
-STOPPING: Final = "stopping the programs; Ctrl-C again does not wait for their ends"
+STOPPING: Final = "stopping the programs; press Ctrl-C again to stop waiting"
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _SHELL = re.compile(r"[\s|;&<>$`]")
@@ -72,7 +72,7 @@ def script(
     ] = None,
     given: Annotated[
         str | None,
-        typer.Option("--input", metavar="FILE", help="The program's standard input; - passes on this one's."),
+        typer.Option("--input", metavar="FILE", help="The program's standard input; - forwards local input."),
     ] = None,
     environment: Annotated[
         list[str] | None,
@@ -86,7 +86,7 @@ def script(
             help="A variable whose value the node fetches, as KEY=secret://ngc-key; may be repeated.",
         ),
     ] = None,
-    directory: Annotated[str, typer.Option(help="Where it runs. Default: the user's home.")] = "",
+    directory: Annotated[str, typer.Option(help="The working directory. Default: the user's home.")] = "",
     timeout: options.Timeout = None,
     not_before: options.NotBefore = None,
     not_after: Annotated[
@@ -105,19 +105,19 @@ def script(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Run a program or a script on nodes, and print what it wrote; equal outputs are printed once.
+    """Run a program or a script on nodes, and print what it wrote; identical outputs are printed once.
 
     Exit code 0 if it succeeded everywhere, 1 if not, 3 if no node answered. With one NODE, the program's own exit code,
-    or 255 if it did not run to its end.
+    or 255 if it did not run to completion.
     """
     words = words_of(context)
     if nodes and (all_nodes or selector is not None):
         output.fail(
-            f"{nodes[0]} stands before --, where nodes are named: write the program behind it, as in `better-compute "
+            f"{nodes[0]} was read as a node name: write the program after --, as in `better-compute "
             f"script --all -- {' '.join(nodes)}`",
             code=output.EXIT_USAGE,
         )
-    wanted = RunOptions(
+    run_options = RunOptions(
         node=[*(nodes or ()), *(node or ())],
         selector=selector,
         all_nodes=all_nodes,
@@ -135,9 +135,9 @@ def script(
         yes=yes,
         json=json,
     )
-    if wanted.is_rollout and (not_after, not_before, window) == (None,) * 3:
-        wanted = replace(wanted, not_after=f"{BEGINS_WITHIN_S:g}s")
-    body = request_body(wanted) | {
+    if run_options.is_rollout and (not_after, not_before, window) == (None,) * 3:
+        run_options = replace(run_options, not_after=f"{BEGINS_WITHIN_S:g}s")
+    body = request_body(run_options) | {
         "kind": "script.root" if root else "script.run",
         "payload": _payload(
             words,
@@ -147,18 +147,18 @@ def script(
             directory=directory,
         ),
     }
-    one_node = len(body.get("nodes", ())) == 1 and not wanted.is_rollout
+    one_node = len(body.get("nodes", ())) == 1 and not run_options.is_rollout
     try:
-        begun = begin(body, wanted, api=api, says_who_is_away=not_after is not None)
+        begun = begin(body, run_options, api=api, report_offline=not_after is not None)
         if begun is None:
             return
         if begun.rollout is not None:
             raise typer.Exit(_follow_rollout(begun.client, begun.rollout, json=json))
-        following = _Following(begun, waits=bool(not_after or not_before))
-        code = following.print_one(json=json) if one_node else following.print_all(json=json)
+        follower = _RunFollower(begun, waits=bool(not_after or not_before))
+        code = follower.print_one(json=json) if one_node else follower.print_all(json=json)
     except typer.Exit as end:
-        is_own = one_node and not dry_run and not detach and end.exit_code != EXIT_INTERRUPTED
-        raise typer.Exit(EXIT_NOT_RUN if is_own else end.exit_code) from None
+        reserves_exit_codes = one_node and not dry_run and not detach and end.exit_code != EXIT_INTERRUPTED
+        raise typer.Exit(EXIT_NOT_RUN if reserves_exit_codes else end.exit_code) from None
     if code:
         raise typer.Exit(code)
 
@@ -183,7 +183,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
     try:
         ended = output.run(follow)
     except typer.Exit:
-        output.note(f"stopped watching; the rollout goes on: better-compute rollouts watch {batch_id}")
+        output.note(f"stopped watching; the rollout continues: better-compute rollouts watch {batch_id}")
         raise
     report = Report({})
     _report(client, iter(ended.commands), report, json=json)
@@ -197,8 +197,8 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
 
 def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Report, *, json: bool) -> None:
     """Print what the programs wrote and how they ended."""
-    while some := list(islice(commands, FOLLOWED_MAX)):
-        for command in output.each(with_kept_output(client, some)):
+    while chunk := list(islice(commands, FOLLOWED_MAX)):
+        for command in output.each(with_kept_output(client, chunk)):
             report.add(command)
             if json:
                 output.print_json(_json(command))
@@ -206,7 +206,7 @@ def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Repor
         report.print()
 
 
-class _Following:
+class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
     def __init__(self, begun: Begun, *, waits: bool) -> None:
@@ -216,9 +216,9 @@ class _Following:
         self._waits = waits or begun.state.needs_approval
         """Whether commands are expected to wait (for nodes, a start time or approval). If so, none is skipped."""
         self._left_out: dict[str, str] = {}
-        self._heard_at = time.monotonic()
+        self._last_result_at = time.monotonic()
         self._interrupted = False
-        self._has_left_out = self._has_named = False
+        self._has_left_out = self._listed_stragglers = False
 
     def print_one(self, *, json: bool) -> int:
         """Follow the program of one node, print its output as it is, and return its exit code."""
@@ -253,9 +253,9 @@ class _Following:
         """Follow the programs of many nodes, print a report, and return the exit code."""
         self._follow(live=None, quiet=json)
         state, report = self._state, Report(self._left_out)
-        unasked = {state.held[node] for node in state.not_asked if node in state.held}
+        unreleased = {state.held[node] for node in state.not_asked if node in state.held}
         pages = output.each(self._client.pages("/v1/commands", batch_id=state.batch_id))
-        ended = (command for command in (pages if state.batch_id else ()) if command["id"] not in unasked)
+        ended = (command for command in (pages if state.batch_id else ()) if command["id"] not in unreleased)
         _report(self._client, ended, report, json=json)
         print_not_asked(self._client, state)
         if self._interrupted:
@@ -269,7 +269,7 @@ class _Following:
             with Progress(self._state.total, kind=self._state.kind, quiet=quiet, lines=False) as bar:
 
                 def progress(node_id: str, state: str) -> None:
-                    self._heard_at = time.monotonic()
+                    self._last_result_at = time.monotonic()
                     self._has_left_out = False
                     bar(node_id, state)
 
@@ -299,13 +299,17 @@ class _Following:
             self._client.post(path_of("batches", state.batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
 
     def _on_silence(self) -> None:
-        """Leave out nodes that have not begun, once nothing has ended for a while; later, name those that still run."""
-        silent_s = time.monotonic() - self._heard_at
+        """After a quiet period, skip nodes that have not started. After a longer one, list those still running."""
+        silent_s = time.monotonic() - self._last_result_at
         if silent_s >= BEGINS_WITHIN_S and not self._waits and not self._has_left_out:
             self._has_left_out = True
             self._leave_out()
-        if silent_s >= STRAGGLERS_AFTER_S and not self._has_named and self._state.total > len(self._state.waiting) > 0:
-            self._has_named = True
+        if (
+            silent_s >= STRAGGLERS_AFTER_S
+            and not self._listed_stragglers
+            and self._state.total > len(self._state.waiting) > 0
+        ):
+            self._listed_stragglers = True
             output.note(f"still running on {fold(self._state.waiting.values())}; Ctrl-C ends it and prints the rest")
 
     def _leave_out(self) -> None:
@@ -317,7 +321,11 @@ class _Following:
         }
         if not unacked:
             return
-        connected = [one for one, how in unacked.items() if how == "pending" and state.waiting[one] not in state.away]
+        connected = [
+            command_id
+            for one, command_state in unacked.items()
+            if command_state == "pending" and state.waiting[one] not in state.away
+        ]
         reasons = {command_id: self._pending_reason(command_id) for command_id in connected[:EXPLAINED_MAX]}
         path = path_of("batches", batch_id, "cancel")
         answer = self._client.post(path, {"reason": "its node did not begin in time", "only_unacked": True})
@@ -325,16 +333,16 @@ class _Following:
             node_id = state.waiting.pop(command_id, None)
             if node_id is not None:
                 is_away = node_id in state.away and unacked.get(command_id) == "pending"
-                without_reason = "its node is not connected" if is_away else "its node does not answer"
-                self._left_out[command_id] = reasons.get(command_id, without_reason)
+                default_reason = "its node is not connected" if is_away else "its node does not answer"
+                self._left_out[command_id] = reasons.get(command_id, default_reason)
                 state.failed += 1
 
     def _pending_reason(self, command_id: str) -> str:
         try:
             reasons = self._client.get(path_of("commands", command_id, "why"))["reasons"]
         except BetterComputeError:
-            return "its node did not take it"
-        return str(reasons[0]["sentence"]) if reasons else "its node did not take it"
+            return "its node did not accept it"
+        return str(reasons[0]["sentence"]) if reasons else "its node did not accept it"
 
 
 def _json(command: dict[str, Any]) -> dict[str, Any]:
@@ -359,7 +367,7 @@ def _payload(
         )
     if file is None and len(words) == 1 and _SHELL.search(words[0]) and not words[0].startswith(("/", ".")):
         output.fail(
-            f"{words[0]!r} is one word, and no shell reads it: write its words one by one, or -- sh -c {words[0]!r}",
+            f"{words[0]!r} is a single argument, and no shell is used: split it up, or write -- sh -c {words[0]!r}",
             code=output.EXIT_USAGE,
         )
     if file == "-" and given == "-":
@@ -381,7 +389,7 @@ def _payload(
 def _variable(text: str) -> dict[str, str]:
     name, equals, value = text.partition("=")
     if not equals or not _NAME.fullmatch(name):
-        output.fail(f"--env {name}: write NAME=VALUE, the name of letters, digits and _", code=output.EXIT_USAGE)
+        output.fail(f"--env {name}: write NAME=VALUE, with a name of letters, digits and _", code=output.EXIT_USAGE)
     return {"name": name, "value": value}
 
 
@@ -409,7 +417,7 @@ def _script_text(name: str) -> str:
     # later lines is taken as intentional.
     if text.partition("\n")[0].endswith("\r"):
         text = text.replace("\r\n", "\n")
-        changes.append("with the line ends of Linux instead of those of Windows")
+        changes.append("with Unix instead of Windows line endings")
     if changes:
         output.note(f"{'the script' if name == '-' else name} is sent {' and '.join(changes)}")
     return text
@@ -427,7 +435,7 @@ def _read(name: str, *, option: str, limit_bytes: int) -> bytes:
         output.fail(f"{option} {name}: {why}", code=output.EXIT_USAGE)
     if len(data) > limit_bytes:
         output.fail(
-            f"{option} {name}: a script and its input have at most 1 MiB together; `better-compute cp` copies larger "
+            f"{option} {name}: a script and its input may be at most 1 MiB together; `better-compute cp` copies larger "
             "files to a node",
             code=output.EXIT_USAGE,
         )

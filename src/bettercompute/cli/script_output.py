@@ -31,7 +31,7 @@ _COLOURS = re.compile(r"\x1b\[[\d;]*m", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Stream:
-    """What a program wrote to one stream, from the last bytes that were kept."""
+    """The retained tail of a program's stdout or stderr."""
 
     data: bytes = b""
     dropped_bytes: int = 0
@@ -58,7 +58,7 @@ def exit_code_of(command: Mapping[str, Any]) -> int | None:
 
 
 def ending_of(command: Mapping[str, Any], *, left_out: Mapping[str, str]) -> str:
-    """Return how a program failed in a few words; empty: it did not."""
+    """Describe briefly how a program failed. Return an empty string if it succeeded."""
     if command["state"] == "succeeded":
         return ""
     if why := left_out.get(command["id"]):
@@ -72,7 +72,7 @@ def ending_of(command: Mapping[str, Any], *, left_out: Mapping[str, str]) -> str
 
 
 def print_streams(command: Mapping[str, Any]) -> None:
-    """Print what the program of one node wrote, each stream where it belongs."""
+    """Copy one program's stdout and stderr to the matching local streams."""
     for name, stream in (("stdout", sys.stdout), ("stderr", sys.stderr)):
         found = stream_of(command, name)
         if found.dropped_bytes:
@@ -151,7 +151,7 @@ class Report:
     """What many nodes wrote and how their programs ended."""
 
     left_out: Mapping[str, str]
-    """Why commands were not begun, by their ids."""
+    """Maps the id of each skipped command to the reason."""
     total: int = 0
     answered: int = 0
     _endings: dict[str, list[str]] = field(default_factory=dict)
@@ -191,7 +191,7 @@ class Report:
         # On a terminal both streams are read as one, so neither may wait in a buffer.
         sys.stdout.flush()
         if b"\0" in stream.data:
-            lines: Sequence[str] = [f"[{describe_bytes(len(stream.data))} that are no text: --json prints them]"]
+            lines: Sequence[str] = [f"[{describe_bytes(len(stream.data))} of binary data: --json prints them]"]
         else:
             lines = [_shown(line) for line in stream.text.removesuffix("\n").split("\n")]
         left_out = 0 if lines_max is None else max(0, len(lines) - lines_max)

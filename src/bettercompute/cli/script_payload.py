@@ -20,7 +20,8 @@ def describe(payload: Mapping[str, Any]) -> dict[str, str]:
     """
     words, script = payload.get("argv", []), payload.get("script", "")
     variables = [
-        f"{one['name']}={one.get('value_ref') or one.get('value', '')}" for one in payload.get("variables", [])
+        f"{variable['name']}={variable.get('value_ref') or variable.get('value', '')}"
+        for variable in payload.get("variables", [])
     ]
     parts = {
         "arguments" if script else "program": shlex.join(words),
@@ -40,7 +41,7 @@ def _input(encoded: str) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        return f"{len(data):,} bytes that are no text, SHA-256 {hashlib.sha256(data).hexdigest()}"
+        return f"{len(data):,} bytes of binary data, SHA-256 {hashlib.sha256(data).hexdigest()}"
 
 
 def _marked(text: str) -> str:

@@ -32,18 +32,19 @@ def set_secret(
             metavar="KEY=VALUE", help="Only for nodes with this label; may be repeated. Default: as before, or all."
         ),
     ] = None,
-    every_node: Annotated[bool, typer.Option("--all", help="For every node, also if it had labels.")] = False,
+    every_node: Annotated[bool, typer.Option("--all", help="For every node, even if it had labels.")] = False,
     file: Annotated[Path | None, typer.Option(help="Read the value from this file, unchanged.")] = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Set a secret. The value comes from standard input, or is asked for; it is never an argument."""
+    """Set a secret. The value comes from standard input, or from a prompt; it is never an argument."""
     if context.args or "=" in name:
         output.fail(
-            "a value is no argument, because others can see those: pipe it in, or name a --file", code=output.EXIT_USAGE
+            "other users can see arguments, so the value cannot be one: pipe it in, or name a --file",
+            code=output.EXIT_USAGE,
         )
     if label and every_node:
-        output.fail("--all and --label exclude each other: give one of them", code=output.EXIT_USAGE)
+        output.fail("--all and --label are mutually exclusive: give one of them", code=output.EXIT_USAGE)
     path = _path(name)
     labels = {}
     for text in label or ():
@@ -116,7 +117,7 @@ def _value(name: str, file: Path | None) -> bytes:
     if not value:
         output.fail(f"the value of {name} is empty: pipe it in, or name a --file", code=output.EXIT_USAGE)
     if len(value) > VALUE_BYTES_MAX:
-        output.fail(f"the value of {name} is above {VALUE_BYTES_MAX} bytes, the limit", code=output.EXIT_USAGE)
+        output.fail(f"the value of {name} exceeds the limit of {VALUE_BYTES_MAX} bytes", code=output.EXIT_USAGE)
     return value
 
 

@@ -33,18 +33,20 @@ def likely_label(client: ApiClient, selector: str) -> str:
     page = client.get("/v1/nodes", limit=NODES_SEEN)
     values: dict[str, set[str]] = {}
     for node in page["items"]:
-        own = {name: node[name] for name in selectors.NODE_FIELDS if name in node}
-        for key, value in [*own.items(), *((label["key"], label["value"]) for label in node["labels"])]:
+        fields = {name: node[name] for name in selectors.NODE_FIELDS if name in node}
+        for key, value in [*fields.items(), *((label["key"], label["value"]) for label in node["labels"])]:
             values.setdefault(key, set()).add(value)
-    for wanted in selectors.parse(selector):
-        held = values.get(wanted.key, set())
-        if wanted.negated or (held and (wanted.values is None or held & set(wanted.values))):
+    for requirement in selectors.parse(selector):
+        fleet_values = values.get(requirement.key, set())
+        if requirement.negated or (
+            fleet_values and (requirement.values is None or fleet_values & set(requirement.values))
+        ):
             continue
-        if not held and wanted.source is selectors.Source.FIELD:
+        if not fleet_values and requirement.source is selectors.Source.FIELD:
             continue
-        name, known, what = (wanted.values or ("",))[0], sorted(held), f"values of {wanted.key}"
-        if not held:
-            name, known, what = wanted.key, sorted(values), "labels"
+        name, known, what = (requirement.values or ("",))[0], sorted(fleet_values), f"values of {requirement.key}"
+        if not fleet_values:
+            name, known, what = requirement.key, sorted(values), "labels"
         # A sample of the fleet cannot prove that a label does not exist.
         if page["next"] is None or nearest(name, known):
             return hint(name, known, what=what)

@@ -53,11 +53,11 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     configure(level=log_level)
     if needs_service_keys(roles, config):
         # Check the keys before creating the database, so that the user learns at once which command to run.
-        shown = Role.GATEWAY in roles or not config.gateway.advertise_url
-        check_installation(KeyFolder(config.pki_path), with_gateway=shown, options=same_options(config_path))
-    structlog.get_logger("bettercompute.server").info(
-        "configuration", file=str(config_path or "none: the defaults hold")
-    )
+        needs_certificate = Role.GATEWAY in roles or not config.gateway.advertise_url
+        check_installation(
+            KeyFolder(config.pki_path), with_gateway=needs_certificate, options=same_options(config_path)
+        )
+    structlog.get_logger("bettercompute.server").info("configuration", file=str(config_path or "none: using defaults"))
     interrupt_by_signals()
     with database(config) as dsn:
         if Role.GATEWAY in roles:

@@ -42,8 +42,8 @@ def herd(
     story: Annotated[
         str, typer.Option(help="power-on, gateway-loss, all-restart, rolling-restart or database-outage.")
     ] = "power-on",
-    seed: Annotated[int, typer.Option(min=0, help="Another seed draws other latencies and jitter.")] = 1,
-    svg: Annotated[Path | None, typer.Option(help="Write the picture to this file as well.")] = None,
+    seed: Annotated[int, typer.Option(min=0, help="The random seed for latencies and jitter.")] = 1,
+    svg: Annotated[Path | None, typer.Option(help="Write the chart to this file as well.")] = None,
     json: Annotated[bool, typer.Option("--json", help="One JSON line.")] = False,
 ) -> None:
     """Simulate how long a fleet takes to connect under these limits, and draw it."""
@@ -59,10 +59,10 @@ def herd(
         from bettercompute.testing.sim import charts
 
         output.print_facts(facts)
-        output.print_table(("refused or failed because", "times"), outcome.reasons.items(), empty="nobody was refused")
+        output.print_table(("refused or failed because", "times"), outcome.reasons.items(), empty="no node was refused")
         output.console.print(charts.text(outcome), markup=False)
     if outcome.bugs:
-        output.fail(f"a fault of ours was logged: {outcome.bugs[0]}", code=output.EXIT_SOFTWARE)
+        output.fail(f"an internal error was logged: {outcome.bugs[0]}", code=output.EXIT_SOFTWARE)
     if outcome.all_connected_s is None:
         left = nodes - outcome.samples[-1].connected
         output.fail(
@@ -79,7 +79,7 @@ def _herd(
 
     if story not in herds.STORIES:
         raise refuse(Reason.BAD_REQUEST, f"no story {story!r}: {', '.join(herds.STORIES)}")
-    wanted = herds.Herd(
+    settings = herds.Herd(
         story=story,
         nodes=nodes,
         gateways=gateways,
@@ -90,7 +90,7 @@ def _herd(
     if svg is not None:
         svg.touch()  # fail now if it cannot be written, not after minutes
     with _server() as server, virtual_loop.interruptible():
-        outcome = herds.run(wanted, dsn=server.create_database())
+        outcome = herds.run(settings, dsn=server.create_database())
     if svg is not None:
         svg.write_text(sim_charts.svg(outcome))
     return outcome
@@ -115,7 +115,7 @@ def _facts(outcome: HerdOutcome) -> dict[str, object]:
 def run(
     seed: Annotated[str, typer.Option(help="A seed, or a range of them: 1..200.")] = "1",
     scenario: Annotated[
-        str, typer.Option(help="A .toml file, or one that is shipped: all, short, outages, days, rollouts.")
+        str, typer.Option(help="A .toml file, or a built-in scenario: all, short, outages, days, rollouts.")
     ] = "all",
     json: Annotated[bool, typer.Option("--json", help="One JSON line for each seed.")] = False,
 ) -> None:
@@ -123,7 +123,9 @@ def run(
     failed = output.run(lambda: _run(seed, scenario=scenario, json=json))
     if failed:
         seeds = ", ".join(str(number) for number in failed)
-        output.fail(f"promises were broken by seed {seeds} of {scenario}, at {_commit()}: `make sim SEED={failed[0]}`")
+        output.fail(
+            f"invariants were violated by seed {seeds} of {scenario}, at {_commit()}: `make sim SEED={failed[0]}`"
+        )
 
 
 def _run(seed: str, *, scenario: str, json: bool) -> list[int]:
@@ -167,9 +169,9 @@ def _seeds(text: str) -> range:
     try:
         seeds = range(int(first), int(last if dots else first) + 1)
     except ValueError:
-        raise refuse(Reason.BAD_REQUEST, f"{text!r} is no seed: a number, or a range like 1..200") from None
+        raise refuse(Reason.BAD_REQUEST, f"{text!r} is not a seed: write a number, or a range like 1..200") from None
     if not seeds:
-        raise refuse(Reason.BAD_REQUEST, f"{text!r} has no seed in it: the lower one comes first")
+        raise refuse(Reason.BAD_REQUEST, f"{text!r} is an empty range: write the lower seed first")
     return seeds
 
 

@@ -31,25 +31,23 @@ Generation = Annotated[int | None, typer.Option(min=1, help="An older generation
 @app.command("get")
 def get(node_id: str, generation: Generation = None, api: Api = None, json: Json = False) -> None:
     """Show the desired state of a node, and the status of each section."""
-    shown = output.run(lambda: ApiClient.from_environment(api).get(_path(node_id), generation=generation))
+    status = output.run(lambda: ApiClient.from_environment(api).get(_path(node_id), generation=generation))
     if json:
-        output.print_json(shown)
+        output.print_json(status)
         return
-    _print_standing(shown)
-    output.console.print_json(data=shown["spec"])
+    _print_status(status)
+    output.console.print_json(data=status["spec"])
 
 
 @app.command("set")
 def set_spec(
     node_id: str,
-    spec: Annotated[
-        str, typer.Argument(help="JSON, @FILE, or - for standard input. With --section: null takes it out.")
-    ],
+    spec: Annotated[str, typer.Argument(help="JSON, @FILE, or - for standard input. With --section: null removes it.")],
     section: Annotated[
         str | None, typer.Option(help="Set only this section, or a unit such as host.telemetry.")
     ] = None,
     expect: Annotated[
-        int | None, typer.Option(min=0, help="Refuse unless the node is at this generation. Default: as it is now.")
+        int | None, typer.Option(min=0, help="Refuse unless the node is at this generation. Default: the current one.")
     ] = None,
     why: Annotated[str, typer.Option(help="The reason, for the audit log and the history.")] = "",
     dry_run: Annotated[bool, typer.Option(help="Check it and show what would change; set nothing.")] = False,
@@ -68,22 +66,22 @@ def set_spec(
     before = output.run(lambda: client.get(_path(node_id)))
     body = {"expected_generation": before["generation"] if expect is None else expect, "why": why, "dry_run": dry_run}
     if section is not None:
-        made = output.run(lambda: client.patch(_path(node_id), {**body, "sections": {section: value}}))
+        result = output.run(lambda: client.patch(_path(node_id), {**body, "sections": {section: value}}))
     else:
-        made = output.run(lambda: client.put(_path(node_id), {**body, "spec": value}))
-    standing = None
+        result = output.run(lambda: client.put(_path(node_id), {**body, "spec": value}))
+    status = None
     if wait_ms is not None and not dry_run:
-        standing = output.run(lambda: _wait(client, node_id, made["generation"], timeout_s=wait_ms / 1000))
+        status = output.run(lambda: _wait(client, node_id, result["generation"], timeout_s=wait_ms / 1000))
     if json:
         output.print_json(
-            made if standing is None else {**made, "state": standing["state"], "sections": standing["sections"]}
+            result if status is None else {**result, "state": status["state"], "sections": status["sections"]}
         )
     else:
-        _print_made(made, differences(before["spec"], made["spec"]))
-        if standing is not None:
-            _print_standing(standing)
-    if standing is not None and (standing["generation"], standing["state"]) != (made["generation"], "applied"):
-        output.fail(_why_not(standing, made["generation"], waited=wait or ""))
+        _print_result(result, differences(before["spec"], result["spec"]))
+        if status is not None:
+            _print_status(status)
+    if status is not None and (status["generation"], status["state"]) != (result["generation"], "applied"):
+        output.fail(_why_not(status, result["generation"], waited=wait or ""))
 
 
 @app.command("diff")
@@ -105,7 +103,9 @@ def diff(
     other = None if against is None else read_object(against, name="--against", limit_bytes=SPEC_BYTES_MAX)
     client = output.run(lambda: ApiClient.from_environment(api))
     before, after = output.run(
-        lambda: _compared(client, node_id, from_generation=from_generation, to_generation=to_generation, other=other)
+        lambda: _read_both_sides(
+            client, node_id, from_generation=from_generation, to_generation=to_generation, other=other
+        )
     )
     changes = differences(before["spec"], after["spec"])
     if json:
@@ -118,7 +118,7 @@ def diff(
             }
         )
         return
-    print_differences(changes, title=f"{_named(before)} -> {_named(after)}")
+    print_differences(changes, title=f"{_label(before)} -> {_label(after)}")
 
 
 @app.command("history")
@@ -136,7 +136,7 @@ def history(node_id: str, api: Api = None, json: Json = False, wide: Wide = Fals
             for item in items
         ],
         wide=wide,
-        empty=f"nothing was ever desired of {node_id}: `better-compute spec set` does it",
+        empty=f"{node_id} has never had a spec: set one with `better-compute spec set`",
     )
 
 
@@ -155,7 +155,7 @@ def _history(client: ApiClient, node_id: str) -> list[Any]:
             return found
 
 
-def _compared(
+def _read_both_sides(
     client: ApiClient,
     node_id: str,
     *,
@@ -167,8 +167,8 @@ def _compared(
     after = client.get(_path(node_id), generation=to_generation)
     if other is not None:
         before = after if from_generation is None else client.get(_path(node_id), generation=from_generation)
-        judged = client.put(_path(node_id), {"spec": other, "dry_run": True})
-        return before, {"generation": None, "spec": judged["spec"]}
+        validated = client.put(_path(node_id), {"spec": other, "dry_run": True})
+        return before, {"generation": None, "spec": validated["spec"]}
     if from_generation is None:
         older = client.get(f"{_path(node_id)}/history", before=max(1, after["generation"]), limit=1)["items"]
         if not older:
@@ -177,7 +177,7 @@ def _compared(
     return client.get(_path(node_id), generation=from_generation), after
 
 
-def _named(side: dict[str, Any]) -> str:
+def _label(side: dict[str, Any]) -> str:
     if side["generation"] is None:
         return "not set yet"
     return f"generation {side['generation']}" if side["generation"] else "nothing"
@@ -187,56 +187,56 @@ def _wait(client: ApiClient, node_id: str, generation: int, *, timeout_s: float)
     """Wait until this generation has settled on the node or the time is up, and return the node's status."""
     deadline = time.monotonic() + timeout_s
     while True:
-        shown: dict[str, Any] = client.get(_path(node_id))
-        if shown["generation"] != generation or shown["state"] in SETTLED or time.monotonic() >= deadline:
-            return shown
+        status: dict[str, Any] = client.get(_path(node_id))
+        if status["generation"] != generation or status["state"] in SETTLED or time.monotonic() >= deadline:
+            return status
         time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
 
 
-def _why_not(standing: dict[str, Any], generation: int, *, waited: str) -> str:
-    node_id = standing["node_id"]
-    if standing["generation"] != generation:
-        return f"generation {generation} of {node_id} was replaced by {standing['generation']} meanwhile"
-    if standing["state"] == "parked":
+def _why_not(status: dict[str, Any], generation: int, *, waited: str) -> str:
+    node_id = status["node_id"]
+    if status["generation"] != generation:
+        return f"generation {generation} of {node_id} was replaced by {status['generation']} meanwhile"
+    if status["state"] == "parked":
         stuck = [
             f"{item['section'] or item['field_number']}: {item['message'] or item['reason']}"
-            for item in standing["sections"]
+            for item in status["sections"]
             if item["convergence"] != "converged"
         ]
         return f"{node_id} cannot apply generation {generation}: {'; '.join(stuck)}"
     return (
-        f"{node_id} has not applied generation {generation} within {waited}, it is {standing['state']}; it stays set: "
+        f"{node_id} has not applied generation {generation} within {waited}, it is {status['state']}; it stays set: "
         f"`better-compute nodes show {node_id}` says whether the node is connected"
     )
 
 
-def _print_made(made: dict[str, Any], changes: list[SpecChange]) -> None:
-    if not made["changed"] and made["generation"]:
+def _print_result(result: dict[str, Any], changes: list[SpecChange]) -> None:
+    if not result["changed"] and result["generation"]:
         output.console.print(
-            f"{made['node_id']}: nothing to change, generation {made['generation']} is this", markup=False
+            f"{result['node_id']}: nothing to change, generation {result['generation']} is identical", markup=False
         )
         return
-    title = f"{made['node_id']}: generation {made['before_generation']} -> {made['generation']}"
-    if made["dry_run"]:
-        title = f"{made['node_id']}: would change generation {made['before_generation']}; nothing was set"
+    title = f"{result['node_id']}: generation {result['before_generation']} -> {result['generation']}"
+    if result["dry_run"]:
+        title = f"{result['node_id']}: would change generation {result['before_generation']}; nothing was set"
     print_differences(changes, title=title)
 
 
-def _print_standing(shown: dict[str, Any]) -> None:
+def _print_status(status: dict[str, Any]) -> None:
     output.print_facts(
         {
-            "node": shown["node_id"],
-            "generation": shown["generation"] or "none",
-            "state": shown["state"],
-            "observed": shown["observed_generation"],
-            "applied": shown["applied_generation"],
-            "set": f"{dated(shown['issued_at'])}" + (f" by {shown['issued_by']}" if shown["issued_by"] else "")
-            if shown["issued_at"]
+            "node": status["node_id"],
+            "generation": status["generation"] or "none",
+            "state": status["state"],
+            "observed": status["observed_generation"],
+            "applied": status["applied_generation"],
+            "set": f"{dated(status['issued_at'])}" + (f" by {status['issued_by']}" if status["issued_by"] else "")
+            if status["issued_at"]
             else None,
-            "why": shown["why"],
+            "why": status["why"],
         }
     )
-    for item in shown["sections"]:
+    for item in status["sections"]:
         name = item["section"] or f"section {item['field_number']}"
-        told = " ".join(part for part in (item["reason"], item["message"]) if part)
-        output.console.print(f"  {name:<10} {item['convergence']}  {output.one_line(told)}".rstrip(), markup=False)
+        detail = " ".join(part for part in (item["reason"], item["message"]) if part)
+        output.console.print(f"  {name:<10} {item['convergence']}  {output.one_line(detail)}".rstrip(), markup=False)

@@ -1,4 +1,4 @@
-"""What differs between two specs, path by path, for people and for programs."""
+"""Compare two specs path by path, and format the differences as text or JSON."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _ABSENT: Final = object()
 
 @dataclass(frozen=True, slots=True)
 class SpecChange:
-    """One value that differs; a side that has none is `absent`."""
+    """One value that differs; a side without a value is `_ABSENT`."""
 
     path: str
     before: object
     after: object
 
     def as_json(self) -> dict[str, object]:
-        """Return it for programs: `before` or `after` is left out on the side that has no value."""
+        """Return the change as JSON: `before` or `after` is left out on the side that has no value."""
         sides = {"before": self.before, "after": self.after}
         return {"path": self.path, **{side: value for side, value in sides.items() if value is not _ABSENT}}
 

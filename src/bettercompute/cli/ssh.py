@@ -46,7 +46,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         help=f"Print what ~/.ssh/config needs, so that ssh, scp, rsync, git and ansible reach NODE{SUFFIX}.",
     )
     parser.add_argument(
-        "--stdio", action="store_true", help="Connect standard input and output with the node's SSH server, for ssh."
+        "--stdio", action="store_true", help="Act as ssh's ProxyCommand: relay stdin and stdout to the node's sshd."
     )
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
 
@@ -69,9 +69,9 @@ def run(options: argparse.Namespace) -> int:
         "HostKeyAlias": f"{node}{SUFFIX}",
         "StrictHostKeyChecking": _FIRST_KEY,
     }
-    given = [word for name, value in settings.items() for word in ("-o", f"{name}={value}")]
+    ssh_options = [word for name, value in settings.items() for word in ("-o", f"{name}={value}")]
     try:
-        os.execvp("ssh", ["ssh", *given, destination, *arguments])  # noqa: S606 - no shell is wanted
+        os.execvp("ssh", ["ssh", *ssh_options, destination, *arguments])  # noqa: S606 - no shell is wanted
     except FileNotFoundError:
         raise _no_ssh(node) from None
 
@@ -83,7 +83,7 @@ def _no_ssh(node: str) -> Refused:
 
 
 def _proxy_command(options: argparse.Namespace) -> str:
-    """Return the command by which ssh connects, without the node."""
+    """Return ssh's ProxyCommand, without the node."""
     program = Path(sys.executable).with_name("better-compute")
     words = [str(program)] if program.exists() else [sys.executable, "-m", "bettercompute.cli.better_compute"]
     words += ["ssh", "--stdio"]
@@ -112,10 +112,10 @@ async def _connect(api: ApiClient, node: str, request: SshRequest) -> int:
 
 COMMAND = LightCommand(
     name="ssh",
-    description="Open SSH to a node, which needs no address.",
+    description="SSH into a node through a tunnel.",
     arguments=(
         Argument("NODE", "The node's id, or USER@ID.", required=False),
-        Argument("ARGUMENTS", "What ssh is given besides: its options, a command.", required=False, several=True),
+        Argument("ARGUMENTS", "Extra arguments for ssh: options or a command.", required=False, several=True),
     ),
     add_options=add_options,
     run=run,

@@ -36,7 +36,7 @@ def printable(text: str, *, keep: str = "\t") -> str:
 
     An escape sequence could hide the surrounding text, which matters most for approvers.
     """
-    return "".join(one if one.isprintable() or one in keep else "\ufffd" for one in text)
+    return "".join(character if character.isprintable() or character in keep else "\ufffd" for character in text)
 
 
 def one_line(text: str) -> str:
@@ -54,11 +54,11 @@ class Column:
 
     name: str
     show: Callable[[Any], str] = _plain
-    """How a terminal shows a value, for example a moment as its age."""
+    """How a terminal shows a value, for example a timestamp as its age."""
     text: bool = False
     """Free text: it is cut where it does not fit."""
     state: bool = False
-    """Words that have a colour on a terminal."""
+    """The values are states, which are coloured on a terminal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class _Layout:
 
     def holds(self, other: _Layout) -> bool:
         return list(self.widths) == list(other.widths) and all(
-            width <= self.widths[place] for place, width in other.widths.items()
+            width <= self.widths[index] for index, width in other.widths.items()
         )
 
 
@@ -77,10 +77,10 @@ class Table:
     """All columns for piped output, and the columns for a terminal in order of importance."""
 
     def __init__(self, columns: Sequence[str | Column], *, order: Sequence[str] = ()) -> None:
-        self._columns = [Column(name=one) if isinstance(one, str) else one for one in columns]
-        places = {column.name: place for place, column in enumerate(self._columns)}
-        first = [places[name] for name in order]
-        self._order = first + [place for place in places.values() if place not in first]
+        self._columns = [Column(name=column) if isinstance(column, str) else column for column in columns]
+        indexes = {column.name: index for index, column in enumerate(self._columns)}
+        first = [indexes[name] for name in order]
+        self._order = first + [index for index in indexes.values() if index not in first]
 
     def separated(self, rows: Iterable[Sequence[object]]) -> Iterator[str]:
         """Yield a header and each row with all columns, their cells separated by tabs."""
@@ -91,10 +91,10 @@ class Table:
     def fitted(self, rows: Iterable[Sequence[object]], *, room: int | None) -> Iterator[Text]:
         """Yield a header and each row as they fit into `room` cells; None: with all columns.
 
-        Rows that need another layout than those before them get a header of their own.
+        Rows that need a different layout from earlier rows get a header of their own.
         """
-        waiting, layout = iter(rows), _Layout()
-        while page := list(islice(waiting, PAGE_ROWS)):
+        remaining, layout = iter(rows), _Layout()
+        while page := list(islice(remaining, PAGE_ROWS)):
             cells = [self._shown(row) for row in page]
             needed = self._layout(cells, room=room)
             if not layout.holds(needed):
@@ -103,9 +103,9 @@ class Table:
                 yield _line(titles, layout, styles=dict.fromkeys(layout.widths, "bold"))
             for line in cells:
                 styles = {
-                    place: _STATES.get(line[place].partition(" ")[0], "")
-                    for place in layout.widths
-                    if self._columns[place].state
+                    index: _STATES.get(line[index].partition(" ")[0], "")
+                    for index in layout.widths
+                    if self._columns[index].state
                 }
                 yield _line(line, layout, styles=styles)
 
@@ -117,16 +117,16 @@ class Table:
 
         widths: dict[int, int] = {}
         used = 0
-        for place in self._order:
-            column = self._columns[place]
-            if widths and room is not None and all(line[place] == "-" for line in cells):
+        for index in self._order:
+            column = self._columns[index]
+            if widths and room is not None and all(line[index] == "-" for line in cells):
                 continue
-            width = max(cell_len(text) for text in chain([column.name], (line[place] for line in cells)))
+            width = max(cell_len(text) for text in chain([column.name], (line[index] for line in cells)))
             left = width if room is None else room - used - GAP * bool(widths)
             if width > left and column.text and left >= TEXT_CELLS_MIN:
                 width = left
             if width <= left or not widths:
-                widths[place] = width
+                widths[index] = width
                 used += width + GAP * (len(widths) > 1)
         return _Layout(widths)
 
@@ -137,13 +137,13 @@ def _line(cells: Sequence[str], layout: _Layout, *, styles: Mapping[int, str]) -
 
     line = Text()
     last = list(layout.widths)[-1]
-    for place, width in layout.widths.items():
-        text, taken = cells[place], cell_len(cells[place])
-        if taken > width:
+    for index, width in layout.widths.items():
+        text, text_width = cells[index], cell_len(cells[index])
+        if text_width > width:
             text = set_cell_size(text, width - 1) + "…"
-        line.append(text, style=styles.get(place, ""))
-        if place != last:
-            line.append(" " * (max(0, width - taken) + GAP))
+        line.append(text, style=styles.get(index, ""))
+        if index != last:
+            line.append(" " * (max(0, width - text_width) + GAP))
     return line
 
 

@@ -40,10 +40,10 @@ class Terminal:
 
     def print(self, *objects: Any, end: str = "\n", **options: Any) -> None:
         """Print like rich, but never send a text's control characters to the terminal."""
-        shown = [printable(one, keep="\t\n") if isinstance(one, str) else one for one in objects]
+        shown = [printable(item, keep="\t\n") if isinstance(item, str) else item for item in objects]
         stream = sys.stderr if self._stderr else sys.stdout
         plain = not stream.isatty() and not any(environment().get(name) for name in _AS_TERMINAL)
-        if plain and all(isinstance(one, str) for one in shown):
+        if plain and all(isinstance(item, str) for item in shown):
             stream.write(" ".join(shown) + end)
         else:
             self.rich.print(*shown, end=end, **options)

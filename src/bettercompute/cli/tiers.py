@@ -8,9 +8,9 @@ from types import MappingProxyType
 TIERS = MappingProxyType({"node": 1, "disk": 2, "fleet": 3})
 WORDS = MappingProxyType(
     {
-        1: "what interrupts a node",
-        2: "what destroys data of a node",
-        3: "what reaches more than its own node",
+        1: "commands that interrupt a node",
+        2: "commands that destroy a node's data",
+        3: "commands that affect other nodes",
     }
 )
 

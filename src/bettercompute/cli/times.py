@@ -34,7 +34,7 @@ def parse_past(text: str, *, now: datetime) -> datetime:
         return now - timedelta(milliseconds=parse_duration_ms(text.removesuffix("ago")))
     except (typer.BadParameter, OverflowError):
         raise typer.BadParameter(
-            f"{text!r} is no time: write how long ago (30m, 2h, 7d), a time of the last 24 hours (10:00), today, "
+            f"{text!r} is not a time: write how long ago (30m, 2h, 7d), a time in the last 24 hours (10:00), today, "
             "yesterday, or a date (2026-12-24, 2026-12-24T10:00)"
         ) from None
 
@@ -46,7 +46,7 @@ def _clock_time(text: str, *, now: datetime) -> datetime:
 
 
 def relative(moment: str | None) -> str:
-    """Return an RFC 3339 moment as `3m ago` or `in 23h`; a dash for None, and for a dash."""
+    """Return an RFC 3339 timestamp as `3m ago` or `in 23h`; a dash for None, and for a dash."""
     if not moment or moment == "-":
         return "-"
     distance_ms = int((datetime.fromisoformat(moment) - datetime.now(UTC)).total_seconds() * 1000)

@@ -18,7 +18,7 @@ from bettercompute.cli.times import dated, relative
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import join_token
 
-app = typer.Typer(no_args_is_help=True, help="Join tokens: each lets one node join once, or as many as it says.")
+app = typer.Typer(no_args_is_help=True, help="Join tokens: each admits one node, or several with --uses.")
 
 
 @app.command()
@@ -30,8 +30,7 @@ def create(
     node_id: Annotated[
         str | None,
         typer.Option(
-            help="The id that the node gets: also the one that a reinstalled machine had. "
-            "Default: its host's name, made unique."
+            help="The node's id; a reinstalled machine may reuse its old one. Default: its host's name, made unique."
         ),
     ] = None,
     attestor: Annotated[
@@ -46,14 +45,14 @@ def create(
     ] = None,
     machine_serial: Annotated[str | None, typer.Option(help="With provisioned: the machine's serial number.")] = None,
     machine_mac: Annotated[
-        list[str] | None, typer.Option(help="With provisioned: an address of its network cards; may be repeated.")
+        list[str] | None, typer.Option(help="With provisioned: one of the machine's MAC addresses; may be repeated.")
     ] = None,
     ek_sha256: Annotated[
         str | None, typer.Option(help="With tpm: the digest that `bcd tpm show` prints on the machine.")
     ] = None,
     account: Annotated[str | None, typer.Option(help="With cloud-iid: aws:123456789012 or gcp:PROJECT.")] = None,
     ttl: Annotated[str, typer.Option(help="How long it may be used: 30m, 24h, 7d.")] = "24h",
-    uses: Annotated[int, typer.Option(help="How many machines may join by it, for example from one image.")] = 1,
+    uses: Annotated[int, typer.Option(help="How many machines may join with it, for example from one image.")] = 1,
     label: Annotated[
         list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label that each node gets; may be repeated.")
     ] = None,
@@ -62,7 +61,7 @@ def create(
 ) -> None:
     """Create a join token and print it once: the secret, the gateway's address and the keys to trust."""
     machine = {"dmi_uuid": machine_uuid, "serial": machine_serial, "mac_addresses": machine_mac}
-    named = {name: value for name, value in machine.items() if value}
+    machine_fields = {name: value for name, value in machine.items() if value}
     wrong = [text for text in label or () if "=" not in text]
     if wrong:
         output.fail(f"--label {wrong[0]!r}: write KEY=VALUE", code=output.EXIT_USAGE)
@@ -72,53 +71,53 @@ def create(
         "node_id": node_id,
         "ttl_ms": parse_duration_ms(ttl, option="--ttl"),
         "attestor": None if attestor == "join-token" else attestor,
-        "machine": named or None,
+        "machine": machine_fields or None,
         "ek_sha256": ek_sha256,
         "account": account,
         "uses": uses if uses != 1 else None,
         "labels": dict(text.split("=", 1) for text in label or ()) or None,
     }
     client = output.run(lambda: ApiClient.from_environment(api))
-    made = output.run(lambda: client.post("/v1/tokens", {k: v for k, v in body.items() if v is not None}))
+    response = output.run(lambda: client.post("/v1/tokens", {k: v for k, v in body.items() if v is not None}))
     if json:
-        output.print_json(made)
+        output.print_json(response)
     else:
-        output.console.print(made["token"], markup=False)
-        _explain(made, uses=uses)
-    if made["node_id"]:
-        _warn_of_replacement(client, made["node_id"])
+        output.console.print(response["token"], markup=False)
+        _explain(response, uses=uses)
+    if response["node_id"]:
+        _warn_of_replacement(client, response["node_id"])
 
 
-def _explain(made: Mapping[str, Any], *, uses: int) -> None:
+def _explain(response: Mapping[str, Any], *, uses: int) -> None:
     """Say on standard error what the token is good for, and what to type on the machine."""
-    role = made["role"]
+    role = response["role"]
     machines = f"one {role}" if uses == 1 else f"{uses} machines of role {role}"
-    output.note(f"token {made['token_id']}, for {machines}, until {dated(made['expires_at'])}")
-    token = join_token.parse_token(made["token"])
+    output.note(f"token {response['token_id']}, for {machines}, until {dated(response['expires_at'])}")
+    token = join_token.parse_token(response["token"])
     if token.secret == join_token.NO_SECRET:
-        expected = "account" if made.get("account") else "TPM"
-        output.note(f"it has no secret: every machine whose {expected} is expected joins by the same string")
+        expected = "account" if response.get("account") else "TPM"
+        output.note(f"it has no secret: every machine whose {expected} is registered joins with the same string")
         output.note(
-            f"it replaces any earlier {token.attestor} token for {made.get('account') or 'this TPM or this node'}"
+            f"it replaces any earlier {token.attestor} token for {response.get('account') or 'this TPM or this node'}"
         )
-        if made.get("account") and uses == 1:
+        if response.get("account") and uses == 1:
             output.note("only one instance can join: for more, create it again with --uses N")
     elif uses > 1:
         output.note(
-            "keep it secret: anyone who has it can join a machine until it is used up, expires, or is ended by "
-            f"`better-compute token revoke {made['token_id']}`"
+            "keep it secret: anyone who has it can join a machine until it is used up, expires, or is revoked with "
+            f"`better-compute token revoke {response['token_id']}`"
         )
     urls = token.gateway_urls
     output.note(f"the machine will dial {' or '.join(urls)}")
     if all(_is_loopback(url) for url in urls):
         output.note(
             "only this machine can reach that address. For others, `better-compute serve` needs a name that they can "
-            "dial: issue its certificate again by `better-compute pki issue-gateway --san NAME`, correct advertise_url "
+            "dial: reissue its certificate with `better-compute pki issue-gateway --san NAME`, correct advertise_url "
             "under [gateway] if it is set, and restart it"
         )
     join = "sudo bcd join" if role == "node" else f"sudo bcd join --role {role}"
     if output.on_terminal():
-        output.note(f"on the machine:  echo {made['token']} | {join}")
+        output.note(f"on the machine:  echo {response['token']} | {join}")
     else:  # a redirected token is not repeated on the terminal
         output.note(f"on the machine:  {join} --token-file FILE")
 
@@ -130,8 +129,8 @@ def _warn_of_replacement(client: ApiClient, node_id: str) -> None:
     except BetterComputeError:  # usually "not found"; the token is already created and printed
         return
     output.note(
-        f"warning: there is a node {node_id} ({state}): the machine that joins by this token takes its place, and the "
-        "certificates of the machine that has this name end"
+        f"warning: there is a node {node_id} ({state}): the machine that joins with this token replaces it, and the "
+        "old machine's certificates are revoked"
     )
 
 

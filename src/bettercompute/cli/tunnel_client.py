@@ -87,7 +87,7 @@ class Tunnel:
 async def open_tunnel(
     api: ApiClient, node_id: str, request: TunnelRequest, *, alive_interval_s: float = ALIVE_INTERVAL_S
 ) -> Tunnel | Closed:
-    """Return an open tunnel, or the frame by which it was refused.
+    """Return an open tunnel, or the `Closed` frame if it was refused.
 
     Raises:
         Refused, Unavailable: as `ApiClient` does; the API did not accept the connection.
@@ -118,7 +118,7 @@ async def open_tunnel(
     link.close()
     if isinstance(first, Closed):
         return first
-    raise TunnelLost("the API began a tunnel without opening it: is it of another release?")
+    raise TunnelLost("the API sent tunnel data before opening the tunnel: does it run a different release?")
 
 
 class _WebSocketLink(asyncio.Protocol):
@@ -162,8 +162,8 @@ class _WebSocketLink(asyncio.Protocol):
             raise explain_answer(answer, address=self._api.address)
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"what answers at {self._api.address} opens no WebSocket ({failure}): check the address, and the proxy "
-            "before the API",
+            f"the server at {self._api.address} did not open a WebSocket ({failure}): check the address, and the proxy "
+            "in front of the API",
         )
 
     async def receive(self) -> bytes:
@@ -246,11 +246,11 @@ class _WebSocketLink(asyncio.Protocol):
         self._writable.set()
 
     def pause_writing(self) -> None:
-        """Let senders wait."""
+        """Block senders."""
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Let senders go on."""
+        """Unblock senders."""
         self._writable.set()
 
     def _take_events(self) -> None:

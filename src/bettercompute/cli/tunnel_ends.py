@@ -14,17 +14,17 @@ _NODE_CONFIG: Final = "root on {node} can change this in [access] of bcd's confi
 
 # Used when the closing frame has no message. Each says what the user can do, or who can help.
 SENTENCES: Final[Mapping[TunnelReason, str]] = {
-    _R.ACCESS_DENIED: "this token may not open {node}: an admin can make another by `better-compute api-token create`",
-    _R.LOGIN_DENIED: "this token may run no program as that user: an admin can make one by `better-compute api-token "
+    _R.ACCESS_DENIED: "this token may not access {node}: an admin can run `better-compute api-token create`",
+    _R.LOGIN_DENIED: "this token may not run programs as that user: an admin can run `better-compute api-token "
     "create --login user`, or `--login root`",
     _R.NOT_CONNECTED: "{node} is not connected: `better-compute nodes show {node}` says since when",
-    _R.NO_TUNNELS: "bcd on {node} opens no tunnels: upgrade it",
-    _R.ACCESS_PENDING: "{node} has not applied its section `access` yet: try again; `better-compute spec status "
-    "{node}` says what is in its way",
-    _R.SIGNING_OFF: "{node} accepts unsigned commands, and so no tunnel: set pki.command_signing in the control "
+    _R.NO_TUNNELS: "bcd on {node} does not support tunnels: upgrade it",
+    _R.ACCESS_PENDING: "{node} has not applied its section `access` yet: try again; `better-compute spec get "
+    "{node}` shows why",
+    _R.SIGNING_OFF: "{node} accepts unsigned commands, so it refuses tunnels: set pki.command_signing in the control "
     "plane's configuration",
     _R.OPEN_TIMEOUT: "{node} did not answer: `better-compute nodes show {node}` says what it has refused",
-    _R.OP_OFF: "the section `access` of {node}'s spec does not allow this: an operator can change it by "
+    _R.OP_OFF: "the section `access` of {node}'s spec does not allow this: an operator can change it with "
     "`better-compute spec set`",
     _R.NOT_ALLOWED: f"{{node}} does not allow this: {_NODE_CONFIG}",
     _R.APPROVAL_REQUIRED: "{node} runs nothing as root without approval: leave out --root, or use `better-compute "
@@ -34,15 +34,15 @@ SENTENCES: Final[Mapping[TunnelReason, str]] = {
     _R.NO_PROGRAM: "{node} has no such program",
     _R.NOT_EXECUTABLE: "{node} cannot execute that file",
     _R.CONNECT_REFUSED: "nothing listens there on {node}",
-    _R.UNREACHABLE: "{node} does not reach that address",
+    _R.UNREACHABLE: "{node} cannot reach that address",
     _R.CLIENT_GONE: "the API heard nothing from this program for a minute",
-    _R.ENDED: "somebody ended this by `better-compute tunnels end`",
-    _R.NODE_LOCKED: "{node} was locked: `better-compute nodes unlock {node}` opens it again",
+    _R.ENDED: "an operator closed this tunnel with `better-compute tunnels end`",
+    _R.NODE_LOCKED: "{node} was locked: `better-compute nodes unlock {node}` unlocks it",
     _R.REVOKED: "the identity of {node} was revoked",
-    _R.ACCESS_REVOKED: "this token has ended, or may not open {node} any more",
+    _R.ACCESS_REVOKED: "this token has expired, was revoked, or may no longer access {node}",
     _R.STOPPING: "the control plane or bcd on {node} is stopping: try again",
-    _R.BAD_FRAME: "one side sent what may not come: are all of one release?",
-    _R.LOST: "the connection to {node} was lost: what ran there was ended",
+    _R.BAD_FRAME: "one side sent an invalid frame: do all components run the same release?",
+    _R.LOST: "the connection to {node} was lost: the remote program was terminated",
 }
 
 

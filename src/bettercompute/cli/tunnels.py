@@ -71,7 +71,7 @@ def list_tunnels(
 
 @app.command()
 def show(tunnel_id: str, api: Api = None, json: Json = False) -> None:
-    """Show one tunnel: what it was for, and how it ended. The beginning of its id is enough."""
+    """Show one tunnel: what it was for, and how it ended. An id prefix is enough."""
     tunnel = output.run(lambda: ApiClient.from_environment(api).get(path_of("tunnels", tunnel_id)))
     if json:
         output.print_json(tunnel)

@@ -32,7 +32,7 @@ import importlib, pkgutil, bettercompute
 for module in pkgutil.walk_packages(bettercompute.__path__, "bettercompute."):
     importlib.import_module(module.name)
 """
-_FIRST_ENVIRONMENT: Final = "# What the service finds in its environment.\n#HTTPS_PROXY=http://proxy.example:3128\n"
+_FIRST_ENVIRONMENT: Final = "# Environment variables for the service.\n#HTTPS_PROXY=http://proxy.example:3128\n"
 _PLAIN: Final = re.compile(r"[\w@:+,./-]+", re.ASCII)
 
 
@@ -80,7 +80,7 @@ def program(name: str) -> Path:
 def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "") -> str:
     """Return the unit of a program with the paths of this installation; `command` is a module and its arguments."""
     edit = f"systemctl {'--user ' * where.own}edit {unit_name or name}"
-    lines = [f"# Written for {sys.prefix}, and again by each installation: change it by `{edit}`."]
+    lines = [f"# Written for {sys.prefix}. Reinstalling overwrites this file: customize it with `{edit}`."]
     template = shared(f"{name}.service")
     for line in template[template.index("[Unit]") :].splitlines():
         if line.startswith("ExecStart="):
@@ -105,7 +105,7 @@ def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "
     kept. Raises `Refused` if this user or this installation cannot have such a service.
     """
     if not where.own and os.geteuid() != 0:
-        raise refuse(Reason.INVALID_CONFIG, f"{where.units} is root's: run this as root, or with --user")
+        raise refuse(Reason.INVALID_CONFIG, f"{where.units} belongs to root: run this as root, or with --user")
     if user:
         _check_reachable(user)
         _make_account(user, home=where.state)
@@ -138,7 +138,7 @@ def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "
 def install_accounts(name: str, *, root: Path = Path("/")) -> Path:
     """Have systemd create the accounts under which a service runs programs. Return the file that lists them.
 
-    Raises `Refused` if they cannot be made.
+    Raises `Refused` if they cannot be created.
     """
     path = root / f"etc/sysusers.d/{name}.conf"
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -148,7 +148,7 @@ def install_accounts(name: str, *, root: Path = Path("/")) -> Path:
         subprocess.run(command, check=True, capture_output=True, text=True)
     except (OSError, subprocess.CalledProcessError) as error:
         why = (getattr(error, "stderr", "") or str(error)).strip()
-        raise refuse(Reason.INVALID_CONFIG, f"the accounts in {path} cannot be made: {why}") from None
+        raise refuse(Reason.INVALID_CONFIG, f"the accounts in {path} cannot be created: {why}") from None
     return path
 
 
@@ -159,8 +159,8 @@ def compile_byte_code() -> None:
     """
     if _is_release():  # a release is precompiled, and lacks some modules
         return
-    writing = {name: value for name, value in environment().items() if name != "PYTHONDONTWRITEBYTECODE"}
-    subprocess.run([sys.executable, "-P", "-c", _IMPORT_ALL], env=writing, check=False)
+    variables = {name: value for name, value in environment().items() if name != "PYTHONDONTWRITEBYTECODE"}
+    subprocess.run([sys.executable, "-P", "-c", _IMPORT_ALL], env=variables, check=False)
 
 
 def _is_release() -> bool:
@@ -179,7 +179,7 @@ def _first_configuration(name: str, where: Places) -> str:
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
     if where.own:
         text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {json.dumps(str(where.state))}")
-    return "# Every key with its default. Remove the # before what you change.\n" + text.removeprefix("\n")
+    return "# Every key with its default. Uncomment a key to change it.\n" + text.removeprefix("\n")
 
 
 def _quoted(word: str) -> str:
@@ -196,7 +196,7 @@ def _check_reachable(user: str) -> None:
             raise refuse(
                 Reason.INVALID_CONFIG,
                 f"the service's user {user} cannot read {path}: install better-compute below /opt, with a Python that"
-                " lies in no home folder",
+                " is outside any home folder",
             )
 
 
@@ -210,5 +210,6 @@ def _make_account(user: str, *, home: Path) -> None:
         except (OSError, subprocess.CalledProcessError) as error:
             why = (getattr(error, "stderr", "") or str(error)).strip()
             raise refuse(
-                Reason.INVALID_CONFIG, f"the account {user} cannot be made: {why}; make it by hand: {' '.join(command)}"
+                Reason.INVALID_CONFIG,
+                f"the account {user} cannot be created: {why}; make it by hand: {' '.join(command)}",
             ) from None

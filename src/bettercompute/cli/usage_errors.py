@@ -1,6 +1,6 @@
 """Usage errors in one sentence: the wrong word, the likely correction, and what to do.
 
-typer answers with the usage and a frame, in which the one word that matters is hard to find.
+By default typer prints the usage and a box, in which the one word that matters is hard to find.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def guarded(main: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
 def unknown_command(name: str, command: Any) -> str:
     """Return the error message for an unknown subcommand."""
     if name.startswith("-"):
-        return f"{name} stands before the command: write it behind"
+        return f"{name} must come after the command"
     return f"there is no command {name}; {spelling.hint(name, command.commands, what='commands')}"
 
 
@@ -85,7 +85,7 @@ def sentence(error: Any) -> str:
             if takes_node
             else f"`{path} --help` shows how it is used"
         )
-        return f"{path}: {extra[1]} is more than it takes; {cure}"
+        return f"{path}: unexpected argument {extra[1]}; {cure}"
     return f"{path}: {_clause(error)}"
 
 
@@ -100,11 +100,11 @@ def _suggest_option(option: str, command: Any, path: str) -> str:
     options = [name for param in command.params for name in (*param.opts, *param.secondary_opts) if name[:1] == "-"]
     near = spelling.nearest(option, [*options, "--help"])
     if isinstance(command, ProgramCommand) and not (near and option.startswith("--")):
-        return f"a program and its options stand behind --, as in `{path} web-7 -- df -h`"
+        return f"a program and its options go after --, as in `{path} web-7 -- df -h`"
     if near:
         return f"did you mean {near}?"
     if hasattr(command, "commands"):
-        return f"options stand behind the command, as in `{path} {next(iter(command.commands))} --help`"
+        return f"options go after the command, as in `{path} {next(iter(command.commands))} --help`"
     return f"`{path} --help` lists them"
 
 
@@ -113,5 +113,5 @@ def _missing(error: Any, path: str) -> str:
         return _clause(error)
     name = error.param.opts[0] if error.param.param_type_name == "option" else error.param.name.upper()
     listed_by = _LISTED_BY.get(error.param.name)
-    cure = f"`{path.partition(' ')[0]} {listed_by}` shows them" if listed_by else f"`{path} --help` shows what it is"
+    cure = f"`{path.partition(' ')[0]} {listed_by}` shows them" if listed_by else f"`{path} --help` describes it"
     return f"{name} is missing; {cure}"

@@ -1,4 +1,4 @@
-"""Serve the files of the web console. They ask `/v1` like every other client, so nothing here knows the API.
+"""Serve the files of the web console. They call `/v1` like every other client, so nothing here knows the API.
 
 The page needs no library and no build, so every installation has it, even without internet. It uses no cookie: browsers
 drop secure cookies over plain HTTP, and a bearer token needs no defence against forged requests. A link with a token
@@ -16,24 +16,24 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
 WEB: Final = Path(__file__).parent / "web"
-# The host's own table of types may not know modules, and browsers run them under this type only.
+# The host's MIME table may lack JavaScript modules, and browsers require this type to run them.
 TYPES: Final = {".js": "text/javascript; charset=utf-8", ".mjs": "text/javascript; charset=utf-8"}
 HEADERS: Final = {
-    # What a node or a stranger wrote cannot run, also if a view showed it as markup by mistake.
+    # Untrusted text cannot run as a script, even if a view renders it as markup by mistake.
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; "
         "worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     ),
     "referrer-policy": "no-referrer",
     "x-content-type-options": "nosniff",
-    # Browsers ask whether a file has changed, so that a new release is whole.
+    # Browsers revalidate every file, so that they never mix files from two releases.
     "cache-control": "no-cache",
 }
 
 
 class _Files(StaticFiles):
     async def get_response(self, path: str, scope: Scope) -> Response:
-        """Return the file of an address, with the console's headers."""
+        """Serve the file for a URL path, with the console's headers."""
         name = _file_of(path)
         response = await super().get_response(name, scope)
         response.headers.update(HEADERS)
@@ -43,7 +43,7 @@ class _Files(StaticFiles):
 
 
 def _file_of(path: str) -> str:
-    """Return the file of an address. Views have no dot in theirs, and all but the terminal are `index.html`."""
+    """Map a URL path to a file. A view's path has no extension, and all views but the terminal use `index.html`."""
     if path == "terminal":
         return "terminal.html"
     # The id of a node may have dots.
@@ -51,7 +51,7 @@ def _file_of(path: str) -> str:
 
 
 def console_routes() -> list[BaseRoute]:
-    """Return the routes of the console: its files below `/console/`, and the way there from `/`."""
+    """Return the routes of the console: its files below `/console/`, and a redirect from `/`."""
     return [
         Route("/", lambda _: RedirectResponse("/console/")),
         Mount("/console", _Files(directory=WEB), name="console"),

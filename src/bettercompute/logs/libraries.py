@@ -18,14 +18,14 @@ class ForeignLogs(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Log a record as an event, with its traceback."""
         try:
-            said = record.getMessage()
+            message = record.getMessage()
         except Exception:  # noqa: BLE001 - log the record even if its arguments do not match its message
-            said = str(record.msg)
+            message = str(record.msg)
         log.log(
             record.levelno,
             "a library says",
             library=record.name,
-            said=said,
+            said=message,
             **({"exc_info": record.exc_info} if record.exc_info and record.exc_info[0] else {}),
         )
 

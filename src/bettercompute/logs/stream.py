@@ -33,11 +33,11 @@ def text_stream(descriptor: int) -> TextIO:
     """Return a text stream for `descriptor` that drops and counts what cannot be written."""
     # A raw stream is sufficient, as for `python -u`. Each line is one write, and a failed write is not repeated at
     # exit.
-    raw = cast("BinaryIO", _Dropping(descriptor))
+    raw = cast("BinaryIO", _LossyWriter(descriptor))
     return io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", line_buffering=True)
 
 
-class _Dropping(io.RawIOBase):
+class _LossyWriter(io.RawIOBase):
     def __init__(self, descriptor: int) -> None:
         super().__init__()
         self._descriptor = descriptor

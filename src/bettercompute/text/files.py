@@ -36,7 +36,7 @@ _LINE_ENDS = re.compile(r"\r\n?")
 _QUOTES: Final = "\u201c\u201d\u201e\u201f\u00ab\u00bb\u2018\u2019\u201a\u2032\u2033\uff02"
 _SPACES = re.compile(r"[^\S\t\n\r ]|[\u200b\u2060\ufeff]")
 _TOML_PLACE = re.compile(r"\s*\(at (?:line (\d+), column (\d+)|end of document)\)$")
-_FENCE: Final = "a code block's fence of Markdown stands here: take it out"
+_FENCE: Final = "this is a Markdown code fence: remove it"
 _BARE_VALUE = re.compile(r"\s*[\w.\"-]+\s*=\s*(?![\d\"'\[{+-]|(?:true|false|inf|nan)\b)\S")
 
 
@@ -80,7 +80,7 @@ def missing(path: Path) -> str:
     """Return the clause for a missing file. Mention a file that Windows saved with another name."""
     for other in (path.with_name(path.name + ".txt"), path.with_name(path.name.removesuffix(".txt"))):
         if other != path and other.exists():
-            return f"{MISSING}, but {other.name} is there: rename it, or name that one"
+            return f"{MISSING}, but {other.name} exists: rename it, or use that name"
     return MISSING
 
 
@@ -124,7 +124,7 @@ def _toml_cause(line: str) -> str:
     if line.startswith("```"):
         return _FENCE
     if _BARE_VALUE.match(line):
-        return 'a text stands in quotes, as in name = "value"; true and false are written small'
+        return 'strings need quotes, as in name = "value"; true and false are lower case'
     if "\\" in line:
         return r"in double quotes a \ begins an escape: write the text in single quotes, or \\"
     return ""
@@ -137,33 +137,33 @@ def _json_cause(text: str, error: json.JSONDecodeError) -> str:
     if rest[:1] == "," or before.endswith(","):
         following = rest[1:].lstrip() if first == "," else rest
         if following[:1] in ("}", "]"):
-            return f"a comma stands before the closing {following[:1]}: take it out"
+            return f"there is a comma before the closing {following[:1]}: remove it"
     if rest.startswith("```"):
         return _FENCE
     if first in ("/", "#"):
-        return "JSON has no comments: take it out"
+        return "JSON has no comments: remove it"
     if first == "'":
-        return "names and texts stand in double quotes, not in single ones"
+        return "names and strings need double quotes, not single quotes"
     if rest.startswith(("None", "True", "False")):
-        return "write null, true and false, small"
+        return "write null, true and false in lower case"
     line = text.split("\n")[error.lineno - 1]
     typographic = _typographic(line[max(0, error.colno - 1) :][:1])
     if typographic:
         return typographic
     if "property name" in error.msg and first:
-        return 'names stand in double quotes, as in {"name": 1}'
+        return 'names need double quotes, as in {"name": 1}'
     return _JSON_CAUSES.get(error.msg.removesuffix(" at").removesuffix(" starting"), error.msg)
 
 
 _JSON_CAUSES: Final = {
-    "Expecting value": "a value is needed here; texts stand in double quotes",
-    "Expecting property name enclosed in double quotes": 'names stand in double quotes, as in {"name": 1}',
+    "Expecting value": "a value is needed here; strings need double quotes",
+    "Expecting property name enclosed in double quotes": 'names need double quotes, as in {"name": 1}',
     "Expecting ',' delimiter": "a comma or the closing bracket is missing",
     "Expecting ':' delimiter": "a colon is missing",
-    "Unterminated string": "the text that begins here has no closing quote",
-    "Invalid control character": r"a line break or tab within a text: write \n or \t",
+    "Unterminated string": "the string that begins here has no closing quote",
+    "Invalid control character": r"a line break or tab within a string: write \n or \t",
     "Invalid \\escape": r"a single \ begins an escape: write \\",
-    "Extra data": "something follows where the JSON has ended",
+    "Extra data": "there is extra text after the JSON value",
 }
 
 
@@ -199,7 +199,7 @@ def _reject_conflicting_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]
     values: dict[str, Any] = {}
     for name, value in pairs:
         if name in values and values[name] != value:
-            raise ValueError(f"it gives {name[:60]!r} twice, with two values: take one out")
+            raise ValueError(f"it gives {name[:60]!r} twice, with two values: remove one")
         values[name] = value
     return values
 

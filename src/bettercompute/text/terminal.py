@@ -1,4 +1,4 @@
-"""Write text to a terminal or pipe whose encoding lacks some of its letters."""
+"""Write text to a terminal or pipe whose encoding lacks some characters."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import sys
 
 
 def replace_missing_letters() -> None:
-    """Write `?` for letters that the encoding of standard output or error lacks, instead of failing."""
+    """Write `?` for characters that the encoding of standard output or error lacks, instead of failing."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")
 
 
 def json_line(value: object) -> str:
-    """Return `value` as one line of JSON. Letters that standard output cannot encode are escaped."""
+    """Return `value` as one line of JSON. Characters that standard output cannot encode are escaped."""
     line = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
     try:
         line.encode(getattr(sys.stdout, "encoding", None) or "utf-8")

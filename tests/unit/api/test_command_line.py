@@ -108,7 +108,7 @@ async def test_an_api_that_stays_away_ends_the_wait_and_names_the_way_back(
     await served.stop()
     result = await asyncio.wait_for(run, 30)
     assert result.exit_code == 3, result.output
-    assert "the commands go on: better-compute commands list --batch" in result.stderr
+    assert "the commands keep running: better-compute commands list --batch" in result.stderr
 
 
 async def test_labels_select_who_is_asked(bettercompute, four_nodes) -> None:
@@ -119,7 +119,7 @@ async def test_labels_select_who_is_asked(bettercompute, four_nodes) -> None:
     assert json.loads(listed.stdout)["node_id"] == "n2"
     preview = await bettercompute("run", "inventory.refresh", "--selector", "gpu=h100", "--dry-run")
     assert preview.stdout == "node\tstate\nn2\tjoined\n"
-    assert "none was asked" in preview.stderr
+    assert "nothing was sent" in preview.stderr
     commands_listed = await bettercompute("commands", "list", "--selector", "gpu=h100")
     assert "no commands" in commands_listed.stderr
 
@@ -130,7 +130,7 @@ async def test_labels_select_who_is_asked(bettercompute, four_nodes) -> None:
         (("run", "inventory.refresh", "--selector", "gpu==", "--all"), "one of the three"),
         (("run", "inventory.refresh", "--selector", "a=1,,"), "selector, character 5"),
         (("run", "inventory.refresh", "--all", "--max-failures", "1"), "needs --max-concurrency"),
-        (("run", "inventory.refresh", "--all", "--max-concurrency", "101%"), "write a number, as 10"),
+        (("run", "inventory.refresh", "--all", "--max-concurrency", "101%"), "write a number (10)"),
         (("run", "inventory.refresh", "--all", "--soak", "5m"), "name them by canary"),
         (("run", "inventory.refresh", "--all", "--window", "at night"), "write days, hours and a time zone"),
         (("nodes", "label", "n1", "gpu"), "write KEY=VALUE"),
@@ -306,7 +306,7 @@ async def test_join_tokens_from_the_command_line(bettercompute, monkeypatch) -> 
 async def test_a_token_for_a_node_that_there_is_warns_of_the_replacement(bettercompute, two_nodes) -> None:
     made = await bettercompute("token", "create", "--node-id", "n1")
     assert (made.exit_code, made.stdout.startswith("bcj1_")) == (0, True)
-    assert "warning: there is a node n1 (joined): the machine that joins by this token takes its place" in made.stderr
+    assert "warning: there is a node n1 (joined): the machine that joins with this token replaces it" in made.stderr
     assert "warning" not in (await bettercompute("token", "create", "--node-id", "n3")).stderr
 
 

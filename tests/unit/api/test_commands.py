@@ -88,7 +88,7 @@ async def test_the_same_idempotency_key_acts_once(clients: Clients, two_nodes) -
         ({"kind": "inventory.refresh", "nodes": ["n1", "n9"]}, 404, "no node n9"),
         ({"kind": "inventory.refresh", "nodes": ["n1"], "payload": {"sectons": []}}, 400, "its fields are: sections"),
         ({"kind": "inventory.refresh", "nodes": ["n1"], "timeout_ms": 0}, 422, "timeout_ms"),
-        ({"kind": "inventory.refresh", "nodes": ["n1"], "timeout": 5}, 422, "timeout is no field of this request"),
+        ({"kind": "inventory.refresh", "nodes": ["n1"], "timeout": 5}, 422, "timeout is not a field of this request"),
         ({"kind": "inventory.refresh", "nodes": ["n1"], "not_after_ms": 8 * 86_400_000}, 422, "not_after_ms"),
         ({"kind": "inventory.refresh", "nodes": ["n1"], "not_before_ms": -1}, 422, "not_before_ms"),
         ({"kind": "inventory.refresh", "nodes": ["n1"], "not_before_ms": 1 << 70}, 422, "not_before_ms"),

@@ -132,7 +132,7 @@ async def test_unknown_filters_are_not_found(clients, two_nodes):
         ({**RUN, "all": "perhaps"}, "all is 'perhaps': it must be true or false"),
         ({**RUN, "nodes": ["n" * 257]}, "it must be at most 256 characters long"),
         ({**RUN, "nodes": ["n"] * 20_001}, "nodes is a list of 20001: it must have at most 20000 entries"),
-        ({**RUN, "payload": {"a": float("nan")}}, "payload.a is no JSON number"),
+        ({**RUN, "payload": {"a": float("nan")}}, "payload.a is not a JSON number"),
         ({**RUN, "timeout_ms": float("inf")}, "timeout_ms is inf: it must be a finite number"),
     ],
 )

@@ -262,9 +262,9 @@ CRLF = "#!/bin/sh\r\necho héllo\r\n"
     ("data", "sent", "says"),
     [
         (b"#!/bin/sh\nprintf 'a\r\n'\n", "#!/bin/sh\nprintf 'a\r\n'\n", ""),
-        (CRLF.encode(), CRLF.replace("\r", ""), "with the line ends of Linux instead of those of Windows"),
-        (CRLF.encode("utf-8-sig"), CRLF.replace("\r", ""), "as UTF-8 without a byte-order mark and with the line ends"),
-        (CRLF.encode("utf-16"), CRLF.replace("\r", ""), "as UTF-8 without a byte-order mark and with the line ends"),
+        (CRLF.encode(), CRLF.replace("\r", ""), "with Unix instead of Windows line endings"),
+        (CRLF.encode("utf-8-sig"), CRLF.replace("\r", ""), "as UTF-8 without a byte-order mark and with Unix"),
+        (CRLF.encode("utf-16"), CRLF.replace("\r", ""), "as UTF-8 without a byte-order mark and with Unix"),
     ],
 )
 async def test_a_script_is_sent_as_linux_runs_it(
@@ -295,13 +295,13 @@ async def test_a_script_is_sent_as_linux_runs_it(
     [
         (("n1",), "there is no program: write it after --"),
         (("--all", "uptime"), "`better-compute script --all -- uptime`"),
-        (("n1", "df", "-x"), "a program and its options stand behind --"),
+        (("n1", "df", "-x"), "a program and its options go after --"),
         (("--", "uname"), "name the nodes"),
         (("n1", "--", "df -h | sort"), "or -- sh -c 'df -h | sort'"),
         (("n1", "--env", "A", "--", "env"), "write NAME=VALUE"),
         (("n1", "--file", "/nowhere/fix.sh"), "there is no such file"),
         (("n1", "--file", "-", "--input", "-"), "standard input is either"),
-        (("web-[9-1]", "--", "ls"), "is no range of nodes"),
+        (("web-[9-1]", "--", "ls"), "is not a range of nodes"),
     ],
 )
 async def test_a_mistake_is_a_sentence_with_its_cure(bettercompute, four_nodes, arguments, says) -> None:
@@ -319,4 +319,4 @@ async def test_a_command_shows_what_ran_and_what_it_wrote(bettercompute, databas
     for_viewers = await bettercompute("commands", "show", command_id, token="secret-viewer")
     assert for_viewers.exit_code == 0
     assert "echo" not in for_viewers.output
-    assert "only a token that may run it sees its text and output" in for_viewers.stderr
+    assert "only a token that may run this script can see it and its output" in for_viewers.stderr

@@ -33,7 +33,7 @@ async def test_bad_secrets_are_refused_with_the_limit(clients):
     assert (refused.status_code, "65537 bytes, the limit is 65536" in refused.text) == (400, True)
     fits = {"value": base64.b64encode(bytes(64 * 1024)).decode()}
     assert (await clients["admin"].put("/v1/secrets/a", json=fits)).status_code == 200
-    assert "no base64" in (await clients["admin"].put("/v1/secrets/a", json={"value": "%"})).text
+    assert "not base64" in (await clients["admin"].put("/v1/secrets/a", json={"value": "%"})).text
     assert "cannot name a secret" in (await clients["admin"].put("/v1/secrets/a b", json=BODY)).text
 
 

@@ -191,7 +191,7 @@ async def test_a_locked_node_is_closed_to_people_too(site, clients) -> None:
 async def test_a_request_without_an_upgrade_hears_of_the_proxy(site, clients) -> None:
     answer = await clients["operator"].get("/v1/nodes/n1/tunnel")
     assert (answer.status_code, answer.json()["reason"]) == (426, "upgrade-required")
-    assert "a proxy before the API must pass the headers Upgrade and Connection" in answer.json()["detail"]
+    assert "the proxy must pass the headers Upgrade and Connection" in answer.json()["detail"]
 
 
 async def test_more_tunnels_than_the_process_takes_are_refused(site, monkeypatch) -> None:

@@ -54,7 +54,7 @@ def test_a_key_that_others_could_have_read_is_none(tmp_path: Path, capsys: pytes
     path.chmod(0o640)
     with pytest.raises(typer.Exit):
         approver_keys.read(path)
-    assert "may be read by others (mode 640)" in capsys.readouterr().err
+    assert "is readable by other users (mode 640)" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -165,4 +165,4 @@ def test_an_approver_reads_the_whole_script(monkeypatch: pytest.MonkeyPatch, tmp
     assert [line for line in shown if "| echo" in line] == [f"             | {line}" for line in lines]
     assert "             |   asked by   nobody\ufffd[2K" in shown
     assert "  variables  A=1" in shown
-    assert any(line.startswith("  input      2 bytes that are no text, SHA-256 ") for line in shown)
+    assert any(line.startswith("  input      2 bytes of binary data, SHA-256 ") for line in shown)

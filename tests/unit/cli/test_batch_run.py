@@ -167,7 +167,7 @@ def test_a_run_whose_leader_was_lost_is_led_on(api: Api) -> None:
     assert (done.exit_code, states(done), api.at_once) == (0, ["succeeded"] * 3, 1)
     again = run("resume", "b-1")
     assert again.exit_code == 2
-    assert "batch b-1 holds no command back" in again.stderr
+    assert "batch b-1 has no held commands" in again.stderr
 
 
 def test_each_step_of_a_run_for_later_is_asked_for_the_rest_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:

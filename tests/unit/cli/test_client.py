@@ -54,9 +54,12 @@ def test_a_server_that_fails_is_a_passing_fault(response: httpx.Response) -> Non
 @pytest.mark.parametrize(
     ("response", "words"),
     [
-        (httpx.Response(301, headers={"location": "https://api.test/"}), "HTTP 301 and leads to 'https://api.test/'"),
-        (httpx.Response(200, text="<html>Log in</html>"), "is not the API: it said HTTP 200;"),
-        (httpx.Response(401, text="<html>"), "is not the API: it said HTTP 401; check the address, and the proxy"),
+        (
+            httpx.Response(301, headers={"location": "https://api.test/"}),
+            "HTTP 301 with a redirect to 'https://api.test/'",
+        ),
+        (httpx.Response(200, text="<html>Log in</html>"), "is not the API: it returned HTTP 200;"),
+        (httpx.Response(401, text="<html>"), "is not the API: it returned HTTP 401; check the address, and the proxy"),
     ],
 )
 def test_what_is_not_the_api_is_said(response: httpx.Response, words: str) -> None:
@@ -67,7 +70,7 @@ def test_what_is_not_the_api_is_said(response: httpx.Response, words: str) -> No
 @pytest.mark.parametrize("body", ["{}", "[]", "[{}]", "1"])
 def test_another_server_s_json_lacks_what_is_asked(body: str) -> None:
     client = client_of(lambda _: httpx.Response(200, text=body))
-    with pytest.raises(Refused, match="no 'items': the address is another server's, or its API is of another release"):
+    with pytest.raises(Refused, match="no 'items': the address is wrong, or the API runs a different release"):
         list(client.pages("/v1/nodes"))
 
 
@@ -119,5 +122,5 @@ def test_what_cannot_be_a_segment_is_no_id(part: str) -> None:
 
 
 def test_a_query_that_cannot_be_written_is_refused() -> None:
-    with pytest.raises(Refused, match="cannot be asked"):
+    with pytest.raises(Refused, match="cannot send this request"):
         client_of(lambda _: httpx.Response(200, json={})).get("/v1/nodes", state="\udcff")

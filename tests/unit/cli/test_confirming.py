@@ -57,7 +57,7 @@ REBOOT = ("run", "node.reboot", "--detach")
 def test_the_number_of_nodes_lets_exactly_those_be_interrupted(monkeypatch):
     api = Api()
     done = invoke(monkeypatch, api, *REBOOT, "--all", typed="3\n")
-    assert "node.reboot interrupts 3 nodes: n1, n2, n3\nType the number of nodes to go on" in done.stderr
+    assert "node.reboot interrupts 3 nodes: n1, n2, n3\nType the number of nodes to continue" in done.stderr
     assert done.exit_code == 0
     assert [(body["nodes"], "all" in body) for body in api.done] == [(NODES, False)]
 
@@ -75,7 +75,7 @@ def test_anything_else_does_nothing(monkeypatch, typed):
 def test_the_only_gateway_is_drained_after_a_question(monkeypatch):
     api = Api()
     done = invoke(monkeypatch, api, "gateway", "drain", "gw", typed="3\n")
-    assert "no other gateway takes sessions: its 3 nodes are without one" in done.stderr
+    assert "no other gateway takes sessions: its 3 nodes stay offline" in done.stderr
     assert (done.exit_code, api.done) == (0, [{}])
 
 

@@ -135,7 +135,7 @@ def test_a_company_s_authority_is_named_by_option_profile_or_environment(
     listing = ["nodes", "list", "--json", "--api", f"https://127.0.0.1:{api.server_port}/"]
     refused = CliRunner().invoke(app, listing)
     assert refused.exit_code == 2
-    assert "an authority that this machine does not know: name it by --ca-file, ca_file" in refused.stderr
+    assert "an authority that this machine does not know: specify it with --ca-file, ca_file" in refused.stderr
     assert CliRunner().invoke(app, [*listing, "--ca-file", str(ca_file)]).exit_code == 0
     # The option of one command says nothing about the next.
     assert CliRunner().invoke(app, listing).exit_code == 2
@@ -217,11 +217,11 @@ def test_what_is_wrong_with_tls_is_said(
             client.get("/v1/nodes")
 
 
-@pytest.mark.parametrize(("scheme", "more"), [("http", ""), ("https", r"\. If it is a proxy .*--ca-file")])
+@pytest.mark.parametrize(("scheme", "more"), [("http", ""), ("https", r"\. If an API proxy .*--ca-file")])
 def test_the_port_of_a_gateway_is_told_from_the_api_s(scheme: str, more: str, tmp_path: Path) -> None:
     with listening(tmp_path, CA.issue(SERVING_COMMON_NAME, names=("127.0.0.1",))) as server:
         client = ApiClient(address=f"{scheme}://127.0.0.1:{server.server_port}", token="")
-        with pytest.raises(Refused, match=rf"port of a gateway.* http://127\.0\.0\.1:8420{more}"):
+        with pytest.raises(Refused, match=rf"a gateway's port.* http://127\.0\.0\.1:8420{more}"):
             client.get("/v1/nodes")
 
 
@@ -260,7 +260,7 @@ def test_another_server_s_answer_ends_in_a_sentence(
         with pytest.raises(SystemExit) as ended:
             main()
     assert ended.value.code == 2
-    assert "no 'checks': the address is another server's" in capsys.readouterr().err
+    assert "no 'checks': the address is wrong" in capsys.readouterr().err
 
 
 def test_an_unusable_proxy_is_refused_without_its_password(monkeypatch: pytest.MonkeyPatch) -> None:

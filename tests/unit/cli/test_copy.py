@@ -196,7 +196,7 @@ def until(found) -> None:
         (("a", "web-7:/proc/"), 1, "cannot write into /proc/"),
         (("web-7:/none", "."), 1, "there is no /none that"),
         (("web-7:/none/*", "."), 1, "patterns are not expanded"),
-        (("web-7:/etc/hostname", "-"), 2, "cp copies no streams"),
+        (("web-7:/etc/hostname", "-"), 2, "cp cannot copy streams"),
         (("web-7:/etc/hosts", "web-8:/etc/hosts", "."), 2, "several sources are named hosts"),
         (("web-7:/etc/hostname", "/none/a"), 2, "error: there is no directory /none here\n"),
         (("web-7:/etc/hostname", "none/"), 2, "error: there is no directory none/ here\n"),

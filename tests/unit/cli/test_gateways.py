@@ -99,7 +99,7 @@ def test_a_gateway_that_does_not_follow_is_not_called_drained(monkeypatch):
 def test_a_gateway_that_ends_meanwhile(monkeypatch):
     done = drain(monkeypatch, ScriptedApi([2], retired_at="2026-01-01T00:00:00Z"))
     assert done.exit_code == 1
-    assert "has ended while it held 2 sessions" in done.stdout
+    assert "stopped while it held 2 sessions" in done.stdout
     assert drain(monkeypatch, ScriptedApi([0], retired_at="2026-01-01T00:00:00Z")).exit_code == 0
 
 

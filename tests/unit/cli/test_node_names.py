@@ -51,5 +51,5 @@ def test_names_are_read_as_people_write_them(text, names):
 
 @pytest.mark.parametrize("text", ["web-[3-1]", "web-[1-999999999]", "web-[1,,2]", "web-[1-]"])
 def test_a_range_that_cannot_be_meant_is_named(text):
-    with pytest.raises(ValueError, match=r"is no range of nodes: write web-\[1-40,42\]"):
+    with pytest.raises(ValueError, match=r"is not a range of nodes: write web-\[1-40,42\]"):
         unfold(text)

@@ -39,8 +39,8 @@ def test_keys_may_be_written_large_and_the_environment_is_first(tmp_path: Path) 
         (f'endpoint = "{API}"', "endpoint is not a known key; did you mean api?"),
         (f'api = "{API}"\ntoken = "bcj1_0123456789abcdef"', "this is a join token for machines"),
         (f'api = "{API}"\nca_file = "~nobody-of-this-name/ca.pem"', "there is no such user"),
-        ('api = "a\\u0000"', "api holds a line break or control character"),
-        (f"api = {API}", "a text stands in quotes"),
+        ('api = "a\\u0000"', "api contains a line break or control character"),
+        (f"api = {API}", "strings need quotes"),
     ],
 )
 def test_what_is_wrong_is_named_without_the_secret(tmp_path: Path, text: str, says: str) -> None:

@@ -30,7 +30,7 @@ def command(node_id: str, kind: str, result, state: str = "succeeded") -> dict:
 
 
 def test_words_for_results_belong_to_kinds() -> None:
-    assert results._WORDS.keys() <= KINDS.keys()
+    assert results._FORMATTERS.keys() <= KINDS.keys()
 
 
 @pytest.mark.parametrize(
@@ -53,9 +53,9 @@ def test_words_for_results_belong_to_kinds() -> None:
         (
             "logs.collect",
             {"lines": "12345", "read_bytes": "2048", "uploaded_bytes": "512", "truncated": True},
-            "12,345 lines, 2.0 KiB, uploaded as 512 B; cut short by the size bound",
+            "12,345 lines, 2.0 KiB, uploaded as 512 B; truncated at the size limit",
         ),
-        ("logs.collect", {}, "no lines: nothing was logged that this asks for"),
+        ("logs.collect", {}, "no lines: nothing that matches was logged"),
         ("node.reboot", {"boot_id": "b2", "previous_boot_id": "b1"}, "rebooted: boot b2"),
         (
             "gpu.reset",

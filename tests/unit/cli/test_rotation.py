@@ -47,7 +47,7 @@ def stage(folder: Path, *arguments: str) -> tuple[int, str]:
 def test_nodes_that_are_left_behind_are_told(folder: Path, asked: list[tuple[str, Any]]) -> None:
     code, told = stage(folder, "--stage", "retire", "--except", "n1", "--except", "n2")
     assert (code, asked) == (0, [("/v1/pki/keys/serving-ca/retire", {"except_nodes": ["n1", "n2"]})])
-    assert "left behind: n1, n2; if one of these comes after all and is turned away" in told
+    assert "left behind: n1, n2; if one of these returns and is refused" in told
     code, told = stage(folder, "--stage", "switch")
     assert (code, asked[-1][1]["except_nodes"], "left behind" in told) == (0, [], False)
 
@@ -55,4 +55,4 @@ def test_nodes_that_are_left_behind_are_told(folder: Path, asked: list[tuple[str
 def test_prepare_waits_for_nobody(folder: Path, asked: list[tuple[str, Any]]) -> None:
     code, told = stage(folder, "--stage", "prepare", "--except", "n1")
     assert (code, asked) == (2, [])
-    assert "--except goes with the stages switch and retire" in told
+    assert "--except applies only to switch and retire" in told

@@ -73,7 +73,7 @@ def test_what_a_node_wrote_cannot_pass_for_another_nodes_line(capsys):
         "  ok",
         "  n2: forged\ufffd[2Jred",
         "  100 %",
-        "n2: [6 B that are no text: --json prints them]",
+        "n2: [6 B of binary data: --json prints them]",
         "n3:",
         "  [2.0 KiB before this were dropped]",
         "  \ufffdgnp.exe",

@@ -101,7 +101,7 @@ def test_a_broken_promise_says_how_to_see_it_again(tiny: str, monkeypatch: pytes
     assert told.exit_code == 1
     assert "BROKEN epochs rise: n1: 3 after 4" in told.output
     assert "no more faults" in told.output
-    assert "promises were broken by seed 7" in told.output
+    assert "invariants were violated by seed 7" in told.output
     assert "make sim SEED=7" in told.output
 
 
@@ -109,7 +109,7 @@ def test_a_broken_promise_says_how_to_see_it_again(tiny: str, monkeypatch: pytes
     ("arguments", "says"),
     [
         (["run", "--seed", "seven"], "'seven' is no seed"),
-        (["run", "--seed", "9..3"], "has no seed in it"),
+        (["run", "--seed", "9..3"], "is an empty range"),
         (["run", "--seed", "9.."], "'9..' is no seed"),
         (["run", "--scenario", "earthquake"], "no scenario 'earthquake'"),
         (["run", "--scenario", "/none/at.toml"], "cannot be read"),

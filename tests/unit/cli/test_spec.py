@@ -112,7 +112,7 @@ def test_what_was_not_applied_is_a_failure(monkeypatch, last, wait, said):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("{", "the spec: it is not valid JSON: line 1, character 2: names stand in double quotes"),
+        ("{", "the spec: it is not valid JSON: line 1, character 2: names need double quotes"),
         ("[]", "the spec: a JSON object is needed, this is a list"),
         ("@/nowhere", "the spec: /nowhere cannot be read: there is no such file"),
         ('{"daemon":{"status_interval_ms":NaN}}', "the spec: it is not valid JSON: JSON has no number NaN"),
