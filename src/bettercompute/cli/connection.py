@@ -8,9 +8,9 @@ from __future__ import annotations
 import http.client
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from bettercompute.errors import BetterComputeError, Unavailable
@@ -107,18 +107,34 @@ class Route:
         from bettercompute.transport import tcp
         from bettercompute.transport.calls import DialFailed
 
-        async def answering() -> socket.socket:
+        async def connect() -> socket.socket:
             async with asyncio.timeout(timeout_s):
                 if self._proxy is not None and not self.secure:
                     return await tcp.connect_to(self._proxy.host, self._proxy.port, what="the proxy ")
                 return await tcp.connect(self.host, self.port, proxy=self._proxy)
 
         try:
-            return asyncio.run(answering())
+            return _run_blocking(connect())
         except TimeoutError:
             raise TimeoutError(f"no connection within {timeout_s:g} s") from None
         except DialFailed as failure:
             raise ConnectionError(failure.message) from None
+
+
+def _run_blocking(connect: Coroutine[Any, Any, socket.socket]) -> socket.socket:
+    """Run `connect` to completion. If the caller's thread already runs an event loop, use another thread."""
+    import asyncio
+    from concurrent.futures import ThreadPoolExecutor
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        with ThreadPoolExecutor(max_workers=1) as thread:
+            return thread.submit(asyncio.run, connect).result()
+    # In the caller's own thread, Ctrl-C interrupts the attempt at once.
+    return asyncio.run(connect)
 
 
 class RoutedConnection(http.client.HTTPConnection):

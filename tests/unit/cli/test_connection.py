@@ -252,6 +252,16 @@ def test_a_plain_api_is_asked_of_the_proxy_itself(tmp_path: Path, monkeypatch: p
         assert proxy.asked == ["http://[2001:db8::1]:81/api/v1/nodes [2001:db8::1]:81"]
 
 
+async def test_the_client_works_inside_a_running_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(Unavailable, match="did not answer"):
+            ApiClient(address=f"http://127.0.0.1:{closed.getsockname()[1]}", token="").get("/v1/nodes")
+    with listening(tmp_path) as proxy:
+        monkeypatch.setenv("http_proxy", f"127.0.0.1:{proxy.server_port}")
+        assert ApiClient(address="http://api.test", token="").get("/v1/nodes") == {"items": []}
+
+
 def test_another_server_s_answer_ends_in_a_sentence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
