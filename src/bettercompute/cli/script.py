@@ -323,8 +323,8 @@ class _RunFollower:
             return
         connected = [
             command_id
-            for one, command_state in unacked.items()
-            if command_state == "pending" and state.waiting[one] not in state.away
+            for command_id, command_state in unacked.items()
+            if command_state == "pending" and state.waiting[command_id] not in state.away
         ]
         reasons = {command_id: self._pending_reason(command_id) for command_id in connected[:EXPLAINED_MAX]}
         path = path_of("batches", batch_id, "cancel")
