@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Body, Id
-from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
+from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.pki.rotation import EXCEPTED_MAX, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
@@ -127,7 +127,7 @@ async def get_trust(context: Context, _: Annotated[Principal, Depends(require(Ro
 async def list_holders(
     context: Context,
     _: Annotated[Principal, Depends(require(Role.VIEWER))],
-    after: AfterId = None,
+    after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
     behind: Annotated[bool, Query(description="Only those that do not hold the version in force.")] = False,
 ) -> Page[NodeTrustShape]:
