@@ -130,7 +130,7 @@ async def test_labels_select_who_is_asked(bettercompute, four_nodes) -> None:
         (("run", "inventory.refresh", "--selector", "gpu==", "--all"), "one of the three"),
         (("run", "inventory.refresh", "--selector", "a=1,,"), "selector, character 5"),
         (("run", "inventory.refresh", "--all", "--max-failures", "1"), "needs --max-concurrency"),
-        (("run", "inventory.refresh", "--all", "--max-concurrency", "101%"), "write a number (10)"),
+        (("run", "inventory.refresh", "--all", "--max-concurrency", "101%"), "write a number"),
         (("run", "inventory.refresh", "--all", "--soak", "5m"), "name them by canary"),
         (("run", "inventory.refresh", "--all", "--window", "at night"), "write days, hours and a time zone"),
         (("nodes", "label", "n1", "gpu"), "write KEY=VALUE"),

@@ -297,7 +297,7 @@ async def test_a_script_is_sent_as_linux_runs_it(
         (("--all", "uptime"), "`better-compute script --all -- uptime`"),
         (("n1", "df", "-x"), "a program and its options go after --"),
         (("--", "uname"), "name the nodes"),
-        (("n1", "--", "df -h | sort"), "or -- sh -c 'df -h | sort'"),
+        (("n1", "--", "df -h | sort"), "or write -- sh -c 'df -h | sort'"),
         (("n1", "--env", "A", "--", "env"), "write NAME=VALUE"),
         (("n1", "--file", "/nowhere/fix.sh"), "there is no such file"),
         (("n1", "--file", "-", "--input", "-"), "standard input is either"),

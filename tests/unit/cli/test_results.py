@@ -99,7 +99,7 @@ def test_a_large_run_is_told_in_part(capsys: pytest.CaptureFixture[str]) -> None
     print_results([command(f"n{number}", "node.reboot", {"boot_id": "b"}) for number in range(results.ROWS_MAX + 7)])
     told = capsys.readouterr()
     assert len(told.out.splitlines()) == results.ROWS_MAX + 1
-    assert "7 nodes more" in told.err
+    assert "7 more nodes" in told.err
 
 
 def test_nodes_that_failed_alike_are_told_together(capsys: pytest.CaptureFixture[str]) -> None:

@@ -108,9 +108,9 @@ def test_a_broken_promise_says_how_to_see_it_again(tiny: str, monkeypatch: pytes
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["run", "--seed", "seven"], "'seven' is no seed"),
+        (["run", "--seed", "seven"], "'seven' is not a seed"),
         (["run", "--seed", "9..3"], "is an empty range"),
-        (["run", "--seed", "9.."], "'9..' is no seed"),
+        (["run", "--seed", "9.."], "'9..' is not a seed"),
         (["run", "--scenario", "earthquake"], "no scenario 'earthquake'"),
         (["run", "--scenario", "/none/at.toml"], "cannot be read"),
         (["herd", "--story", "siege"], "no story 'siege'"),
