@@ -90,7 +90,7 @@ async def rolls(site: Site, first: Node, keys: list[Path]) -> None:
     [batch] = waiting
     for path in keys:
         with site.api() as client:
-            reviewed = await asyncio.to_thread(approve._reviewed, client, batch)
+            reviewed = await asyncio.to_thread(approve._build_review, client, batch)
         signature = approve._signature(reviewed, approver_keys.read(path))
         await site.ask("post", f"/v1/approvals/{batch['batch_id']}/signatures", signature)
     code, printed, told = await run
