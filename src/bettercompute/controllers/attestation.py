@@ -76,12 +76,12 @@ class AttestationController:
         if await self._restore_certificates(unknown_in_updates(updates)):
             updates = await attestation.due_updates(self._database, page_size=BATCH)
         if updates:
-            await self._judge_updates(updates)
+            await self._verify_updates(updates)
         reports = await attestation.due_reports(self._database, page_size=BATCH)
         if await self._restore_certificates(unknown_in_reports(reports)):
             reports = await attestation.due_reports(self._database, page_size=BATCH)
         if reports:
-            await self._judge_reports(reports)
+            await self._verify_reports(reports)
         return BATCH in (len(updates), len(reports))
 
     async def _restore_certificates(self, unknown: Sequence[Unknown]) -> bool:
@@ -95,7 +95,7 @@ class AttestationController:
         roots = [certificates.load_certificate(key.public_der) for key in authorities]
         now_ms, found = await controller_runs.now_ms(self._database), False
         for item in unknown:
-            shown = rules.shown_by(
+            proof = rules.shown_by(
                 item.signature,
                 item.covered,
                 node_id=item.node_id,
@@ -103,21 +103,21 @@ class AttestationController:
                 trust_domain=self._trust_domain,
                 now_ms=now_ms,
             )
-            if shown is not None:
-                found |= await self._put_on_record(shown)
+            if proof is not None:
+                found |= await self._store_certificate(proof)
         return found
 
-    async def _put_on_record(self, shown: PossessionProof) -> bool:
+    async def _store_certificate(self, proof: PossessionProof) -> bool:
         async def work(transaction: Transaction) -> bool:
-            node_id = shown.identity.node_id
+            node_id = proof.identity.node_id
             if not await nodes.lock_session(transaction, node_id=node_id):
                 return False
             node = await nodes.get(transaction, node_id=node_id)
             if node is None or node.quarantined_at_ms is not None or node.revoked_at_ms is not None:
                 return False
-            if await stored_certificates.find(transaction, serial=shown.serial) is not None:
+            if await stored_certificates.find(transaction, serial=proof.serial) is not None:
                 return False
-            await stored_certificates.put_on_record(transaction, shown, identity_generation=node.identity_generation)
+            await stored_certificates.put_on_record(transaction, proof, identity_generation=node.identity_generation)
             return True
 
         try:
@@ -126,33 +126,35 @@ class AttestationController:
             log.warning("a certificate that a restore lost cannot be stored again", why=refused.message)
             return False
 
-    async def _judge_updates(self, due: list[DueUpdate]) -> None:
-        judged = [(item, judge_update(item)) for item in due]
+    async def _verify_updates(self, due: list[DueUpdate]) -> None:
+        verdicts = [(item, judge_update(item)) for item in due]
 
         async def work(transaction: Transaction) -> frozenset[str]:
-            return await attestation.record_updates(transaction, [(item.command_id, found) for item, found in judged])
+            return await attestation.record_updates(
+                transaction, [(item.command_id, verdict) for item, verdict in verdicts]
+            )
 
         recorded = await self._database.retrying(work)
         findings = []
-        for item, found in judged:
+        for item, verdict in verdicts:
             if item.command_id not in recorded:
                 continue
-            self._verdicts.labels("command-update", found.attestation.value).inc()
-            if is_suspicious(found.attestation, state=item.state):
+            self._verdicts.labels("command-update", verdict.attestation.value).inc()
+            if is_suspicious(verdict.attestation, state=item.state):
                 findings.append(
-                    (item.node_id, {"commandId": item.command_id, "kind": item.kind, **_verdict_fields(found)})
+                    (item.node_id, {"commandId": item.command_id, "kind": item.kind, **_verdict_fields(verdict)})
                 )
         await self._publish(telemetry.EVENT_RESULT_NOT_ATTESTED, findings)
 
-    async def _judge_reports(self, due: list[DueReport]) -> None:
-        judged = [judge_report(item) for item in due]
+    async def _verify_reports(self, due: list[DueReport]) -> None:
+        verdicts = [judge_report(item) for item in due]
 
         async def work(transaction: Transaction) -> frozenset[str]:
-            return await attestation.record_reports(transaction, judged)
+            return await attestation.record_reports(transaction, verdicts)
 
         recorded = await self._database.retrying(work)
         findings = []
-        for item in judged:
+        for item in verdicts:
             if item.due.node_id not in recorded:
                 continue
             self._verdicts.labels("attested-report", item.judged.attestation.value).inc()
@@ -223,12 +225,12 @@ def unknown_in_reports(due: Iterable[DueReport]) -> list[Unknown]:
 
 def _unknown(node_id: str, signature: bytes, covered: bytes, chains_pem: Sequence[bytes]) -> Unknown | None:
     try:
-        given = messages.Signature.FromString(signature)
+        parsed = messages.Signature.FromString(signature)
     except DecodeError:
         return None
-    if not given.certificate_chain or given.kid in map(certificates.spki_sha256, rules.public_keys(chains_pem)):
+    if not parsed.certificate_chain or parsed.kid in map(certificates.spki_sha256, rules.public_keys(chains_pem)):
         return None
-    return Unknown(node_id=node_id, signature=given, covered=covered)
+    return Unknown(node_id=node_id, signature=parsed, covered=covered)
 
 
 def judge_update(due: DueUpdate) -> Judged:
@@ -261,21 +263,21 @@ def judge_report(due: DueReport) -> JudgedReport:
         report = messages.StatusReport.FromString(due.report)
     except DecodeError:
         return JudgedReport(due=due, judged=Judged(Attestation.FORGED, "the report does not decode"))
-    judged = rules.judge_report(
+    verdict = rules.judge_report(
         report,
         node_id=due.node_id,
         newest_ms=due.newest_ms,
         now_ms=due.now_ms,
         keys=rules.public_keys(due.chains_pem),
     )
-    if judged.attestation is not Attestation.VERIFIED:
-        return JudgedReport(due=due, judged=judged)
+    if verdict.attestation is not Attestation.VERIFIED:
+        return JudgedReport(due=due, judged=verdict)
     body = report.attested.body
     at_ms = messages.AttestedReportBody.FromString(body).at_ms
     if not rules.is_newest(at_ms, newest_ms=due.newest_ms, now_ms=due.now_ms):
-        return JudgedReport(due=due, judged=judged)
-    return JudgedReport(due=due, judged=judged, body=body, at_ms=at_ms)
+        return JudgedReport(due=due, judged=verdict)
+    return JudgedReport(due=due, judged=verdict, body=body, at_ms=at_ms)
 
 
-def _verdict_fields(found: Judged) -> dict[str, Any]:
-    return {"attestation": found.attestation.value, "reason": found.reason}
+def _verdict_fields(verdict: Judged) -> dict[str, Any]:
+    return {"attestation": verdict.attestation.value, "reason": verdict.reason}

@@ -18,7 +18,7 @@ log = structlog.get_logger("bettercompute.controllers.expiry")
 NAME = "expiry"
 INTERVAL_MS = 10_000
 BATCH = 500
-MESSAGE = "not delivered before its deadline (not_after); nothing of it has begun"
+MESSAGE = "not delivered before its deadline (not_after); it never started"
 MESSAGE_UNSURE = (
     "not delivered before its deadline (not_after); an earlier delivery was never answered: the node may have begun it"
 )

@@ -40,13 +40,23 @@ class Decision:
 
 def decide(overdue: Sequence[OverdueSession], away: Sequence[AwayNode], watch: Watch, *, monotonic_ms: int) -> Decision:
     """Return the changes for these sessions and nodes. None during the grace period after an outage."""
-    of_sessions = rules.transitions([_session(session) for session in overdue], watch, monotonic_ms=monotonic_ms)
-    of_nodes = rules.transitions([_node(node) for node in away], watch, monotonic_ms=monotonic_ms)
-    lost = tuple((session, found) for session, found in zip(overdue, of_sessions, strict=True) if found is not None)
+    session_transitions = rules.transitions(
+        [_session(session) for session in overdue], watch, monotonic_ms=monotonic_ms
+    )
+    node_transitions = rules.transitions([_node(node) for node in away], watch, monotonic_ms=monotonic_ms)
+    lost = tuple(
+        (session, transition)
+        for session, transition in zip(overdue, session_transitions, strict=True)
+        if transition is not None
+    )
     return Decision(
         lost=lost,
-        away=tuple((node, found) for node, found in zip(away, of_nodes, strict=True) if found is not None),
-        retired_gateways=frozenset(session.gateway_id for session, found in lost if found.retire_lease),
+        away=tuple(
+            (node, transition)
+            for node, transition in zip(away, node_transitions, strict=True)
+            if transition is not None
+        ),
+        retired_gateways=frozenset(session.gateway_id for session, transition in lost if transition.retire_lease),
     )
 
 
@@ -129,17 +139,17 @@ class LivenessController:
         lost = [
             store.LostSession(
                 session=session,
-                reason=found.reason,
+                reason=transition.reason,
                 outbox_id=self._world.ids.uuid7(),
                 payload={
                     "nodeId": session.node_id,
                     "gatewayId": session.gateway_id,
                     "sessionId": session.session_id,
                     "epoch": session.session_epoch,
-                    "reason": found.reason,
+                    "reason": transition.reason,
                 },
             )
-            for session, found in decision.lost
+            for session, transition in decision.lost
         ]
         async with self._database.transaction() as transaction:
             for name in sorted(decision.retired_gateways):
@@ -153,11 +163,11 @@ class LivenessController:
         away = [
             store.UnreachableNode(
                 node=node,
-                reason=found.reason,
+                reason=transition.reason,
                 outbox_id=self._world.ids.uuid7(),
-                payload={"nodeId": node.node_id, "epoch": node.session_epoch, "reason": found.reason},
+                payload={"nodeId": node.node_id, "epoch": node.session_epoch, "reason": transition.reason},
             )
-            for node, found in decision.away
+            for node, transition in decision.away
         ]
         marked = await store.mark_unreachable(self._database, away, event_type=telemetry.EVENT_NODE_UNREACHABLE)
         log.info("nodes unreachable", nodes=len(marked))

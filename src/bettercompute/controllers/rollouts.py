@@ -91,7 +91,7 @@ class RolloutController:
             await self._end_stopped(transaction, rollout)
             return False
         if rollout.leader_revoked:
-            message = f"the API token of {rollout.leader}, who led it, was revoked"
+            message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked"
             await self._store(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
             return False
         if rollout.now_ms >= rollout.not_after_ms:
@@ -103,11 +103,11 @@ class RolloutController:
     async def _record_results(self, transaction: Transaction, rollout: StoredRollout) -> None:
         """Record the results of running nodes that have finished."""
         ended: list[EndedNode] = []
-        back: list[RunningNode] = []
+        requeued: list[RunningNode] = []
         silent: list[str] = []
         silent_ms = workflows.silent_ms(timeout_ms=rollout.timeout_ms, held=rollout.held)
         for node in await rollouts.running(transaction, rollout_id=rollout.rollout_id, silent_ms=silent_ms):
-            step = next_step(WorkflowType(rollout.type), _seen(rollout, node))
+            step = next_step(WorkflowType(rollout.type), _workflow_status(rollout, node))
             if isinstance(step, End):
                 ended.append(
                     EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=step.message)
@@ -115,9 +115,9 @@ class RolloutController:
                 if step.cancel and node.command_id is not None:
                     silent.append(node.command_id)
             elif isinstance(step, PutBack):
-                back.append(node)
+                requeued.append(node)
         await rollouts.end_workflows(transaction, rollout, ended)
-        waiting = await rollouts.put_back(transaction, rollout, back)
+        waiting = await rollouts.put_back(transaction, rollout, requeued)
         await services.cancel_commands(
             self._context, transaction, silent, asked_by=ACTOR, why="the node did not answer in time"
         )
@@ -131,11 +131,11 @@ class RolloutController:
             rollout,
             state=WorkflowState.FAILED,
             reason="away",
-            message="the node could not be asked until the rollout stopped waiting for it",
+            message="the node was still unavailable at the rollout's deadline",
             away_ms=RECONNECT_MS,
         )
         await services.cancel_commands(
-            self._context, transaction, held, asked_by=ACTOR, why="the node was away for too long"
+            self._context, transaction, held, asked_by=ACTOR, why="the node was offline for too long"
         )
 
     async def _end_stopped(self, transaction: Transaction, rollout: StoredRollout) -> None:
@@ -159,9 +159,9 @@ class RolloutController:
             await services.end_rest(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
-        room = rollout.at_once - progress.running
+        free_slots = rollout.at_once - progress.running
         # The canaries are chosen from the nodes that are connected when the first one starts.
-        wanted = max(room, 0 if rollout.canaries_chosen else rollout.canaries) if room > 0 else 0
+        wanted = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
         ready = await rollouts.ready(transaction, rollout_id=rollout.rollout_id, at_most=wanted) if wanted else []
         decision = pacing.decide(
             pace_of(rollout),
@@ -246,12 +246,12 @@ class RolloutController:
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
         """Upgrade the nodes that have the same platform as the first one. The others follow in the next step."""
-        offered = await releases.of_version(transaction, rollout.version)
+        available = await releases.of_version(transaction, rollout.version)
         platforms = await releases.platforms_of(transaction, [node.subject for node in nodes])
         platform = platforms.get(nodes[0].subject)
-        alike = [node for node in nodes if platforms.get(node.subject) == platform]
-        if (release := releases.release_for(platform, offered)) is not None:
-            return await self._enqueue(transaction, rollout, alike, releases.payload_of(release))
+        same_platform = [node for node in nodes if platforms.get(node.subject) == platform]
+        if (release := releases.release_for(platform, available)) is not None:
+            return await self._enqueue(transaction, rollout, same_platform, releases.payload_of(release))
         message = (
             "the node has not reported its architecture: run inventory.refresh on it"
             if platform is None
@@ -259,7 +259,7 @@ class RolloutController:
         )
         failed = [
             EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="no-release", message=message)
-            for node in alike
+            for node in same_platform
         ]
         await rollouts.end_workflows(transaction, rollout, failed)
         return []
@@ -267,7 +267,7 @@ class RolloutController:
     async def _enqueue(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode], payload: Mapping[str, Any]
     ) -> list[StartedNode]:
-        made = await enqueue_in(
+        result = await enqueue_in(
             self._context,
             transaction,
             EnqueueRequest(
@@ -285,7 +285,7 @@ class RolloutController:
                 unbatched=rollout.unbatched,
             ),
         )
-        by_node = {command.node_id: command.id for command in made.commands}
+        by_node = {command.node_id: command.id for command in result.commands}
         return [StartedNode(workflow_id=node.workflow_id, command_id=by_node[node.subject]) for node in nodes]
 
     async def _publish_sections(
@@ -300,7 +300,7 @@ class RolloutController:
                 self._context,
                 transaction,
                 node_id=node.subject,
-                edit=lambda held: with_sections(held, dict.fromkeys(rollout.sections, wanted)),
+                edit=lambda current: with_sections(current, dict.fromkeys(rollout.sections, wanted)),
                 issued_by=rollout.created_by,
                 why=rollout.why or f"rollout {rollout.rollout_id}",
             )
@@ -373,7 +373,7 @@ def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRo
     return replace(found, canaries_ready=min(rollout.canaries, len(ready)), canaries_waiting=found.waiting)
 
 
-def _seen(rollout: StoredRollout, node: RunningNode) -> Seen:
+def _workflow_status(rollout: StoredRollout, node: RunningNode) -> Seen:
     command = section = None
     if node.command_state is not None:
         command = CommandSeen(

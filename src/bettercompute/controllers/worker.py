@@ -38,7 +38,7 @@ class Worker:
         allowed_references: tuple[str, ...] = (),
     ) -> None:
         """`holder` names this process in the database. Without `trust_domain` it makes no commands."""
-        making: list[Controller] = []
+        command_controllers: list[Controller] = []
         if trust_domain is not None:
             context = ServiceContext(
                 database=database,
@@ -47,10 +47,10 @@ class Worker:
                 signing=signing,
                 allowed_references=allowed_references,
             )
-            making.append(RolloutController(context))
+            command_controllers.append(RolloutController(context))
         self.controllers = ControllerSet(
             [
-                *making,
+                *command_controllers,
                 OutboxController(database),
                 ExpiryController(database, world=world),
                 LivenessController(database, world=world, holder=holder),
@@ -64,7 +64,7 @@ class Worker:
         self._listener = NotificationListener(
             database,
             application_name=f"{holder} controllers",
-            channels={channels.OUTBOX: lambda _: self._poke_for_ends(), channels.NODES: lambda _: self._poke_specs()},
+            channels={channels.OUTBOX: lambda _: self._poke_for_events(), channels.NODES: lambda _: self._poke_specs()},
             connected=self._poke_all,
             world=world,
         )
@@ -80,13 +80,13 @@ class Worker:
         await self.controllers.stop()
 
     def _poke_all(self) -> None:
-        self._poke_for_ends()
+        self._poke_for_events()
         self._poke_specs()
 
     def _poke_specs(self) -> None:
         self.controllers.poke(node_spec.NAME)
 
-    def _poke_for_ends(self) -> None:
+    def _poke_for_events(self) -> None:
         """Number new events. One of them may report the end of a command, which other controllers wait for."""
         self.controllers.poke(outbox.NAME)
         self.controllers.poke(rollouts.NAME)

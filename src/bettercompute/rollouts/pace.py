@@ -135,9 +135,11 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
     if not progress.waiting and not progress.running:
         return Over(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
     if progress.canaries_failed:
-        return Halt("canary-failed", f"{_nodes(progress.canaries_failed, 'canary', 'canaries')} failed")
+        return Halt("canary-failed", f"{_count_noun(progress.canaries_failed, 'canary', 'canaries')} failed")
     if progress.failed > pace.failures_max:
-        return Halt("failures", f"{_nodes(progress.failed, 'node', 'nodes')} failed, the limit is {pace.failures_max}")
+        return Halt(
+            "failures", f"{_count_noun(progress.failed, 'node', 'nodes')} failed, the limit is {pace.failures_max}"
+        )
     if progress.unapproved:
         return Pause(WaitsFor.APPROVAL)
     if now_ms < pace.not_before_ms:
@@ -146,18 +148,21 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
         start_ms = windows.starts_at(pace.window, now_ms, for_ms=pace.timeout_ms)
         if start_ms != now_ms:
             return Pause(WaitsFor.WINDOW, start_ms)
-    room = pace.at_once - progress.running
-    if pace.canaries and (held := _for_canaries(pace, progress, room=room, now_ms=now_ms)) is not None:
-        return held
-    if room <= 0:
+    free_slots = pace.at_once - progress.running
+    if (
+        pace.canaries
+        and (canary_step := _decide_canary_phase(pace, progress, free_slots=free_slots, now_ms=now_ms)) is not None
+    ):
+        return canary_step
+    if free_slots <= 0:
         return Pause(WaitsFor.ROOM)
-    return Ask(min(room, progress.ready)) if progress.ready else Pause(WaitsFor.NODES)
+    return Ask(min(free_slots, progress.ready)) if progress.ready else Pause(WaitsFor.NODES)
 
 
-def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> Decision | None:
+def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now_ms: int) -> Decision | None:
     """Return the next step of the canary phase, or None if the other nodes may follow."""
-    if progress.canaries_ready and room > 0:
-        return Ask(min(room, progress.canaries_ready), canaries_only=True)
+    if progress.canaries_ready and free_slots > 0:
+        return Ask(min(free_slots, progress.canaries_ready), canaries_only=True)
     if progress.canaries_ready or progress.canaries_running:
         return Pause(WaitsFor.CANARIES)
     if progress.canaries_forgiven:
@@ -167,7 +172,7 @@ def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> 
             return Pause(WaitsFor.CANARIES)
         if progress.canaries_declined and not pace.canaries_named:
             return ChooseAgain()
-        return Halt("no-canary", "no canary has done it")
+        return Halt("no-canary", "no canary has applied the change")
     soaked_ms = progress.last_canary_ended_at_ms + pace.soak_ms
     if pace.soak_ms and now_ms < soaked_ms:  # a canary that ends in this step ends after `now_ms`
         return Pause(WaitsFor.SOAK, soaked_ms)
@@ -175,9 +180,9 @@ def _for_canaries(pace: Pace, progress: Progress, *, room: int, now_ms: int) -> 
         return None
     if now_ms < soaked_ms + CANARY_RETURN_MS:
         return Pause(WaitsFor.CANARIES, soaked_ms + CANARY_RETURN_MS)
-    lost = _nodes(progress.canaries_lost, "canary has", "canaries have")
+    lost = _count_noun(progress.canaries_lost, "canary has", "canaries have")
     return Halt("canary-lost", f"{lost} lost the session after the change")
 
 
-def _nodes(count: int, one: str, many: str) -> str:
-    return f"{count} {one if count == 1 else many}"
+def _count_noun(count: int, singular: str, plural: str) -> str:
+    return f"{count} {singular if count == 1 else plural}"

@@ -40,32 +40,32 @@ class ReleaseFile:
 def read_release(file: bytes, *, name: str) -> ReleaseFile:
     """Identify the release in a file. Raises `Refused` if the file is damaged or is not a release."""
     if len(file) > RELEASE_BYTES_MAX:
-        raise _no_release(name, f"it is larger than {RELEASE_BYTES_MAX // MIB} MiB")
+        raise _invalid_release(name, f"it is larger than {RELEASE_BYTES_MAX // MIB} MiB")
     try:
-        _check_whole(file, name=name)
+        _check_gzip(file, name=name)
         manifest = _manifest(file, name=name)
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError):
-        raise _no_release(name, "it is not a whole .tar.gz") from None
+        raise _invalid_release(name, "it is not a complete .tar.gz") from None
     try:
         content = json.loads(manifest)
         version, platform = str(content["version"]), str(content["platform"])
     except (ValueError, TypeError, KeyError, RecursionError):
-        raise _no_release(name, f"its {MANIFEST} is no JSON object with version and platform") from None
+        raise _invalid_release(name, f"its {MANIFEST} is not a JSON object with version and platform") from None
     try:
         release_order(version)
     except ValueError as error:
-        raise _no_release(name, str(error)) from None
+        raise _invalid_release(name, str(error)) from None
     if not _PLATFORM.fullmatch(platform):
-        raise _no_release(name, f"{shown(platform)} is not a platform such as linux-x86_64")
+        raise _invalid_release(name, f"{shown(platform)} is not a platform such as linux-x86_64")
     return ReleaseFile(sha256=hashlib.sha256(file).digest(), version=version, platform=platform)
 
 
-def _check_whole(file: bytes, *, name: str) -> None:
+def _check_gzip(file: bytes, *, name: str) -> None:
     """Read up to gzip's checksum, which tarfile does not reach."""
     with gzip.open(io.BytesIO(file)) as unpacked:
         while unpacked.read(MIB):
             if unpacked.tell() > UNPACKED_BYTES_MAX:
-                raise _no_release(name, f"it unpacks to more than {UNPACKED_BYTES_MAX // MIB} MiB")
+                raise _invalid_release(name, f"it unpacks to more than {UNPACKED_BYTES_MAX // MIB} MiB")
 
 
 def _manifest(file: bytes, *, name: str) -> bytes:
@@ -78,8 +78,8 @@ def _manifest(file: bytes, *, name: str) -> bytes:
                 manifest = content.read(MANIFEST_BYTES_MAX)
             if manifest is not None and has_program:
                 return manifest
-    raise _no_release(name, f"it has no {MANIFEST if manifest is None else PROGRAM} at its top")
+    raise _invalid_release(name, f"it has no {MANIFEST if manifest is None else PROGRAM} at its top level")
 
 
-def _no_release(name: str, why: str) -> Refused:
-    return refuse(Reason.BAD_REQUEST, f"{name} is no release of bcd: {why}; `packaging/build-release` makes one")
+def _invalid_release(name: str, why: str) -> Refused:
+    return refuse(Reason.BAD_REQUEST, f"{name} is not a release of bcd: {why}; `packaging/build-release` makes one")

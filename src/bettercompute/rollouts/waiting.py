@@ -114,7 +114,7 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSeen, node: NodeSeen) -> str
         case NodeWaitsFor.UPGRADE_ONLY:
             return "its bcd is too old for this control plane: upgrade it"
         case NodeWaitsFor.OTHER_WORKFLOW:
-            return "another rollout is at work on it"
+            return "another rollout is running on it"
         case NodeWaitsFor.AWAY:
             return f"{_absence(rollout, node)}; its turn comes when it connects, until " + describe_moment(
                 rollout.not_after_ms

@@ -138,7 +138,7 @@ def _minutes(clock: str, text: str) -> int:
     hours, minutes = map(int, clock.split(":"))
     found = hours * 60 + minutes
     if minutes >= 60 or found > DAY_MINUTES:
-        raise _invalid_window(text, f"{clock} is no time of a day: write 00:00 to 24:00")
+        raise _invalid_window(text, f"{clock} is not a time of day: write 00:00 to 24:00")
     return found
 
 
@@ -158,13 +158,13 @@ def _day(name: str, text: str) -> int:
     for number, whole in enumerate(full):
         if len(name) >= 3 and whole.startswith(name.lower()):
             return number
-    raise _invalid_window(text, f"{shown(name)} is no day: write {', '.join(day.capitalize() for day in DAYS)}")
+    raise _invalid_window(text, f"{shown(name)} is not a day: write {', '.join(day.capitalize() for day in DAYS)}")
 
 
 def _zone(name: str, text: str) -> str:
     found = _zones().get(name.lower())
     if found is None:
-        raise _invalid_window(text, f"{shown(name)} is no time zone: write one as Europe/Berlin, or UTC")
+        raise _invalid_window(text, f"{shown(name)} is not a time zone: use a name such as Europe/Berlin or UTC")
     return found
 
 

@@ -116,7 +116,7 @@ NOT_UPGRADED: Final = frozenset({"pinned", "unsupported", "rejected-unsupported"
 # The reason for skipping a node that already has the change. Only this reason lets a skipped canary count as a good
 # one.
 UNCHANGED: Final = "unchanged"
-SPEC_UNCHANGED: Final = "the node's spec was like this already"
+SPEC_UNCHANGED: Final = "the node's spec already had this change"
 
 _NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
 
@@ -144,59 +144,63 @@ def silent_ms(*, timeout_ms: int, held: bool) -> int:
     return SENT_WITHIN_MS if held else SENT_WITHIN_MS + timeout_ms + ANSWER_GRACE_MS
 
 
-def next_step(workflow_type: WorkflowType, seen: Seen) -> Step:
+def next_step(workflow_type: WorkflowType, status: Seen) -> Step:
     """Return what follows for a running workflow."""
-    return _STEPS[workflow_type](seen)
+    return _STEPS[workflow_type](status)
 
 
-def _after_command(seen: Seen) -> Step:
-    command = seen.command
+def _after_command(status: Seen) -> Step:
+    command = status.command
     if command is None:
-        return End(WorkflowState.FAILED, "command-gone", "its command is not on record any more")
+        return End(WorkflowState.FAILED, "command-gone", "its command no longer exists")
     if command.state is CommandState.SUCCEEDED:
         return End(WorkflowState.SUCCEEDED)
     # In both cases the command never started: it expired before the node accepted it, or it arrived too late.
     if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
-        return _after_missed_turn(seen, cancel=False)
+        return _after_missed_turn(status, cancel=False)
     if command.state is CommandState.PENDING and command.held:
-        return _after_missed_turn(seen, cancel=True) if seen.now_ms >= seen.started_at_ms + SENT_WITHIN_MS else Wait()
+        return (
+            _after_missed_turn(status, cancel=True)
+            if status.now_ms >= status.started_at_ms + SENT_WITHIN_MS
+            else Wait()
+        )
     if command.state in IN_FLIGHT or command.state is CommandState.PENDING:
-        return _after_silence(seen)
+        return _after_silence(status)
     if command.state is CommandState.CANCELLED:
         return End(WorkflowState.FAILED, "cancelled", command.message)
     return End(WorkflowState.FAILED, command.reason or command.state.name.lower(), command.message)
 
 
-def _after_missed_turn(seen: Seen, *, cancel: bool) -> Step:
-    if not seen.last_turn:
+def _after_missed_turn(status: Seen, *, cancel: bool) -> Step:
+    if not status.last_turn:
         return PutBack()
-    return End(WorkflowState.FAILED, "not-taken", "the node did not take the command in any of its turns", cancel)
+    return End(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
 
 
-def _after_silence(seen: Seen) -> Step:
-    if seen.now_ms < seen.started_at_ms + silent_ms(timeout_ms=seen.timeout_ms, held=False):
+def _after_silence(status: Seen) -> Step:
+    if status.now_ms < status.started_at_ms + silent_ms(timeout_ms=status.timeout_ms, held=False):
         return Wait()
     return End(
         WorkflowState.FAILED, "no-answer", "the node has not answered for 30 minutes after the timeout", cancel=True
     )
 
 
-def _after_upgrade(seen: Seen) -> Step:
-    step = _after_command(seen)
+def _after_upgrade(status: Seen) -> Step:
+    step = _after_command(status)
     if isinstance(step, End) and step.reason in NOT_UPGRADED:
         return End(WorkflowState.SKIPPED, step.reason, step.message)
     return step
 
 
-def _after_section(seen: Seen) -> Step:
-    section = seen.section or SectionSeen()
+def _after_section(status: Seen) -> Step:
+    section = status.section or SectionSeen()
     if section.converged and section.unchanged:
         return End(WorkflowState.SKIPPED, UNCHANGED, SPEC_UNCHANGED)
     if section.converged:
         return End(WorkflowState.SUCCEEDED)
     if section.failed:
         return End(WorkflowState.FAILED, section.reason or "failed", section.message)
-    if seen.now_ms < seen.started_at_ms + CONVERGE_MS:
+    if status.now_ms < status.started_at_ms + CONVERGE_MS:
         return Wait()
     return End(WorkflowState.FAILED, "no-answer", "the node has not applied the section within 15 minutes")
 

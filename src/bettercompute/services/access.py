@@ -60,8 +60,8 @@ def check_login(caller: Caller, *, root: bool) -> None:
     may = "only as a node's ordinary user, not as root" if caller.login else "on no node"
     raise refuse_tunnel(
         TunnelReason.LOGIN_DENIED,
-        f"the token {caller.name} may run programs {may}: an administrator makes one that may by `better-compute "
-        f"api-token create NAME --role operator --login {needed.name.lower()}`",
+        f"the token {caller.name} may run programs {may}: an administrator can create a suitable one with "
+        f"`better-compute api-token create NAME --role operator --login {needed.name.lower()}`",
     )
 
 
@@ -94,18 +94,18 @@ async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> Ticket
         raise refuse_tunnel(
             TunnelReason.ACCESS_PENDING,
             f"node {node_id} has not accepted the keys for tunnels within {PUBLISHED_S:g} s: `better-compute spec get "
-            f"{node_id}` shows how far its section access is; try again when it is converged",
+            f"{node_id}` shows the state of its section access; try again when it has converged",
         ) from None
     now_ms = await controller_runs.now_ms(context.database)
     return TicketSigner(issuer=context.trust_domain, key=signer.key, now_s=now_ms // 1000)
 
 
-def _with_access(held: messages.NodeSpec) -> messages.NodeSpec:
+def _with_access(current: messages.NodeSpec) -> messages.NodeSpec:
     """Return the spec with a section `access`. `set_spec` fills in the keys."""
-    if held.HasField("access"):
-        return held
+    if current.HasField("access"):
+        return current
     spec = messages.NodeSpec()
-    spec.CopyFrom(held)
+    spec.CopyFrom(current)
     spec.access.CopyFrom(open_section())
     return spec
 
@@ -115,7 +115,7 @@ async def _has_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey, *, 
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is None:
         raise await no_node(context.database, [node_id])
-    return _lists(newest.body, key, issuer=context.trust_domain)
+    return _spec_lists_key(newest.body, key, issuer=context.trust_domain)
 
 
 async def _accepts_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey, *, node_id: str) -> bool:
@@ -126,19 +126,21 @@ async def _accepts_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey,
     for state in messages.StatusReport.FromString(newest.report).sections:
         if (state.section, state.convergence) == ("access", messages.SECTION_CONVERGENCE_CONVERGED):
             if state.generation == newest.generations.generation:
-                return _lists(newest.body, key, issuer=context.trust_domain)
-            return await _listed(context.database, key, issuer=context.trust_domain, node_id=node_id, of=state)
+                return _spec_lists_key(newest.body, key, issuer=context.trust_domain)
+            return await _reported_spec_lists_key(
+                context.database, key, issuer=context.trust_domain, node_id=node_id, state=state
+            )
     return False
 
 
-async def _listed(
-    queries: Queries, key: ec.EllipticCurvePublicKey, *, issuer: str, node_id: str, of: messages.SectionState
+async def _reported_spec_lists_key(
+    queries: Queries, key: ec.EllipticCurvePublicKey, *, issuer: str, node_id: str, state: messages.SectionState
 ) -> bool:
     """Return whether the older generation that the node reports lists the key."""
-    found = await specs.generation(queries, node_id=node_id, number=of.generation)
-    return found is not None and _lists(found[1], key, issuer=issuer)
+    found = await specs.generation(queries, node_id=node_id, number=state.generation)
+    return found is not None and _spec_lists_key(found[1], key, issuer=issuer)
 
 
-def _lists(body: bytes, key: ec.EllipticCurvePublicKey, *, issuer: str) -> bool:
+def _spec_lists_key(body: bytes, key: ec.EllipticCurvePublicKey, *, issuer: str) -> bool:
     spec = messages.DesiredStateBody.FromString(body).full
     return spec.HasField("access") and with_ticket_keys(spec, key, issuer=issuer) == spec

@@ -57,5 +57,5 @@ async def end(context: ServiceContext, *, session_id: str, token_id: str | None,
     """End a session. With `token_id`, only if the session belongs to that API token."""
     async with context.database.transaction() as transaction:
         if not await api_sessions.delete(transaction, session_id=session_id, token_id=token_id):
-            raise refuse(Reason.NOT_FOUND, f"no session {session_id} of yours: it may have ended")
+            raise refuse(Reason.NOT_FOUND, f"you have no session {session_id}: it may have ended")
         await context.record(transaction, actor=ended_by, action="session.end", target=f"session/{session_id}")

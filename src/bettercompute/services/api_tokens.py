@@ -31,15 +31,18 @@ async def create(
         if not key.startswith(SYSTEM_PREFIX):
             check_label(key, value)
     if labels and role == "admin":
-        raise refuse(Reason.BAD_REQUEST, "what an administrator may do is about the whole installation: take operator")
+        raise refuse(
+            Reason.BAD_REQUEST, "an admin token covers the whole installation and cannot have labels: use role operator"
+        )
     login = DEFAULT_LOGINS[role] if login is None else login
     if login and role == "viewer":
         raise refuse(
-            Reason.BAD_REQUEST, f"a viewer runs no programs, so login {login.name.lower()} is not for it: take operator"
+            Reason.BAD_REQUEST,
+            f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
         )
     text = api_tokens.TOKEN_PREFIX + context.world.ids.random_bytes(SECRET_BYTES).hex()
     async with context.database.transaction() as transaction:
-        made = await api_tokens.create(
+        created = await api_tokens.create(
             transaction,
             token_id=context.world.ids.uuid7(),
             name=name,
@@ -50,8 +53,8 @@ async def create(
             label_scope=labels or None,
             login=login,
         )
-        if not made:
-            raise refuse(Reason.CONFLICT, f"there is, or was, a token of the name {name}: choose another")
+        if not created:
+            raise refuse(Reason.CONFLICT, f"the token name {name} is in use or was used before: choose another")
         await context.record(
             transaction,
             actor=created_by,
@@ -59,14 +62,14 @@ async def create(
             target=f"api-token/{name}",
             details={"role": role, "login": login.name.lower(), "labels": labels},
         )
-    found = await api_tokens.find(context.database, sha256=api_tokens.sha256_of(text))
-    assert found is not None, "the transaction committed"
-    return found, text
+    token = await api_tokens.find(context.database, sha256=api_tokens.sha256_of(text))
+    assert token is not None, "the transaction committed"
+    return token, text
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str) -> None:
     """Refuse every later request with this token."""
     async with context.database.transaction() as transaction:
         if not await api_tokens.revoke(transaction, name=name):
-            raise refuse(Reason.NOT_FOUND, f"no token {name} that is good: `api-token list` shows all")
+            raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-token list` shows all tokens")
         await context.record(transaction, actor=revoked_by, action="api-token.revoke", target=f"api-token/{name}")

@@ -39,7 +39,7 @@ async def look_up(transaction: Transaction, shown: PossessionProof) -> Presented
     if not await nodes.lock_session(transaction, node_id=node_id):
         raise refuse(Reason.NOT_JOINED, f"node {node_id} has not joined here: {NEW_TOKEN}")
     node = await nodes.get(transaction, node_id=node_id)
-    assert node is not None, "a session's row goes with its node's"
+    assert node is not None, "every session row has a node row"
     if node.quarantined_at_ms is not None:
         raise refuse(Reason.QUARANTINED, f"node {node_id} is quarantined ({node.quarantine_reason}): {NEW_TOKEN}")
     if node.revoked_at_ms is not None:
@@ -50,7 +50,7 @@ async def look_up(transaction: Transaction, shown: PossessionProof) -> Presented
             transaction, shown, identity_generation=node.identity_generation
         )
     elif certificate.node_id != node_id:
-        raise refuse(Reason.BAD_CERTIFICATE, f"certificate {shown.serial} is recorded for another node than {node_id}")
+        raise refuse(Reason.BAD_CERTIFICATE, f"certificate {shown.serial} is recorded for a node other than {node_id}")
     return PresentedCertificate(node=node, certificate=certificate)
 
 

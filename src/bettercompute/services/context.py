@@ -26,7 +26,7 @@ class JoinEndpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceContext:
-    """One per process."""
+    """The dependencies that all services share. Each process has one instance."""
 
     database: Database
     world: World

@@ -12,35 +12,37 @@ from bettercompute.store.leases import GatewayLease
 async def drain(context: ServiceContext, *, gateway_id: str, requested_by: str) -> GatewayLease:
     """Ask a gateway to drain. It starts by its next lease renewal. Refuses a gateway that has ended."""
     async with context.database.transaction() as transaction:
-        asked = await leases.request_drain(transaction, name=gateway_id, requested_by=requested_by)
-        if asked:
+        accepted = await leases.request_drain(transaction, name=gateway_id, requested_by=requested_by)
+        if accepted:
             await context.record(
                 transaction, actor=requested_by, action="gateway.drain", target=f"gateway/{gateway_id}"
             )
-    return await _asked(context, gateway_id, asked=asked)
+    return await _lease_after_request(context, gateway_id, accepted=accepted)
 
 
 async def undo_drain(context: ServiceContext, *, gateway_id: str, requested_by: str) -> GatewayLease:
     """Let a gateway take sessions again. Refuses a gateway that has ended."""
     async with context.database.transaction() as transaction:
-        asked = await leases.undo_drain(transaction, name=gateway_id)
-        if asked:
+        accepted = await leases.undo_drain(transaction, name=gateway_id)
+        if accepted:
             await context.record(
                 transaction, actor=requested_by, action="gateway.undo-drain", target=f"gateway/{gateway_id}"
             )
-    return await _asked(context, gateway_id, asked=asked)
+    return await _lease_after_request(context, gateway_id, accepted=accepted)
 
 
 async def find(queries: Queries, gateway_id: str) -> GatewayLease:
     """Return a gateway, also one that has ended. Refuses an unknown one."""
     lease = await leases.get(queries, name=gateway_id)
     if lease is None:
-        raise refuse(Reason.NOT_FOUND, f"no gateway {gateway_id}: `gateway list` shows the ones there are")
+        raise refuse(Reason.NOT_FOUND, f"no gateway {gateway_id}: `gateway list` shows all gateways")
     return lease
 
 
-async def _asked(context: ServiceContext, gateway_id: str, *, asked: bool) -> GatewayLease:
+async def _lease_after_request(context: ServiceContext, gateway_id: str, *, accepted: bool) -> GatewayLease:
     lease = await find(context.database, gateway_id)
-    if not asked:
-        raise refuse(Reason.CONFLICT, f"gateway {gateway_id} has ended: it takes no sessions and gives none away")
+    if not accepted:
+        raise refuse(
+            Reason.CONFLICT, f"gateway {gateway_id} has ended: it has no sessions to drain and accepts no new ones"
+        )
     return lease

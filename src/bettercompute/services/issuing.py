@@ -236,7 +236,9 @@ def check_still_good(stored: StoredCertificate, *, identity_generation: int, now
     if stored.revoked_at_ms is not None:
         raise refuse(Reason.REVOKED, f"{what} was revoked ({stored.revocation_reason}): join again with a new token")
     if stored.identity_generation != identity_generation:
-        raise refuse(Reason.OLD_GENERATION, f"{what} is of an older identity of the node: join again with a new token")
+        raise refuse(
+            Reason.OLD_GENERATION, f"{what} belongs to an older identity of the node: join again with a new token"
+        )
     if stored.superseded_at_ms is not None:
         raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{what} was replaced by a newer one that is in use")
     if stored.not_after_ms <= now_ms:

@@ -92,18 +92,18 @@ class JoinService:
             self._require_pinned(sealed_to)
             now_ms = await server_time_ms(transaction)
             trust = await required_trust(transaction)
-            wanted = request.node_id or node_id_of_host(request.hardware.hostname)
-            drawn_node_id = await self._free_node_id(transaction, wanted)
+            preferred_id = request.node_id or node_id_of_host(request.hardware.hostname)
+            drawn_node_id = await self._free_node_id(transaction, preferred_id)
             moment = Moment(now_ms=now_ms, drawn_node_id=drawn_node_id, source=source)
-            decided = await claim.redeem(transaction, moment)
-            if isinstance(decided, Deferral):
-                return _deferral_body(decided, csr, now_ms=now_ms)
-            if isinstance(decided, Grant):
-                decided = await self._admit(
-                    transaction, decided, csr, moment=moment, attestor=request.attestor, hardware=hardware
+            outcome = await claim.redeem(transaction, moment)
+            if isinstance(outcome, Deferral):
+                return _deferral_body(outcome, csr, now_ms=now_ms)
+            if isinstance(outcome, Grant):
+                outcome = await self._admit(
+                    transaction, outcome, csr, moment=moment, attestor=request.attestor, hardware=hardware
                 )
             signed_trust = self._issuer.trust_for(trust.signed_bundle, sealed_to=sealed_to)
-            return self._issuer.response_body(decided, csr, signed_trust=signed_trust, now_ms=now_ms)
+            return self._issuer.response_body(outcome, csr, signed_trust=signed_trust, now_ms=now_ms)
 
         body = await self._database.retrying(work)
         return messages.JoinResponse(body=body, signature=self._issuer.sign(body, sealed_to=sealed_to))

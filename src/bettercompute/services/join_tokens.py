@@ -45,27 +45,25 @@ async def create(
         check_node_id(node_id)
         if uses > 1:
             raise refuse(
-                Reason.BAD_REQUEST, f"a token for node {node_id} is good for one machine: leave out uses or node_id"
+                Reason.BAD_REQUEST, f"a token for node {node_id} is valid for one machine: leave out uses or node_id"
             )
     for key, value in labels.items():
         check_label(key, value)
     check_site(site)
     check_role(role)
     if attestor == "join-token" and machine:
-        raise refuse(
-            Reason.BAD_REQUEST, "a join token is good for any machine: ask for attestor provisioned to name one"
-        )
+        raise refuse(Reason.BAD_REQUEST, "a join token is valid for any machine: use attestor provisioned to name one")
     if attestor != "provisioned" and machine:
         raise refuse(Reason.BAD_REQUEST, f"attestor {attestor} checks no serial, UUID or address: leave them out")
     if attestor in {"provisioned", "tpm"} and node_id is None:
-        raise refuse(Reason.BAD_REQUEST, f"a token of attestor {attestor} is for one node: say node_id")
+        raise refuse(Reason.BAD_REQUEST, f"a token of attestor {attestor} is for one node: set node_id")
     secret = context.world.ids.random_bytes(join_token.SECRET_BYTES)
-    found_by = bytes.fromhex(join_token.secret_sha256(secret))
+    lookup_sha256 = bytes.fromhex(join_token.secret_sha256(secret))
     if attestor == "tpm" or ek_sha256:
-        secret, found_by = join_token.NO_SECRET, _endorsement_key(attestor, ek_sha256)
+        secret, lookup_sha256 = join_token.NO_SECRET, _endorsement_key(attestor, ek_sha256)
     if attestor == cloud_documents.ATTESTOR or account:
         account = _account(attestor, account, node_id=node_id)
-        secret, found_by = join_token.NO_SECRET, cloud_documents.account_sha256(account)
+        secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
     endpoint = _in_use(endpoint, await trust.keys(context.database))
     text = join_token.format_token(
@@ -80,7 +78,7 @@ async def create(
     )
     async with context.database.transaction() as transaction:
         if secret == join_token.NO_SECRET:
-            await tokens.replace_expected(transaction, secret_sha256=found_by, replaced_by=created_by)
+            await tokens.replace_expected(transaction, secret_sha256=lookup_sha256, replaced_by=created_by)
         if attestor == "tpm" and node_id is not None:
             # Every machine has the join string, so one whose digest was named by mistake would take the node's place.
             await tokens.revoke_tpms(transaction, node_id=node_id, revoked_by=created_by)
@@ -88,7 +86,7 @@ async def create(
             transaction,
             tokens.NewToken(
                 token_id=token_id,
-                secret_sha256=found_by,
+                secret_sha256=lookup_sha256,
                 site=site,
                 role=role,
                 created_by=created_by,
@@ -102,9 +100,9 @@ async def create(
             ),
         )
         await context.record(transaction, actor=created_by, action="token.create", target=f"token/{token_id}")
-    made = await tokens.get(context.database, token_id=token_id)
-    assert made is not None, "the transaction committed"
-    return made, text
+    token = await tokens.get(context.database, token_id=token_id)
+    assert token is not None, "the transaction committed"
+    return token, text
 
 
 async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> Token:
@@ -114,11 +112,12 @@ async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> 
             await context.record(transaction, actor=revoked_by, action="token.revoke", target=f"token/{token_id}")
     token = await tokens.get(context.database, token_id=token_id)
     if token is None:
-        raise refuse(Reason.NOT_FOUND, f"no token {token_id}: `token list` shows the ones there are")
+        raise refuse(Reason.NOT_FOUND, f"no token {token_id}: `token list` shows all tokens")
     if token.used_at_ms is not None:
         raise refuse(
             Reason.CONFLICT,
-            f"token {token_id} is spent: node {token.used_node_id} joined by it; to shut that out, revoke the node",
+            f"token {token_id} is spent: node {token.used_node_id} joined with it; to remove its access, revoke the "
+            "node",
         )
     return token
 
@@ -126,7 +125,7 @@ async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> 
 def _endorsement_key(attestor: str, ek_sha256: str) -> bytes:
     """Normalize the digest of an endorsement key, which tools format in different ways."""
     if attestor != "tpm":
-        raise refuse(Reason.BAD_REQUEST, f"ek_sha256 names a TPM: ask for attestor tpm, not {attestor}")
+        raise refuse(Reason.BAD_REQUEST, f"ek_sha256 names a TPM: use attestor tpm, not {attestor}")
     digits = re.sub(r"[\s:]|^sha256:", "", ek_sha256.strip().lower())
     if re.fullmatch(r"[0-9a-f]{64}", digits) is None:
         raise refuse(
@@ -139,9 +138,9 @@ def _endorsement_key(attestor: str, ek_sha256: str) -> bytes:
 
 def _account(attestor: str, account: str, *, node_id: str | None) -> str:
     if attestor != cloud_documents.ATTESTOR:
-        raise refuse(Reason.BAD_REQUEST, f"account names instances: ask for attestor cloud-iid, not {attestor}")
+        raise refuse(Reason.BAD_REQUEST, f"account is for cloud instances: use attestor cloud-iid, not {attestor}")
     if node_id is not None:
-        raise refuse(Reason.BAD_REQUEST, "the node of an instance has the instance's id: leave out node_id")
+        raise refuse(Reason.BAD_REQUEST, "a cloud instance uses its instance id as node id: leave out node_id")
     return cloud_documents.parse_account(account)
 
 

@@ -96,9 +96,9 @@ class ServiceKeys:
         node_cas = {certificates.spki_sha256(ca.certificate): ca for ca in self.node_cas}
         signing = {certificates.spki_sha256(key.public_key()): key for key in self.join_signing_keys}
         encryption = {_spki(key.public_key()): key for key in self.join_encryption_keys}
-        pairs = _held(rotation.trusted(keys, Purpose.JOIN_SIGNING), by=lambda key: key.key_sha256 in signing)
-        pairs = _held(pairs, by=lambda key: key.companion_der in encryption)
-        cas = _held(rotation.trusted(keys, Purpose.NODE_CA), by=lambda key: key.key_sha256 in node_cas)
+        pairs = _available(rotation.trusted(keys, Purpose.JOIN_SIGNING), by=lambda key: key.key_sha256 in signing)
+        pairs = _available(pairs, by=lambda key: key.companion_der in encryption)
+        cas = _available(rotation.trusted(keys, Purpose.NODE_CA), by=lambda key: key.key_sha256 in node_cas)
         return replace(
             self,
             node_cas=tuple(node_cas[key.key_sha256] for key in cas) or self.node_cas,
@@ -136,9 +136,9 @@ class ServiceKeys:
         """
         for stage in (KeyStage.PREVIOUS, KeyStage.CURRENT):
             for key in in_stage(keys, Purpose.JOIN_SIGNING, stage):
-                for held in self.join_signing_keys:
-                    if certificates.spki_sha256(held.public_key()) == key.key_sha256:
-                        return held
+                for private_key in self.join_signing_keys:
+                    if certificates.spki_sha256(private_key.public_key()) == key.key_sha256:
+                        return private_key
                 raise _missing_key(Purpose.JOIN_SIGNING, key.key_sha256)
         return self.join_signing
 
@@ -168,8 +168,8 @@ class KeyRing:
     def __init__(self, folder: KeyFolder) -> None:
         """Refuses with INVALID_CONFIG if the folder lacks a key."""
         self._folder = folder
-        self._changed_ns = self._stamp()
-        self._read = self._keys = load_service_keys(folder)
+        self._changed_ns = self._folder_mtime_ns()
+        self._loaded = self._keys = load_service_keys(folder)
 
     def held(self) -> ServiceKeys:
         """Return the keys as they were in use at the last refresh."""
@@ -177,17 +177,17 @@ class KeyRing:
 
     def read(self) -> ServiceKeys:
         """Return the keys of the folder as it is now, files without a suffix first."""
-        changed_ns = self._stamp()
+        changed_ns = self._folder_mtime_ns()
         if changed_ns != self._changed_ns:
-            self._read, self._changed_ns = load_service_keys(self._folder), changed_ns
-        return self._read
+            self._loaded, self._changed_ns = load_service_keys(self._folder), changed_ns
+        return self._loaded
 
     async def refresh(self, queries: Queries) -> None:
         """Reload which keys are in use. Raises Unavailable if this process lacks one of them."""
         trusted = await stored_trust.keys(queries)
         self._keys = self.read().in_use(trusted)
 
-    def _stamp(self) -> int:
+    def _folder_mtime_ns(self) -> int:
         return self._folder.folder.stat().st_mtime_ns
 
 
@@ -252,11 +252,11 @@ def authorities(folder: KeyFolder, name: str) -> tuple[CertificateAuthority, ...
 
 def _slots(folder: KeyFolder, name: str, ending: str) -> list[str]:
     slots = (name, name + NEXT_SUFFIX, name + PREVIOUS_SUFFIX)
-    there = [slot for slot in slots if folder.has(f"{slot}.{ending}")]
-    return there or [name]
+    existing = [slot for slot in slots if folder.has(f"{slot}.{ending}")]
+    return existing or [name]
 
 
-def _held(trusted: Sequence[TrustedKey], *, by: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:
+def _available(trusted: Sequence[TrustedKey], *, by: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:
     """Return the trusted keys that this process has, in order. The key in use must be among them."""
     if trusted and not by(trusted[0]):
         raise _missing_key(trusted[0].purpose, trusted[0].key_sha256)
@@ -266,8 +266,8 @@ def _held(trusted: Sequence[TrustedKey], *, by: Callable[[TrustedKey], bool]) ->
 def _missing_key(purpose: Purpose, key_sha256: str) -> Unavailable:
     return Unavailable(
         f"this process's key folder lacks the {purpose} that is in use ({key_sha256[:16]}): while keys are rotated, "
-        "copy the files of the folder in which the rotation was prepared; else these keys are another installation's, "
-        "and this one's own must be put back"
+        "copy the files of the folder in which the rotation was prepared; otherwise these keys belong to another "
+        "installation, and you must restore the right ones"
     )
 
 

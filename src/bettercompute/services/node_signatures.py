@@ -16,8 +16,8 @@ async def check_node_signature(
 ) -> None:
     """Refuse with BAD_PROOF unless this node signed the request with a valid certificate."""
     chains = [
-        one.chain
-        for one in await certificates.of_node(queries, node_id=node_id)
-        if one.revoked_at_ms is None and one.not_after_ms > now_ms
+        certificate.chain
+        for certificate in await certificates.of_node(queries, node_id=node_id)
+        if certificate.revoked_at_ms is None and certificate.not_after_ms > now_ms
     ]
     signatures.verify_pinned(signature, attestation.public_keys(chains), covered)

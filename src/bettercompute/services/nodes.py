@@ -115,7 +115,7 @@ async def change_labels(
         check_label_key(key)
     both = sorted(wanted.keys() & set(removed))
     if both:
-        raise refuse(Reason.BAD_REQUEST, f"label {both[0]} is both set and removed: decide for one")
+        raise refuse(Reason.BAD_REQUEST, f"label {both[0]} is both set and removed: choose one")
     async with _locked_row(context, node_id) as transaction:
         await nodes.change_labels(transaction, node_id=node_id, source=nodes.OPERATOR, wanted=wanted, removed=removed)
         await context.record(

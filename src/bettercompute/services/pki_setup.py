@@ -24,11 +24,11 @@ GATEWAY = "gateway"
 
 def initialise(folder: KeyFolder, *, world: World) -> tuple[str, ...]:
     """Create every CA and key, and return their names. Refuses with CONFLICT if the folder already has a key."""
-    held = folder.names()
-    if held:
+    existing = folder.names()
+    if existing:
         raise refuse(
             Reason.CONFLICT,
-            f"{folder.folder} holds keys already ({', '.join(held)}): nodes that joined under them would be locked "
+            f"{folder.folder} holds keys already ({', '.join(existing)}): nodes that joined under them would be locked "
             "out; choose another folder, or move this one away by hand",
         )
     now_ms = world.clock.now_ms()

@@ -76,7 +76,7 @@ class ProvisionService:
                     # The join lock makes this check safe against concurrent requests. Raising rolls everything back.
                     raise refuse(
                         Reason.CONFLICT,
-                        f"there is a node {node_id}: choose another id, or ask to replace it, which revokes its "
+                        f"node {node_id} already exists: choose another id, or ask to replace it, which revokes its "
                         "certificates and ends its session",
                     )
                 await self._record(transaction, issued, asked_by=asked_by)

@@ -32,21 +32,21 @@ NAMED_MAX: Final = 5
 
 async def add(context: ServiceContext, *, file: bytes, signature: bytes, added_by: str) -> StoredRelease:
     """Store a release. The same file again only replaces its signature, as after a change of keys."""
-    read = await asyncio.to_thread(read_release, file, name="the file")
+    archive = await asyncio.to_thread(read_release, file, name="the file")
     release = NewRelease(
-        sha256=read.sha256,
-        version=read.version,
-        platform=read.platform,
+        sha256=archive.sha256,
+        version=archive.version,
+        platform=archive.platform,
         size_bytes=len(file),
         signature=signature,
         added_by=added_by,
     )
     async with context.database.transaction() as transaction:
         await releases.lock(transaction)
-        present = await releases.list_all(transaction)
-        is_new = all(other.sha256 != release.sha256 for other in present)
+        existing = await releases.list_all(transaction)
+        is_new = all(other.sha256 != release.sha256 for other in existing)
         if is_new:
-            _check_place(release, present)
+            _check_can_add(release, existing)
         stored = await releases.put(transaction, release)
         if is_new:
             await releases.insert_file(transaction, sha256=release.sha256, file=file)
@@ -60,17 +60,17 @@ async def add(context: ServiceContext, *, file: bytes, signature: bytes, added_b
     return stored
 
 
-def _check_place(release: NewRelease, present: Sequence[StoredRelease]) -> None:
-    if any((other.version, other.platform) == (release.version, release.platform) for other in present):
+def _check_can_add(release: NewRelease, existing: Sequence[StoredRelease]) -> None:
+    if any((other.version, other.platform) == (release.version, release.platform) for other in existing):
         raise refuse(
             Reason.CONFLICT,
-            f"another file is {release.version} for {release.platform} already: give this one a new version, or first "
-            f"run `better-compute releases remove {release.version}`",
+            f"a different file is already stored as {release.version} for {release.platform}: give this one a new "
+            f"version, or first run `better-compute releases remove {release.version}`",
         )
-    if len(present) >= RELEASES_MAX:
+    if len(existing) >= RELEASES_MAX:
         raise refuse(
             Reason.CONFLICT,
-            f"{RELEASES_MAX} releases are stored, which is the most: `better-compute releases remove` an old one",
+            f"{RELEASES_MAX} releases are stored, which is the limit: `better-compute releases remove` an old one",
         )
 
 
@@ -90,10 +90,10 @@ async def newest_first(queries: Queries) -> list[StoredRelease]:
 
 async def of_version(queries: Queries, version: str) -> dict[str, StoredRelease]:
     """Return the releases of a version by platform. Refuses with NOT_FOUND if there are none."""
-    present = await newest_first(queries)
-    found = {release.platform: release for release in present if release.version == version}
+    existing = await newest_first(queries)
+    found = {release.platform: release for release in existing if release.version == version}
     if not found:
-        others = list(dict.fromkeys(release.version for release in present))
+        others = list(dict.fromkeys(release.version for release in existing))
         only = f", only {_abbreviated_list(others)}" if others else ""
         raise refuse(
             Reason.NOT_FOUND, f"there is no release {shown(version)}{only}: `better-compute releases add` adds one"
@@ -115,9 +115,9 @@ async def platforms_of(queries: Queries, node_ids: Sequence[str]) -> dict[str, s
 
 async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[str]) -> None:
     """Refuse a version that has no release for the platform of one of these nodes."""
-    offered = await of_version(queries, version)
+    available = await of_version(queries, version)
     platforms = await platforms_of(queries, node_ids)
-    if lacking := min(set(platforms.values()) - set(offered), default=None):
+    if lacking := min(set(platforms.values()) - set(available), default=None):
         names = [node_id for node_id, platform in platforms.items() if platform == lacking]
         raise refuse(
             Reason.NOT_FOUND,
@@ -126,11 +126,11 @@ async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[
         )
 
 
-def release_for(platform: str | None, offered: Mapping[str, StoredRelease]) -> StoredRelease | None:
+def release_for(platform: str | None, available: Mapping[str, StoredRelease]) -> StoredRelease | None:
     """Return the release for a node. One that has reported no platform gets the only release, and checks it itself."""
     if platform is not None:
-        return offered.get(platform)
-    return next(iter(offered.values())) if len(offered) == 1 else None
+        return available.get(platform)
+    return next(iter(available.values())) if len(available) == 1 else None
 
 
 def payload_of(release: StoredRelease) -> dict[str, Any]:

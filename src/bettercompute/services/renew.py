@@ -46,7 +46,7 @@ def check_renewal(
     """Check chain, identity and proof. `peer_chain` comes from TLS, or is empty if the request carries the chain."""
     chain_der = list(peer_chain) or list(renewal.certificate_chain)
     if not chain_der:
-        raise refuse(Reason.NO_CERTIFICATE, "Renew needs the node's present certificate, by TLS or in the request")
+        raise refuse(Reason.NO_CERTIFICATE, "Renew needs the node's current certificate, from TLS or in the request")
     shown = possession.shown(
         chain_der,
         roots=[authority.certificate for authority in issuer.keys.node_cas],
@@ -84,14 +84,14 @@ async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issu
 async def _drop_unused(transaction: Transaction, *, node: Node, shown_serial: str, now_ms: int) -> None:
     """Make room for one more unused serial; the one that is presented stays, used or not."""
     unused = [
-        one
-        for one in await stored_certificates.of_node(transaction, node_id=node.node_id)
-        if one.identity_generation == node.identity_generation
-        and one.first_used_at_ms is None
-        and one.superseded_at_ms is None
-        and one.revoked_at_ms is None
-        and one.not_after_ms > now_ms
-        and one.serial != shown_serial
+        certificate
+        for certificate in await stored_certificates.of_node(transaction, node_id=node.node_id)
+        if certificate.identity_generation == node.identity_generation
+        and certificate.first_used_at_ms is None
+        and certificate.superseded_at_ms is None
+        and certificate.revoked_at_ms is None
+        and certificate.not_after_ms > now_ms
+        and certificate.serial != shown_serial
     ]
-    dropped = [one.serial for one in unused[UNUSED_SERIALS_MAX - 1 :]]
+    dropped = [certificate.serial for certificate in unused[UNUSED_SERIALS_MAX - 1 :]]
     await stored_certificates.supersede(transaction, node_id=node.node_id, serials=dropped)

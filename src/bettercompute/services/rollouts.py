@@ -90,7 +90,7 @@ class RolloutRequest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Leader:
+class _Operator:
     """The person who starts or resumes a rollout. Its further commands run with their permissions."""
 
     name: str
@@ -105,7 +105,7 @@ class _Plan:
     kind: str
     nodes: Sequence[SelectedNode]
     timeout_ms: int
-    approved: bool
+    needs_approval: bool
     """Approvers must sign its commands."""
     unchanged: frozenset[str] = frozenset()
     """These nodes have the change already. They are skipped at once, so that nothing waits for an offline one."""
@@ -132,10 +132,11 @@ async def begin(context: ServiceContext, request: RolloutRequest) -> str:
 async def pause(context: ServiceContext, *, rollout_id: str, asked_by: str) -> None:
     """Start no more nodes until the rollout is resumed. Work in progress continues."""
     async with context.database.transaction() as transaction:
-        found = await _lock(transaction, rollout_id)
-        if found.state != RolloutState.RUNNING:
+        rollout = await _lock(transaction, rollout_id)
+        if rollout.state != RolloutState.RUNNING:
             raise refuse(
-                Reason.CONFLICT, f"rollout {found.rollout_id} is {found.state}, and only a running one is paused"
+                Reason.CONFLICT,
+                f"rollout {rollout.rollout_id} is {rollout.state}, and only a running one can be paused",
             )
         await rollouts.set_state(
             transaction,
@@ -163,37 +164,37 @@ async def resume(
     If the id names a batch that an older CLI left with held commands, that batch becomes a rollout.
     """
     async with context.database.transaction() as transaction:
-        found = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
-        if found is None:
-            found = await _adopt(context, transaction, batch_id=rollout_id)
-        scripts.check_right(KINDS.get(found.kind), _Leader(name=asked_by, login=login))
-        if found.state not in OPEN and not (retry_failed and found.state == RolloutState.FAILED):
-            cure = "; --retry-failed asks the failed nodes again" if found.state == RolloutState.FAILED else ""
-            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {found.state}{cure}")
-        if retry_failed and found.held:
+        rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
+        if rollout is None:
+            rollout = await _adopt(context, transaction, batch_id=rollout_id)
+        scripts.check_right(KINDS.get(rollout.kind), _Operator(name=asked_by, login=login))
+        if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
+            cure = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
+            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{cure}")
+        if retry_failed and rollout.held:
             raise refuse(
                 Reason.CONFLICT,
                 f"approvers have signed the commands of {rollout_id}, and a node runs each once: begin a new run for "
                 "the nodes that failed",
             )
-        if found.state != RolloutState.RUNNING:
-            await _check_room(transaction)
-        await _set_limits(transaction, found, max_concurrency=max_concurrency, max_failures=max_failures)
+        if rollout.state != RolloutState.RUNNING:
+            await _check_running_limit(transaction)
+        await _set_limits(transaction, rollout, max_concurrency=max_concurrency, max_failures=max_failures)
         if retry_failed:
-            await rollouts.retry_failed(transaction, found)
+            await rollouts.retry_failed(transaction, rollout)
         await rollouts.forgive(transaction, rollout_id=rollout_id)
         await rollouts.set_state(transaction, rollout_id=rollout_id, state=RolloutState.RUNNING, changed_by=asked_by)
         await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, {"retry_failed": retry_failed})
-        await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, found, {"by": asked_by})
+        await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, rollout, {"by": asked_by})
 
 
 async def cancel(context: ServiceContext, *, rollout_id: str, asked_by: str) -> None:
     """Stop the rollout permanently. Work in progress continues."""
     async with context.database.transaction() as transaction:
-        found = await _lock(transaction, rollout_id)
-        if found.state not in OPEN:
-            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {found.state}")
-        await _cancel(context, transaction, found, asked_by=asked_by)
+        rollout = await _lock(transaction, rollout_id)
+        if rollout.state not in OPEN:
+            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}")
+        await _cancel(context, transaction, rollout, asked_by=asked_by)
 
 
 async def cancel_batch(
@@ -204,10 +205,10 @@ async def cancel_batch(
     Returns those that had not been sent, and those whose nodes are asked to stop.
     """
     async with context.database.transaction() as transaction:
-        found = await rollouts.lock_waiting(transaction, rollout_id=batch_id)
-        if found is not None and found.state in OPEN:
-            await _cancel(context, transaction, found, asked_by=cancelled_by)
-    if found is not None and not await commands.list_batch(context.database, batch_id=batch_id, page_size=1):
+        rollout = await rollouts.lock_waiting(transaction, rollout_id=batch_id)
+        if rollout is not None and rollout.state in OPEN:
+            await _cancel(context, transaction, rollout, asked_by=cancelled_by)
+    if rollout is not None and not await commands.list_batch(context.database, batch_id=batch_id, page_size=1):
         return [], []  # no node was started
     return await cancelling.cancel_batch(context, batch_id=batch_id, cancelled_by=cancelled_by, reason=reason)
 
@@ -217,14 +218,14 @@ async def refuse_led(queries: Queries, *, batch_id: str) -> None:
     if await rollouts.get(queries, rollout_ids=[batch_id]):
         raise refuse(
             Reason.CONFLICT,
-            f"the control plane leads this run: `better-compute rollouts show {batch_id}`, and pause, resume or cancel "
-            "it there",
+            f"this run is managed as a rollout: see `better-compute rollouts show {batch_id}`, and pause, resume or "
+            "cancel it there",
         )
 
 
-async def _cancel(context: ServiceContext, transaction: Transaction, found: StoredRollout, *, asked_by: str) -> None:
-    await end_rest(context, transaction, found, asked_by=asked_by, message=f"cancelled by {asked_by}")
-    await _audit(context, transaction, "rollout.cancel", found.rollout_id, asked_by)
+async def _cancel(context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str) -> None:
+    await end_rest(context, transaction, rollout, asked_by=asked_by, message=f"cancelled by {asked_by}")
+    await _audit(context, transaction, "rollout.cancel", rollout.rollout_id, asked_by)
 
 
 async def end_rest(
@@ -263,32 +264,34 @@ async def cancel_commands(
 
 def share_of(text: str, total: int, *, name: str) -> int:
     """Return `N` as it is, and `P%` of `total`, rounded down."""
-    found = _SHARE.fullmatch(text.strip())
-    if found is None or (found[2] and int(found[1]) > 100):
-        raise refuse(Reason.BAD_REQUEST, f"{name} {shown(text)}: write a number, as 10, or a share, as 25%")
-    return int(found[1]) * total // 100 if found[2] else int(found[1])
+    match = _SHARE.fullmatch(text.strip())
+    if match is None or (match[2] and int(match[1]) > 100):
+        raise refuse(
+            Reason.BAD_REQUEST, f"{name} {shown(text)}: write a number, such as 10, or a percentage, such as 25%"
+        )
+    return int(match[1]) * total // 100 if match[2] else int(match[1])
 
 
-async def _check_room(transaction: Transaction) -> None:
+async def _check_running_limit(transaction: Transaction) -> None:
     if await rollouts.count_running(transaction) >= RUNNING_MAX:
         raise refuse(
             Reason.CONFLICT,
-            f"{RUNNING_MAX} rollouts are running, which is the most: `better-compute rollouts list` shows them; cancel "
-            "one, or pause it",
+            f"{RUNNING_MAX} rollouts are running, which is the limit: `better-compute rollouts list` shows them; "
+            "cancel one, or pause it",
         )
 
 
 async def _begin(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> str:
-    await _check_room(transaction)
+    await _check_running_limit(transaction)
     if request.soak_ms and request.canary.strip() in _NO_CANARY:
-        raise refuse(Reason.BAD_REQUEST, "soak_ms watches the nodes that go first: name them by canary, as 1 or 10%")
+        raise refuse(Reason.BAD_REQUEST, "soak_ms needs canaries: set canary, for example to 1 or 10%")
     rollout_id = context.world.ids.uuid7()
     plan = await _plan(context, transaction, request)
     now_ms = await controller_runs.now_ms(transaction)
-    not_after_in_ms = _wait_for_away_nodes(request)
+    not_after_in_ms = _offline_wait_ms(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
-    canaries, first = await _canaries(transaction, request, plan)
-    held = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
+    canaries, canary_ids = await _canaries(transaction, request, plan)
+    held_commands = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
     total = len(plan.nodes)
     rollout = NewRollout(
         rollout_id=rollout_id,
@@ -301,14 +304,14 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         at_once=max(1, share_of(request.max_concurrency, total, name="max_concurrency")),
         failures_max=share_of(request.max_failures, total, name="max_failures"),
         canaries=canaries,
-        canaries_chosen=bool(first),
-        canaries_named=bool(first),
+        canaries_chosen=bool(canary_ids),
+        canaries_named=bool(canary_ids),
         soak_ms=request.soak_ms,
         hours=str(parse_window(request.window)) if request.window else "",
         timeout_ms=plan.timeout_ms,
         not_before_ms=now_ms + request.not_before_in_ms if request.not_before_in_ms else None,
         not_after_ms=now_ms + not_after_in_ms,
-        held=plan.approved,
+        held=plan.needs_approval,
         unbatched=request.unbatched,
         why=request.why,
         created_by=request.asked_by,
@@ -317,13 +320,15 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         NewWorkflow(
             workflow_id=context.world.ids.uuid7(),
             subject=node.node_id,
-            canary=node.node_id in first,
-            command_id=held.get(node.node_id),
+            canary=node.node_id in canary_ids,
+            command_id=held_commands.get(node.node_id),
         )
         for node in plan.nodes
     ]
     await rollouts.insert(transaction, rollout, workflows)
-    await _skip_unchanged(transaction, rollout, [one for one in workflows if one.subject in plan.unchanged])
+    await _skip_unchanged(
+        transaction, rollout, [workflow for workflow in workflows if workflow.subject in plan.unchanged]
+    )
     details = {"type": plan.type.value, "kind": plan.kind, "sections": list(rollout.sections), "nodes": total}
     if request.version:
         details["version"] = request.version
@@ -338,7 +343,7 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
         return await _plan_upgrade(transaction, request)
     if request.spec is not None:
         if not request.spec.ListFields():
-            raise refuse(Reason.BAD_REQUEST, "a rollout of the spec names at least one section")
+            raise refuse(Reason.BAD_REQUEST, "a spec rollout needs at least one section")
         nodes = await choose_by_role(transaction, request.targets, roles=set(SPEC_ROLES), work="a spec")
         await check_host_units(
             context,
@@ -346,13 +351,18 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
             request.spec.host,
             held=messages.HostSection(),
             node_ids=[node.node_id for node in nodes],
-            caller=_Leader(name=request.asked_by, login=request.login),
+            caller=_Operator(name=request.asked_by, login=request.login),
         )
-        unchanged = await _have_applied(
+        unchanged = await _nodes_up_to_date(
             context, transaction, request.spec, parts=_parts(request), node_ids=[node.node_id for node in nodes]
         )
         return _Plan(
-            type=WorkflowType.SPEC, kind="", nodes=nodes, timeout_ms=CONVERGE_MS, approved=False, unchanged=unchanged
+            type=WorkflowType.SPEC,
+            kind="",
+            nodes=nodes,
+            timeout_ms=CONVERGE_MS,
+            needs_approval=False,
+            unchanged=unchanged,
         )
     command = _command_request(request)
     run = await plan_run(transaction, command)
@@ -363,7 +373,7 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
         kind=run.kind.name,
         nodes=run.nodes,
         timeout_ms=request.timeout_ms or run.kind.timeout_ms,
-        approved=run.approvers is not None,
+        needs_approval=run.approvers is not None,
     )
 
 
@@ -373,7 +383,7 @@ def _parts(request: RolloutRequest) -> tuple[str, ...]:
     return request.parts or tuple(field.name for field, _ in request.spec.ListFields())
 
 
-async def _have_applied(
+async def _nodes_up_to_date(
     context: ServiceContext, queries: Queries, spec: messages.NodeSpec, *, parts: Sequence[str], node_ids: Sequence[str]
 ) -> frozenset[str]:
     """Return the nodes that have these parts of `spec` and have reported them as applied."""
@@ -383,11 +393,11 @@ async def _have_applied(
     for start in range(0, len(node_ids), SPECS_PAGE_ROWS):
         page = node_ids[start : start + SPECS_PAGE_ROWS]
         for node in await rollouts.reported_specs(queries, node_ids=page, sections=sections):
-            held = messages.DesiredStateBody.FromString(node.body).full
-            seen = section_seen(
+            current = messages.DesiredStateBody.FromString(node.body).full
+            status = section_seen(
                 messages.StatusReport.FromString(node.report), sections, generation=node.since_generation
             )
-            if seen.converged and held == with_sections(held, dict.fromkeys(parts, wanted)):
+            if status.converged and current == with_sections(current, dict.fromkeys(parts, wanted)):
                 applied.add(node.node_id)
     return frozenset(applied)
 
@@ -403,7 +413,7 @@ async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _P
         kind=kind.name,
         nodes=nodes,
         timeout_ms=request.timeout_ms or kind.timeout_ms,
-        approved=False,  # upgrades need no approval: hosts require a release key's signature instead
+        needs_approval=False,  # upgrades need no approval: hosts require a release key's signature instead
         unchanged=unchanged,
     )
 
@@ -412,8 +422,8 @@ async def _skip_unchanged(transaction: Transaction, rollout: NewRollout, workflo
     if workflows:
         message = f"the node runs {rollout.version} already" if rollout.version else SPEC_UNCHANGED
         ended = [
-            EndedNode(workflow_id=one.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
-            for one in workflows
+            EndedNode(workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
+            for workflow in workflows
         ]
         await rollouts.end_workflows(transaction, await find(transaction, rollout.rollout_id), ended)
 
@@ -439,9 +449,9 @@ async def _hold_commands(
     rollout_id: str,
 ) -> dict[str, str]:
     """Create all commands up front if approvers must sign them as a whole. Return the command of each node."""
-    if not plan.approved:
+    if not plan.needs_approval:
         return {}
-    held = replace(
+    run = replace(
         _command_request(request),
         targets=Targets(node_ids=[node.node_id for node in plan.nodes]),
         not_before_in_ms=request.not_before_in_ms,
@@ -452,8 +462,8 @@ async def _hold_commands(
         begins_batch=True,
         stepwise=True,
     )
-    made = await enqueue_in(context, transaction, held)
-    return {command.node_id: command.id for command in made.commands}
+    result = await enqueue_in(context, transaction, run)
+    return {command.node_id: command.id for command in result.commands}
 
 
 async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> StoredRollout:
@@ -465,11 +475,11 @@ async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id:
     if batch is None or not held:
         raise refuse(
             Reason.NOT_FOUND,
-            f"there is no rollout {shown(batch_id)}, and no batch of this id holds commands back: `better-compute "
-            "rollouts list` shows what there is",
+            f"there is no rollout {shown(batch_id)}, and no batch with this id has held commands: `better-compute "
+            "rollouts list` shows all rollouts",
         )
-    made = await commands.states_of_batch(transaction, batch_id=batch_id)
-    [first] = await commands.get_many(transaction, command_ids=[made[0].command_id])
+    statuses = await commands.states_of_batch(transaction, batch_id=batch_id)
+    [first] = await commands.get_many(transaction, command_ids=[statuses[0].command_id])
     rollout = NewRollout(
         rollout_id=batch_id,
         type=WorkflowType.COMMAND,
@@ -481,31 +491,35 @@ async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id:
         held=True,
         created_by=batch.asked_by,
     )
-    works = {command.command_id: context.world.ids.uuid7() for command in made}
+    workflow_ids = {command.command_id: context.world.ids.uuid7() for command in statuses}
     workflows = [
-        NewWorkflow(workflow_id=works[command.command_id], subject=command.node_id, command_id=command.command_id)
-        for command in made
+        NewWorkflow(
+            workflow_id=workflow_ids[command.command_id], subject=command.node_id, command_id=command.command_id
+        )
+        for command in statuses
     ]
     await rollouts.insert(transaction, rollout, workflows)
-    found = await _lock(transaction, batch_id)
-    sent = [command for command in made if command.state not in TERMINAL and command.command_id not in held]
-    started = [StartedNode(workflow_id=works[one.command_id], command_id=one.command_id) for one in sent]
-    await rollouts.start(transaction, found, started)
+    stored = await _lock(transaction, batch_id)
+    sent = [command for command in statuses if command.state not in TERMINAL and command.command_id not in held]
+    started = [
+        StartedNode(workflow_id=workflow_ids[command.command_id], command_id=command.command_id) for command in sent
+    ]
+    await rollouts.start(transaction, stored, started)
     ended = [
         EndedNode(
-            workflow_id=works[command.command_id],
+            workflow_id=workflow_ids[command.command_id],
             state=WorkflowState.SUCCEEDED if command.state is CommandState.SUCCEEDED else WorkflowState.FAILED,
             reason=command.reason,
             message=command.message,
         )
-        for command in made
+        for command in statuses
         if command.state in TERMINAL
     ]
-    await rollouts.end_workflows(transaction, found, ended)
-    return found
+    await rollouts.end_workflows(transaction, stored, ended)
+    return stored
 
 
-def _wait_for_away_nodes(request: RolloutRequest) -> int:
+def _offline_wait_ms(request: RolloutRequest) -> int:
     default_ms = MAX_NOT_AFTER_MS if request.window else DEFAULT_NOT_AFTER_MS
     not_after_ms = default_ms if request.not_after_in_ms is None else request.not_after_in_ms
     check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=not_after_ms)
@@ -535,33 +549,33 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Pl
         if refused.reason != Reason.NOT_FOUND:
             raise
         selected = []
-    first = frozenset(node.node_id for node in selected) & frozenset(node.node_id for node in plan.nodes)
-    if not first:
+    canary_ids = frozenset(node.node_id for node in selected) & frozenset(node.node_id for node in plan.nodes)
+    if not canary_ids:
         raise refuse(
             Reason.NOT_FOUND,
-            f"canary {shown(text)} matches no node of the rollout: write labels that some have, or a number",
+            f"canary {shown(text)} matches no node of the rollout: use labels of its nodes, or a number",
         )
-    return len(first), first
+    return len(canary_ids), canary_ids
 
 
 async def _set_limits(
-    transaction: Transaction, found: StoredRollout, *, max_concurrency: str | None, max_failures: str | None
+    transaction: Transaction, rollout: StoredRollout, *, max_concurrency: str | None, max_failures: str | None
 ) -> None:
-    counts = await rollouts.counts(transaction, rollout_ids=[found.rollout_id])
-    total = sum(counts[found.rollout_id].values())
-    at_once, failures_max = found.at_once, found.failures_max
+    counts = await rollouts.counts(transaction, rollout_ids=[rollout.rollout_id])
+    total = sum(counts[rollout.rollout_id].values())
+    at_once, failures_max = rollout.at_once, rollout.failures_max
     if max_concurrency is not None:
         at_once = max(1, share_of(max_concurrency, total, name="max_concurrency"))
     if max_failures is not None:
         failures_max = share_of(max_failures, total, name="max_failures")
     # Offline nodes get the original waiting time again, but not beyond a deadline that approvers sign.
-    waits_ms = min(found.not_after_ms - found.created_at_ms, MAX_NOT_AFTER_MS)
-    not_after_ms = max(found.not_after_ms, found.now_ms + waits_ms)
-    if (batch := await approvers.batch(transaction, batch_id=found.rollout_id)) is not None:
+    waits_ms = min(rollout.not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
+    not_after_ms = max(rollout.not_after_ms, rollout.now_ms + waits_ms)
+    if (batch := await approvers.batch(transaction, batch_id=rollout.rollout_id)) is not None:
         not_after_ms = min(not_after_ms, batch.not_after_ms)
     await rollouts.set_limits(
         transaction,
-        rollout_id=found.rollout_id,
+        rollout_id=rollout.rollout_id,
         at_once=at_once,
         failures_max=failures_max,
         not_after_ms=not_after_ms,

@@ -171,11 +171,11 @@ class RotationService:
             if self._signing is not None:
                 self._signing.held(key_sha256)
             return
-        held = self._keys()
+        keys = self._keys()
         known = {
-            Purpose.NODE_CA: [certificates.spki_sha256(ca.certificate) for ca in held.node_cas],
-            Purpose.JOIN_SIGNING: [certificates.spki_sha256(key.public_key()) for key in held.join_signing_keys],
-            Purpose.SERVING_CA: [certificates.spki_sha256(ca) for ca in held.serving_cas],
+            Purpose.NODE_CA: [certificates.spki_sha256(ca.certificate) for ca in keys.node_cas],
+            Purpose.JOIN_SIGNING: [certificates.spki_sha256(key.public_key()) for key in keys.join_signing_keys],
+            Purpose.SERVING_CA: [certificates.spki_sha256(ca) for ca in keys.serving_cas],
         }
         if key_sha256 not in known[purpose]:
             raise refuse(
@@ -241,24 +241,24 @@ async def _nodes(
     of_excepted: bool = False,
 ) -> NodesBehind:
     """Return the nodes that a step waits for, or which of the excepted ones it would have waited for."""
-    asked: _Excepted = {"excepted": excepted, "of_excepted": of_excepted}
+    exceptions: _Excepted = {"excepted": excepted, "of_excepted": of_excepted}
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)
         if not prepared:
             return NOBODY
         version = prepared[0].first_version
         if not rotation.waits_for_absent(purpose):
-            return await stored_trust.connected_behind(transaction, version=version, **asked)
-        return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **asked)
+            return await stored_trust.connected_behind(transaction, version=version, **exceptions)
+        return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **exceptions)
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced or purpose is Purpose.COMMAND_ROOT:
         return NOBODY
     if purpose is Purpose.NODE_CA:
         return await stored_trust.issued_before(
-            transaction, moment_ms=_switched_at_ms(replaced), grace_ms=RETURN_GRACE_MS, **asked
+            transaction, moment_ms=_switched_at_ms(replaced), grace_ms=RETURN_GRACE_MS, **exceptions
         )
     version = _current_version(keys, purpose)
-    return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **asked)
+    return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **exceptions)
 
 
 def _current_version(keys: Sequence[TrustedKey], purpose: Purpose) -> int:
@@ -277,7 +277,7 @@ def _checked(purpose: Purpose, public_der: bytes, companion_der: bytes, *, now_m
         certificate = certificates.load_certificate(public_der)
         constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
     except (Refused, *UNREADABLE) as error:
-        raise refuse(Reason.BAD_REQUEST, f"the new {purpose} is no CA certificate in DER") from error
+        raise refuse(Reason.BAD_REQUEST, f"the new {purpose} is not a CA certificate in DER") from error
     if not constraints.ca or not certificates.is_p256(certificate.public_key()):
         raise refuse(Reason.BAD_REQUEST, f"the new {purpose} is not a CA on P-256")
     if not certificates.not_before_ms(certificate) <= now_ms < certificates.not_after_ms(certificate):
@@ -289,7 +289,7 @@ def _join_key(spki_der: bytes) -> ec.EllipticCurvePublicKey:
     try:
         key = load_der_public_key(spki_der)
     except UNREADABLE as error:
-        raise refuse(Reason.BAD_REQUEST, "a new join key is no SubjectPublicKeyInfo in DER") from error
+        raise refuse(Reason.BAD_REQUEST, "a new join key is not a SubjectPublicKeyInfo in DER") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not certificates.is_p256(key):
         raise refuse(Reason.BAD_REQUEST, "a new join key is not on P-256")
     return key

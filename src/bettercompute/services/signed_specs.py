@@ -19,7 +19,7 @@ async def verified_spec(queries: Queries, *, node_id: str, now_ms: int) -> messa
     bundle = await stored_trust.current(queries)
     roots = () if bundle is None else trust.read_own(bundle.signed_bundle).content.command_roots
     if signed is None or signed.signature is None or not roots:
-        raise refuse(Reason.BAD_PROOF, "there is no signed one")
+        raise refuse(Reason.BAD_PROOF, "it is missing or unsigned")
     body = messages.DesiredStateBody.FromString(signed.body)
     desired = messages.DesiredState(body=signed.body, signature=messages.Signature.FromString(signed.signature))
     intent.check_desired_state(desired, body, roots=roots, now_ms=now_ms)

@@ -73,9 +73,9 @@ async def set_spec_in(
     if locked is None:
         raise await no_node(transaction, [node_id])
     before = locked.generations.generation
-    held = messages.NodeSpec() if locked.body is None else locked.body.full
-    spec = await with_access_rules(transaction, edit(held), signing=context.signing, issuer=context.trust_domain)
-    changed = changed_sections(held, spec)
+    current = messages.NodeSpec() if locked.body is None else locked.body.full
+    spec = await with_access_rules(transaction, edit(current), signing=context.signing, issuer=context.trust_domain)
+    changed = changed_sections(current, spec)
     result = SpecResult(generation=before, before_generation=before, changed=changed, spec=spec)
     if locked.body is not None and not changed:
         return result
@@ -122,21 +122,21 @@ async def publish(
     signer = await signer_of(signing, transaction)
     if signer is not None:
         spec = with_ticket_keys(spec, signer.key.public_key(), issuer=trust_domain)
-    of = SpecContext(
+    spec_context = SpecContext(
         node_id=node_id,
         trust_domain=trust_domain,
         generation=next_generation(locked.generations),
         issued_at_ms=locked.now_ms,
     )
-    new = compose(spec, before=locked.body, of=of, signer=signer)
+    new = compose(spec, before=locked.body, of=spec_context, signer=signer)
     await specs.publish(transaction, new, node_id=node_id, issued_at_ms=locked.now_ms, issued_by=issued_by, why=why)
     return new.generation
 
 
-def with_sections(held: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
+def with_sections(current: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
     """Return a spec with these sections or units replaced, each by the same one of its value. None removes it."""
     spec = messages.NodeSpec()
-    spec.CopyFrom(held)
+    spec.CopyFrom(current)
     for name in sorted(sections):  # a section before its units
         replace_part(spec, name, source=sections[name])
     return spec
@@ -163,6 +163,6 @@ async def with_access_rules(
 def _stale(node_id: str, *, expected: int | None, found: int) -> Refused:
     return refuse(
         Reason.CONFLICT,
-        f"the spec of node {node_id} is at generation {found}, not {expected}: somebody else has set it meanwhile; "
-        f"`spec diff {node_id}` shows what, then set yours again over generation {found}",
+        f"the spec of node {node_id} is at generation {found}, not {expected}: someone else has changed it; "
+        f"`spec diff {node_id}` shows the change; then set yours again on top of generation {found}",
     )

@@ -38,7 +38,8 @@ def prepare_folder(folder: Path) -> None:
     if not usable:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"recordings = {str(folder)!r} under [tunnels]: {why}; name another folder, or nothing to record nothing",
+            f"recordings = {str(folder)!r} under [tunnels]: {why}; choose another folder, or leave it empty to turn "
+            "recording off",
         )
 
 
@@ -62,7 +63,7 @@ class TerminalRecording:
 
     async def begin(self) -> None:
         """Create the file, for its owner only."""
-        await self._do(self._create)
+        await self._run_in_thread(self._create)
 
     async def output(self, data: bytes) -> None:
         """Record what the terminal shows."""
@@ -76,23 +77,23 @@ class TerminalRecording:
 
     async def end(self) -> None:
         """Close the file."""
-        await self._do(self._close)
+        await self._run_in_thread(self._close)
 
     async def _event(self, kind: str, text: str) -> None:
-        passed_s = (self._clock.monotonic_ms() - self._started_ms) / 1000
-        await self._do(lambda: self._write([passed_s, kind, text]))
+        elapsed_s = (self._clock.monotonic_ms() - self._started_ms) / 1000
+        await self._run_in_thread(lambda: self._write([elapsed_s, kind, text]))
 
-    async def _do(self, work: Callable[[], None]) -> None:
+    async def _run_in_thread(self, work: Callable[[], None]) -> None:
         """Work in a thread, because a disk may hang. Nothing more is done once the recording has failed."""
         if self.problem:
             return
         try:
             async with asyncio.timeout(WRITE_S):
-                await asyncio.to_thread(self._try, work)
+                await asyncio.to_thread(self._run_catching, work)
         except TimeoutError:
-            self._fail(f"the disk took nothing for {WRITE_S:g} s")
+            self._fail(f"a disk write hung for {WRITE_S:g} s")
 
-    def _try(self, work: Callable[[], None]) -> None:
+    def _run_catching(self, work: Callable[[], None]) -> None:
         try:
             work()
         except OSError as error:

@@ -56,7 +56,7 @@ KEEP_S: Final = 4.0
 """How often tunnels are marked as alive and checked for end requests. A request thus takes effect within 5 s."""
 STOP_S: Final = 2.0
 """How long the clients may take to read why their tunnels end when this process stops."""
-PLACE_S: Final = 30.0
+SLOT_WAIT_S: Final = 30.0
 """How long a tunnel waits for a free slot on a node that is at its limit."""
 PROBE_S: Final = 1.0
 """How often to send an empty frame to a client whose input is blocked."""
@@ -91,23 +91,23 @@ class TunnelService:
         self._relay = relay
         self._recordings = recordings
         self._open: dict[str, _Tunnel] = {}
-        self._places: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._keeper: asyncio.Task[None] | None = None
+        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._supervisor: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Begin to mark tunnels as alive and to end those that must end."""
-        self._keeper = asyncio.create_task(self._supervise(), name="tunnels")
+        self._supervisor = asyncio.create_task(self._supervise(), name="tunnels")
 
     async def stop(self) -> None:
         """End all tunnels and tell their clients."""
         for tunnel in list(self._open.values()):
-            tunnel.end(refuse_tunnel(TunnelReason.STOPPING, "this api process stops: connect again in a moment"))
+            tunnel.end(refuse_tunnel(TunnelReason.STOPPING, "this api process is stopping: connect again in a moment"))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
-                await asyncio.gather(*(tunnel.over.wait() for tunnel in list(self._open.values())))
-        if self._keeper is not None:
-            self._keeper.cancel()
-            await asyncio.gather(self._keeper, return_exceptions=True)
+                await asyncio.gather(*(tunnel.finished.wait() for tunnel in list(self._open.values())))
+        if self._supervisor is not None:
+            self._supervisor.cancel()
+            await asyncio.gather(self._supervisor, return_exceptions=True)
 
     async def check_node(self, node_id: str) -> None:
         """Refuse an unknown node, and one that an operator has locked or revoked."""
@@ -119,16 +119,16 @@ class TunnelService:
         self._open[tunnel.tunnel_id] = tunnel
         try:
             closed = await self._until_closed(tunnel)
-            end = await tunnel.recorded(closed)
-            await asyncio.gather(self._finish(tunnel, end), tunnel.say_closed(closed))
+            end = await tunnel.finish_recording(closed)
+            await asyncio.gather(self._finish(tunnel, end), tunnel.send_closed(closed))
         finally:
-            tunnel.over.set()
+            tunnel.finished.set()
             del self._open[tunnel.tunnel_id]
 
     async def _until_closed(self, tunnel: _Tunnel) -> messages.TunnelClosed:
         """Return how the tunnel ended."""
         try:
-            return await _race(self._run(tunnel), tunnel.ordered(), tunnel.lost())
+            return await _race(self._run(tunnel), tunnel.wait_for_end_request(), tunnel.lost())
         except BetterComputeError as error:
             reason = str(error.reason)
             if isinstance(error, ProtocolError) or reason in {Reason.BAD_PROOF, Reason.INVALID_FRAME}:
@@ -137,7 +137,7 @@ class TunnelService:
             return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=reason, message=error.message)
         except Exception as error:  # noqa: BLE001 - logged, and reported to the client like any other end
             _log.exception("a tunnel failed", tunnel=tunnel.tunnel_id, node=tunnel.node_id, error=repr(error))
-            detail = "the control plane failed at this tunnel; its log says why"
+            detail = "the tunnel failed because of an error in the control plane; its log says why"
             return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=Reason.BUG, message=detail)
 
     async def _run(self, tunnel: _Tunnel) -> messages.TunnelClosed:
@@ -146,7 +146,7 @@ class TunnelService:
         _check_session(node, tunnel.request)
         await self._record(tunnel)  # before waiting, so that the tunnel can be ended meanwhile
         async with self._slot(tunnel):
-            return await self._enter(tunnel, node)
+            return await self._connect(tunnel, node)
 
     @contextlib.asynccontextmanager
     async def _slot(self, tunnel: _Tunnel) -> AsyncIterator[None]:
@@ -156,22 +156,23 @@ class TunnelService:
 
         This counts the tunnels of this process. The node enforces the limit for all of them.
         """
-        places = self._places.setdefault(tunnel.node_id, asyncio.Semaphore(TUNNELS_PER_NODE_MAX))
+        slots = self._slots.setdefault(tunnel.node_id, asyncio.Semaphore(TUNNELS_PER_NODE_MAX))
         try:
-            async with asyncio.timeout(PLACE_S):
-                await places.acquire()
+            async with asyncio.timeout(SLOT_WAIT_S):
+                await slots.acquire()
         except TimeoutError:
             raise refuse_tunnel(
                 TunnelReason.TOO_MANY,
-                f"node {tunnel.node_id} takes {TUNNELS_PER_NODE_MAX} tunnels, and none came free in {PLACE_S:g} s: "
-                "`better-compute tunnels list --open` shows them, and an operator ends one by `tunnels end`",
+                f"node {tunnel.node_id} allows {TUNNELS_PER_NODE_MAX} tunnels, and no slot became free in "
+                f"{SLOT_WAIT_S:g} s: `better-compute tunnels list --open` shows them, and an operator can end one "
+                "with `tunnels end`",
             ) from None
         try:
             yield
         finally:
-            places.release()
+            slots.release()
 
-    async def _enter(self, tunnel: _Tunnel, node: Node) -> messages.TunnelClosed:
+    async def _connect(self, tunnel: _Tunnel, node: Node) -> messages.TunnelClosed:
         signer = await ensure_ticket_keys(self._context, node_id=tunnel.node_id)
         one_use_key = certificates.generate_key()
         ticket = sign_ticket(_ticket(tunnel, signer, one_use_key), signer.key)
@@ -181,7 +182,7 @@ class TunnelService:
             key = await self._accept(tunnel, call, node=node, ticket=ticket, one_use_key=one_use_key)
             if self._recordings is not None:
                 await tunnel.record_into(self._recordings, context=self._context)
-            return await tunnel.carry(call, key=key)
+            return await tunnel.relay_frames(call, key=key)
         finally:
             call.cancel()
 
@@ -193,8 +194,8 @@ class TunnelService:
         if node.revoked_at_ms is not None or node.quarantined_at_ms is not None:
             raise _refuse_revoked(node_id)
         if node.locked_at_ms is not None:
-            held = Lock(by=node.locked_by or "", reason=node.lock_reason or "", until_ms=node.locked_until_ms)
-            lock = node_locks.in_force(held, now_ms=await controller_runs.now_ms(self._context.database))
+            stored_lock = Lock(by=node.locked_by or "", reason=node.lock_reason or "", until_ms=node.locked_until_ms)
+            lock = node_locks.in_force(stored_lock, now_ms=await controller_runs.now_ms(self._context.database))
             if lock is not None:
                 raise _refuse_locked(node_id, by=lock.by, why=lock.reason)
         return node
@@ -225,16 +226,16 @@ class TunnelService:
                 why=why,
                 details={"tunnel_id": tunnel.tunnel_id, "op": op, "root": root, **fields},
             )
-        tunnel.on_record = True
+        tunnel.stored = True
 
     async def _accept(
         self, tunnel: _Tunnel, call: ClientCall, *, node: Node, ticket: str, one_use_key: ec.EllipticCurvePrivateKey
     ) -> bytes:
         """Return the tunnel's key. Only the node itself can have sent it: gateways cannot write `node_certs`."""
-        opened = decode_message(messages.TunnelFrame, await _next(call, tunnel.node_id))
+        opened = decode_message(messages.TunnelFrame, await _receive_from_node(call, tunnel.node_id))
         tunnel.state = after_node(tunnel.state, opened)
         now_ms = await controller_runs.now_ms(self._context.database)
-        held = await stored_certificates.of_node(self._context.database, node_id=tunnel.node_id)
+        node_certificates = await stored_certificates.of_node(self._context.database, node_id=tunnel.node_id)
         return accept_key(
             opened.opened,
             tunnel_id=tunnel.tunnel_id,
@@ -242,23 +243,23 @@ class TunnelService:
             one_use_key=one_use_key,
             node_keys=[
                 key
-                for one in held
-                if one.identity_generation == node.identity_generation
-                and one.revoked_at_ms is None
-                and one.superseded_at_ms is None
-                and one.not_after_ms > now_ms
-                and isinstance(key := _key_of(one), ec.EllipticCurvePublicKey)
+                for certificate in node_certificates
+                if certificate.identity_generation == node.identity_generation
+                and certificate.revoked_at_ms is None
+                and certificate.superseded_at_ms is None
+                and certificate.not_after_ms > now_ms
+                and isinstance(key := _key_of(certificate), ec.EllipticCurvePublicKey)
             ],
             now_ms=now_ms,
         )
 
     async def _finish(self, tunnel: _Tunnel, end: TunnelEnd) -> None:
         """Record the end. If the database is unreachable, the row counts as lost a minute later."""
-        if tunnel.on_record:
+        if tunnel.stored:
             try:
-                await tunnels.finish(self._context.database, tunnel.carried(), end)
+                await tunnels.finish(self._context.database, tunnel.byte_counts(), end)
             except BetterComputeError as error:
-                _log.warning("the end of a tunnel is not on record", tunnel=tunnel.tunnel_id, why=str(error))
+                _log.warning("the end of a tunnel could not be recorded", tunnel=tunnel.tunnel_id, why=str(error))
 
     async def _supervise(self) -> None:
         """Supervise this process's tunnels.
@@ -267,13 +268,13 @@ class TunnelService:
         """
         while True:
             await asyncio.sleep(KEEP_S)
-            carried = [tunnel.carried() for tunnel in self._open.values() if tunnel.on_record]
-            if not carried:
+            byte_counts = [tunnel.byte_counts() for tunnel in self._open.values() if tunnel.stored]
+            if not byte_counts:
                 continue
             try:
-                orders = await tunnels.keep(self._context.database, carried)
+                orders = await tunnels.keep(self._context.database, byte_counts)
             except BetterComputeError as error:
-                _log.warning("tunnels cannot be marked as alive", tunnels=len(carried), why=str(error))
+                _log.warning("tunnels cannot be marked as alive", tunnels=len(byte_counts), why=str(error))
                 continue
             for order in orders:
                 tunnel = self._open.get(order.tunnel_id)
@@ -292,28 +293,28 @@ class _Tunnel:
         self.request = request
         self.caller = caller
         self.state = TunnelState.OPENING
-        self.on_record = False
-        self.over = asyncio.Event()
+        self.stored = False
+        self.finished = asyncio.Event()
         self._client = client
         self._input_bytes = self._output_bytes = 0
         self._recording: TerminalRecording | None = None
-        self._order: Refused | None = None
-        self._has_order = asyncio.Event()
+        self._end_reason: Refused | None = None
+        self._end_requested = asyncio.Event()
 
-    def carried(self) -> TunnelBytes:
+    def byte_counts(self) -> TunnelBytes:
         """Return the number of bytes transferred."""
         return TunnelBytes(tunnel_id=self.tunnel_id, input_bytes=self._input_bytes, output_bytes=self._output_bytes)
 
     def end(self, refusal: Refused) -> None:
         """End the tunnel. The first reason counts."""
-        self._order = self._order or refusal
-        self._has_order.set()
+        self._end_reason = self._end_reason or refusal
+        self._end_requested.set()
 
-    async def ordered(self) -> NoReturn:
+    async def wait_for_end_request(self) -> NoReturn:
         """Wait for a request to end the tunnel, and raise its reason."""
-        await self._has_order.wait()
-        assert self._order is not None, "`end` sets both"
-        raise self._order
+        await self._end_requested.wait()
+        assert self._end_reason is not None, "`end` sets both"
+        raise self._end_reason
 
     async def record_into(self, folder: Path, *, context: ServiceContext) -> None:
         """Record what a terminal shows."""
@@ -326,7 +327,7 @@ class _Tunnel:
             )
             await self._recording.begin()
 
-    async def recorded(self, closed: messages.TunnelClosed) -> TunnelEnd:
+    async def finish_recording(self, closed: messages.TunnelClosed) -> TunnelEnd:
         """Finish the recording, and return the tunnel's outcome for the database."""
         recording = self._recording
         if recording is not None:
@@ -340,7 +341,7 @@ class _Tunnel:
             recording_problem="" if recording is None else recording.problem,
         )
 
-    async def carry(self, call: ClientCall, *, key: bytes) -> messages.TunnelClosed:
+    async def relay_frames(self, call: ClientCall, *, key: bytes) -> messages.TunnelClosed:
         """Carry frames both ways until the node closes. Raises `BetterComputeError` for any other end."""
         opened = messages.TunnelFrame(opened=messages.TunnelOpened(tunnel_id=self.tunnel_id))
         await self._client.send(opened.SerializeToString())
@@ -350,7 +351,7 @@ class _Tunnel:
             self._probe_client(call),
         )
 
-    async def say_closed(self, closed: messages.TunnelClosed) -> None:
+    async def send_closed(self, closed: messages.TunnelClosed) -> None:
         """Send the `closed` frame.
 
         The client may take its time to read earlier frames, as long as it sends keep-alives.
@@ -361,7 +362,7 @@ class _Tunnel:
 
     async def _from_node(self, call: ClientCall, opener: FrameOpener) -> messages.TunnelClosed:
         while True:
-            frame = opener.open(await _next(call, self.node_id))
+            frame = opener.open(await _receive_from_node(call, self.node_id))
             self.state = after_node(self.state, frame)
             if frame.HasField("closed"):
                 return frame.closed
@@ -423,9 +424,9 @@ async def ask_to_end(context: ServiceContext, *, tunnel_id: str, asked_by: str) 
             await context.record(transaction, actor=asked_by, action="tunnel.end", target=f"tunnel/{tunnel_id}")
 
 
-async def _race(*works: Coroutine[Any, Any, T]) -> T:
+async def _race(*coroutines: Coroutine[Any, Any, T]) -> T:
     """Return the result of the first task to finish, and cancel the others. On a tie, the earlier argument wins."""
-    tasks = [asyncio.create_task(work) for work in works]
+    tasks = [asyncio.create_task(work) for work in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         return next(task for task in tasks if task in done).result()
@@ -435,7 +436,7 @@ async def _race(*works: Coroutine[Any, Any, T]) -> T:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _next(call: ClientCall, node_id: str) -> bytes:
+async def _receive_from_node(call: ClientCall, node_id: str) -> bytes:
     """Return the next message of the node."""
     try:
         message = await call.receive()
@@ -477,8 +478,8 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
     if capabilities.TUNNEL not in node.session.capabilities:
         raise refuse_tunnel(
             TunnelReason.NO_TUNNELS,
-            f"the daemon of node {node_id} (bcd {node.session.daemon_version}) opens no tunnels: upgrade it, or "
-            "connect it by gRPC if it uses a WebSocket",
+            f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support tunnels: upgrade it, "
+            "or connect it by gRPC if it uses a WebSocket",
         )
     to_instance = isinstance(request, SshRequest) and request.instance
     if to_instance and capabilities.TUNNEL_INSTANCE_DIAL not in node.session.capabilities:
@@ -497,9 +498,9 @@ def _refusal_of(order: EndOrder, tunnel: _Tunnel) -> Refused:
         case TunnelReason.ACCESS_REVOKED:
             return refuse_tunnel(
                 order.reason,
-                f"the token {tunnel.caller.name} may not enter node {tunnel.node_id} any more: it was revoked, has "
-                "expired, or the node lost a label that the token needs. An administrator makes another token by "
-                "`better-compute api-token create`",
+                f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: it was revoked, has "
+                "expired, or the node lost a label that the token needs. An administrator can create another token "
+                "with `better-compute api-token create`",
             )
         case _:
             return refuse_tunnel(
@@ -512,7 +513,8 @@ def _refuse_locked(node_id: str, *, by: str, why: str) -> Refused:
     reason = f": {why}" if why else ""
     return refuse_tunnel(
         TunnelReason.NODE_LOCKED,
-        f"node {node_id} is locked by {by}{reason}. An operator unlocks it by `better-compute nodes unlock {node_id}`",
+        f"node {node_id} is locked by {by}{reason}. An operator can unlock it with `better-compute nodes unlock "
+        f"{node_id}`",
     )
 
 
@@ -520,7 +522,7 @@ def _refuse_revoked(node_id: str) -> Refused:
     return refuse_tunnel(
         TunnelReason.REVOKED,
         f"the identity of node {node_id} is revoked: `better-compute nodes show {node_id}` shows why; root on the "
-        "machine joins it again by `bcd rejoin` with a new join token",
+        "machine can rejoin it with `bcd rejoin` and a new join token",
     )
 
 
@@ -532,5 +534,5 @@ def _refuse_lost(node_id: str, why: str) -> Refused:
     return refuse_tunnel(
         TunnelReason.LOST,
         f"the connection to node {node_id} was lost ({why}): `better-compute nodes show {node_id}` shows whether it is "
-        "back; bcd ends what ran in the tunnel",
+        "back; bcd stops the tunnel's programs",
     )

@@ -23,7 +23,7 @@ async def no_node(queries: Queries, node_ids: Sequence[str]) -> Refused:
     It is safe to suggest another node, because callers with a label scope are refused earlier.
     """
     more = f" and {len(node_ids) - NAMED_MAX} more" if len(node_ids) > NAMED_MAX else ""
-    cure = "`nodes list` shows the ones there are"
+    cure = "`nodes list` shows all nodes"
     if len(node_ids) == 1:
         # Another number is not a typing mistake: gpu-8 does not mean gpu-7.
         digits = re.sub("[^0-9]", "", node_ids[0])

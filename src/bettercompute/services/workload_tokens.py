@@ -52,13 +52,13 @@ class _NoToken(Exception):
 
 
 class WorkloadTokenIssuer:
-    """One per API process."""
+    """Issues workload tokens and publishes their keys. Each API process has one instance."""
 
     def __init__(self, context: ServiceContext, *, store: SecretStore, settings: IdentitySettings) -> None:
         self.settings = settings
         self._context = context
         self._store = store
-        self._asked: dict[str, deque[int]] = {}
+        self._request_times: dict[str, deque[int]] = {}
 
     async def answer(self, request: messages.WorkloadTokenRequest, node_id: str) -> messages.WorkloadTokenResponse:
         """Return a token for an instance of this node, sealed to the request's key, or why there is none."""
@@ -67,7 +67,7 @@ class WorkloadTokenIssuer:
             now_ms = await controller_runs.now_ms(self._context.database)
             audience = self._audience(request.audience)
             await self._check_bound(request, node_id=node_id, now_ms=now_ms)
-            self._count(request.instance_id, now_ms=now_ms)
+            self._check_rate_limit(request.instance_id, now_ms=now_ms)
             token = await self._token(request.instance_id, node_id=node_id, audience=audience, now_s=now_ms // 1000)
             response.jwe = _seal(request, token, now_ms=now_ms)
             response.expires_at_ms = (now_ms // 1000 + LIFETIME_S) * 1000
@@ -93,14 +93,14 @@ class WorkloadTokenIssuer:
         """Return the keys that verify tokens, and those that soon will."""
         now_ms = await controller_runs.now_ms(self._context.database)
         keys: dict[str, Any] = json.loads(
-            make_key_set(one.key.public_key() for one in await self._keys(now_s=now_ms // 1000))
+            make_key_set(token_key.key.public_key() for token_key in await self._keys(now_s=now_ms // 1000))
         )
         return keys
 
-    def _audience(self, asked: str) -> str:
+    def _audience(self, requested: str) -> str:
         if not self.settings.issuer or not self.settings.audiences:
             raise _NoToken("disabled", "[identity] names no issuer or no audience")
-        audience = asked or self.settings.audiences[0]
+        audience = requested or self.settings.audiences[0]
         if audience not in self.settings.audiences:
             raise _NoToken("audience", f"[identity] does not list the audience {audience[:100]!a}")
         return audience
@@ -118,19 +118,23 @@ class WorkloadTokenIssuer:
             spec = await verified_spec(database, node_id=node_id, now_ms=now_ms)
         except Refused as refused:
             raise _NoToken("not-bound", f"the node's spec: {refused.message}") from refused
-        running = {one.instance_id for one in spec.instances.instances if one.state == messages.INSTANCE_STATE_RUNNING}
+        running = {
+            instance.instance_id
+            for instance in spec.instances.instances
+            if instance.state == messages.INSTANCE_STATE_RUNNING
+        }
         if request.instance_id not in running:
-            raise _NoToken("not-bound", "by its spec, the node does not run this instance")
+            raise _NoToken("not-bound", "the node's spec does not list this instance as running")
 
-    def _count(self, instance_id: str, *, now_ms: int) -> None:
-        if len(self._asked) > INSTANCES_COUNTED_MAX:
-            self._asked.clear()
-        asked = self._asked.setdefault(instance_id, deque())
-        while asked and asked[0] <= now_ms - 60_000:
-            asked.popleft()
-        if len(asked) >= PER_MINUTE_MAX:
+    def _check_rate_limit(self, instance_id: str, *, now_ms: int) -> None:
+        if len(self._request_times) > INSTANCES_COUNTED_MAX:
+            self._request_times.clear()
+        times = self._request_times.setdefault(instance_id, deque())
+        while times and times[0] <= now_ms - 60_000:
+            times.popleft()
+        if len(times) >= PER_MINUTE_MAX:
             raise _NoToken("rate-limited", f"more than {PER_MINUTE_MAX} tokens a minute")
-        asked.append(now_ms)
+        times.append(now_ms)
 
     async def _token(self, instance_id: str, *, node_id: str, audience: str, now_s: int) -> str:
         node = await nodes.get(self._context.database, node_id=node_id)
@@ -150,9 +154,9 @@ class WorkloadTokenIssuer:
         """Return the published keys. The first process that finds one missing or too old makes the next."""
 
         def renew(stored: bytes | None) -> bytes:
-            held = () if stored is None else token_keys.read_keys(stored)
-            keys = token_keys.renewed(held, now_s=now_s, make=certificates.generate_key)
-            return stored if stored is not None and keys == held else token_keys.write_keys(keys)
+            current = () if stored is None else token_keys.read_keys(stored)
+            keys = token_keys.renewed(current, now_s=now_s, make=certificates.generate_key)
+            return stored if stored is not None and keys == current else token_keys.write_keys(keys)
 
         stored = await self._store.value(self._context.database, name=KEYS_SECRET)
         if stored is None or renew(stored) != stored:

@@ -68,11 +68,11 @@ async def list_page(
     action: str | None = None,
 ) -> list[Entry]:
     """Return the next older entries before the id `before`, newest first."""
-    wanted: dict[str, Any] = {"actor": actor, "action": action, "before": before, "page_size": page_size}
+    filters: dict[str, Any] = {"actor": actor, "action": action, "before": before, "page_size": page_size}
     if target is not None:
-        rows = await queries.fetch("audit.list_of_target", target=target, **wanted)
+        rows = await queries.fetch("audit.list_of_target", target=target, **filters)
     else:
-        rows = await queries.fetch("audit.list", **wanted)
+        rows = await queries.fetch("audit.list", **filters)
     return [
         Entry(
             **{name: row[name] for name in Entry.__dataclass_fields__ if name != "details"},

@@ -12,7 +12,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import channels
 from bettercompute.store.database import Queries, Row, Transaction
 
-NEW_TOKEN = "join again with a new token"  # noqa: S105 - a cure, no secret
+NEW_TOKEN = "join again with a new token"  # noqa: S105 - a hint, not a secret
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,13 +88,17 @@ async def put_on_record(
     (`nodes.lock_session`) and has checked that the database lacks this serial.
     """
     node_id = shown.identity.node_id
-    what = f"certificate {shown.serial} of node {node_id} is not on record, and older than"
+    prefix = f"certificate {shown.serial} of node {node_id} is not on record, and older than"
     recorded = await of_node(transaction, node_id=node_id)
-    present = [one for one in recorded if one.identity_generation == identity_generation]
-    if present and min(one.not_before_ms for one in present) > shown.not_before_ms:
-        raise refuse(Reason.OLD_GENERATION, f"{what} the node's present identity: {NEW_TOKEN}")
-    if any(one.not_before_ms > shown.not_before_ms for one in present if one.first_used_at_ms is not None):
-        raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{what} one that the node has used: {NEW_TOKEN}")
+    current = [certificate for certificate in recorded if certificate.identity_generation == identity_generation]
+    if current and min(certificate.not_before_ms for certificate in current) > shown.not_before_ms:
+        raise refuse(Reason.OLD_GENERATION, f"{prefix} the node's current identity: {NEW_TOKEN}")
+    if any(
+        certificate.not_before_ms > shown.not_before_ms
+        for certificate in current
+        if certificate.first_used_at_ms is not None
+    ):
+        raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{prefix} one that the node has used: {NEW_TOKEN}")
     new = NewCertificate(
         serial=shown.serial,
         node_id=node_id,

@@ -49,11 +49,11 @@ def find(*, major: int, encrypted: bool) -> ClientPrograms:
 
     `encrypted`: they must support TLS. Refuses with the name of the missing package.
     """
-    held = sorted(_installed(bundled=not encrypted), key=lambda one: one.major)
-    for programs in held:
+    installed = sorted(_installed(bundled=not encrypted), key=lambda candidate: candidate.major)
+    for programs in installed:
         if programs.major >= major:
             return programs
-    found = " and ".join(sorted({str(one.major) for one in held})) or "none"
+    found = " and ".join(sorted({str(candidate.major) for candidate in installed})) or "none"
     raise refuse(
         Reason.CONFLICT,
         f"this needs {', '.join(PROGRAMS)} of PostgreSQL {major} or newer{' with TLS' if encrypted else ''}, and the "
@@ -79,8 +79,8 @@ def _installed(*, bundled: bool) -> Iterator[ClientPrograms]:
         folders += _bundled()
     for folder in folders:
         if all(os.access(folder / program, os.X_OK) for program in PROGRAMS):
-            said = _output([str(folder / "pg_dump"), "--version"])
-            if (version := _VERSION.search(said)) is not None:
+            output = _output([str(folder / "pg_dump"), "--version"])
+            if (version := _VERSION.search(output)) is not None:
                 yield ClientPrograms(folder, int(version[1]))
 
 

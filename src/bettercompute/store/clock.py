@@ -59,8 +59,8 @@ class SteadyTime:
 async def keep(fetch: Callable[..., Awaitable[object]], time: SteadyTime) -> int:
     """Report this host's time to the session. Return the monotonic time of the report."""
     statement = statements()["clock.keep"]
-    asked_at_ms = time.monotonic_ms()
+    sent_at_ms = time.monotonic_ms()
     await fetch(statement.sql, *statement.bind({"host_ms": time.now_ms()}))
-    if time.monotonic_ms() - asked_at_ms > ANSWER_MS:
+    if time.monotonic_ms() - sent_at_ms > ANSWER_MS:
         raise Unavailable(f"the database took more than {ANSWER_MS} ms to return its time", reason=Reason.DATABASE)
-    return asked_at_ms
+    return sent_at_ms

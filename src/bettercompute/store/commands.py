@@ -175,12 +175,12 @@ async def enqueue(transaction: Transaction, commands: Sequence[NewCommand]) -> N
     rows = await transaction.fetch("commands.insert", **_columns(commands))
     missing = sorted({command.node_id for command in commands} - {row["node_id"] for row in rows})
     if missing:
-        raise refuse(Reason.NOT_FOUND, f"no node {', '.join(missing[:10])}: `nodes list` shows the ones there are")
-    named: dict[str, list[str]] = {}
+        raise refuse(Reason.NOT_FOUND, f"no node {', '.join(missing[:10])}: `nodes list` shows all nodes")
+    nodes_by_channel: dict[str, list[str]] = {}
     for command in commands:
         channel = channels.COMMANDS if command.not_before_ms is None else channels.DISPATCH
-        named.setdefault(channel, []).append(command.node_id)
-    notifications.tell_after(transaction, named)
+        nodes_by_channel.setdefault(channel, []).append(command.node_id)
+    notifications.tell_after(transaction, nodes_by_channel)
 
 
 async def notify_dispatch(queries: Queries, *, node_ids: Sequence[str]) -> None:
@@ -204,7 +204,7 @@ async def get(queries: Queries, *, command_id: str) -> Command | None:
 
 
 async def get_many(queries: Queries, *, command_ids: Sequence[str]) -> list[Command]:
-    """Return the existing ones of these commands, ordered by id."""
+    """Return those of these commands that exist, ordered by id."""
     return [_command(row) for row in await queries.fetch("commands.get", command_ids=list(command_ids))]
 
 
@@ -218,17 +218,17 @@ async def list_page(
     states: Sequence[CommandState] | None = None,
 ) -> list[Command]:
     """Return the next older commands before the id `before`, newest first. `node_ids` None: of any node."""
-    wanted: dict[str, Any] = {
+    filters: dict[str, Any] = {
         "before": before,
         "page_size": page_size,
         "page_bytes": PAGE_BYTES_MAX,
         "kind": kind,
     }
-    wanted["states"] = None if states is None else [int(state) for state in states]
+    filters["states"] = None if states is None else [int(state) for state in states]
     if node_ids is None:
-        rows = await queries.fetch("commands.list", **wanted)
+        rows = await queries.fetch("commands.list", **filters)
     else:
-        rows = await queries.fetch("commands.list_of_nodes", node_ids=list(node_ids), **wanted)
+        rows = await queries.fetch("commands.list_of_nodes", node_ids=list(node_ids), **filters)
     return [_command(row) for row in rows]
 
 

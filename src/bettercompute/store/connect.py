@@ -101,7 +101,7 @@ async def connect_to_primary(
     }
     settings = {**address.settings, **_SETTINGS, "application_name": application_name, **limits.startup_settings()}
 
-    async def attempt(server: Mapping[str, Any]) -> _Reached:
+    async def attempt(server: Mapping[str, Any]) -> _Candidate:
         with connecting(server):
             driver = {**server, **_tls(address), **options}
             connection = await asyncpg.connect(**driver)
@@ -121,16 +121,16 @@ async def connect_to_primary(
             connection.terminate()
             raise
 
-    reached = await _newest([attempt(server) for server in address.servers])
-    if not _TIMELINES.admit(reached):
-        reached.connection.terminate()
+    candidate = await _newest([attempt(server) for server in address.servers])
+    if not _TIMELINES.admit(candidate):
+        candidate.connection.terminate()
         raise Unavailable(
-            f"the database that answers is an old primary (timeline {reached.timeline}): a standby was promoted since; "
-            "stop it, or make it a standby of the new one; if it was restored on purpose, restart this program",
+            f"the database that answers is an old primary (timeline {candidate.timeline}): a standby was promoted "
+            "since; stop it, or make it a standby of the new one; if it was restored on purpose, restart this program",
             reason=Reason.DATABASE,
         )
-    cast("ServerConnection", reached.connection).timeline = reached.timeline
-    return reached.connection
+    cast("ServerConnection", candidate.connection).timeline = candidate.timeline
+    return candidate.connection
 
 
 def _tls(address: Address) -> dict[str, Any]:
@@ -152,7 +152,7 @@ def _tls(address: Address) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Reached:
+class _Candidate:
     """A connection with its cluster and timeline. Timeline 0: the server does not report it."""
 
     connection: asyncpg.Connection[asyncpg.Record]
@@ -160,35 +160,35 @@ class _Reached:
     timeline: int = 0
 
 
-async def _with_timeline(connection: asyncpg.Connection[asyncpg.Record]) -> _Reached:
+async def _with_timeline(connection: asyncpg.Connection[asyncpg.Record]) -> _Candidate:
     try:
         row = await connection.fetchrow(_TIMELINE)
     except asyncpg.PostgresError:  # some managed servers lack these functions
-        return _Reached(connection)
+        return _Candidate(connection)
     assert row is not None, "a SELECT without FROM returns one row"
-    return _Reached(connection, row["cluster"], row["timeline"])
+    return _Candidate(connection, row["cluster"], row["timeline"])
 
 
-async def _newest(attempts: Sequence[Coroutine[Any, Any, _Reached]]) -> _Reached:
+async def _newest(attempts: Sequence[Coroutine[Any, Any, _Candidate]]) -> _Candidate:
     """Return the connection with the newest timeline and close the others. Raises if no host can be used."""
     if len(attempts) == 1:
         return await attempts[0]
     tasks = [asyncio.create_task(attempt) for attempt in attempts]
-    newest: _Reached | None = None
+    newest: _Candidate | None = None
     try:
         waiting = set(tasks)
         while waiting and not any(task.done() and task.exception() is None for task in tasks):
             _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         if waiting:
             await asyncio.wait(waiting, timeout=OTHER_HOSTS_WAIT_S)
-        reached = [task.result() for task in tasks if task.done() and task.exception() is None]
-        newest = max(reached, key=lambda one: one.timeline, default=None)
+        candidates = [task.result() for task in tasks if task.done() and task.exception() is None]
+        newest = max(candidates, key=lambda other: other.timeline, default=None)
     finally:
         for task in tasks:
             task.cancel()
         results = await asyncio.gather(*tasks, return_exceptions=True)
         for result in results:
-            if isinstance(result, _Reached) and result is not newest:
+            if isinstance(result, _Candidate) and result is not newest:
                 result.connection.terminate()
     if newest is None:
         raise _all_failed([result for result in results if isinstance(result, BaseException)])
@@ -209,23 +209,23 @@ class _Timelines:
     def __init__(self) -> None:
         self._lock = threading.Lock()  # a gateway renews its lease in another thread
         self._newest: dict[str, int] = {}
-        self._open: dict[Any, tuple[_Reached, asyncio.AbstractEventLoop]] = {}
+        self._open: dict[Any, tuple[_Candidate, asyncio.AbstractEventLoop]] = {}
 
-    def admit(self, reached: _Reached) -> bool:
+    def admit(self, candidate: _Candidate) -> bool:
         """Register a connection, and close those with an older timeline. False: the connection itself is too old."""
-        if not reached.timeline:
+        if not candidate.timeline:
             return True
         with self._lock:
-            if reached.timeline < self._newest.get(reached.cluster, 0):
+            if candidate.timeline < self._newest.get(candidate.cluster, 0):
                 return False
-            self._newest[reached.cluster] = reached.timeline
+            self._newest[candidate.cluster] = candidate.timeline
             older = [
-                (one.connection, loop)
-                for one, loop in self._open.values()
-                if one.cluster == reached.cluster and one.timeline < reached.timeline
+                (other.connection, loop)
+                for other, loop in self._open.values()
+                if other.cluster == candidate.cluster and other.timeline < candidate.timeline
             ]
-            self._open[id(reached.connection)] = reached, asyncio.get_running_loop()
-        reached.connection.add_termination_listener(self._forget)
+            self._open[id(candidate.connection)] = candidate, asyncio.get_running_loop()
+        candidate.connection.add_termination_listener(self._forget)
         for connection, loop in older:
             with contextlib.suppress(RuntimeError):  # its event loop is closed
                 loop.call_soon_threadsafe(connection.terminate)
@@ -250,17 +250,17 @@ async def _refuse_shared(connection: asyncpg.Connection[asyncpg.Record], options
     Behind a pooler, the process id of the connection differs from the id of the process that runs a query. A second
     client then shows whether both get the same process.
     """
-    ask = "SELECT pg_backend_pid()"
+    query = "SELECT pg_backend_pid()"
     other = await asyncpg.connect(**options)
     try:
         # If the second client has to wait for the first one's connection, that connection is not shared.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POOLER_WAIT_S):
                 for _ in range(3):
-                    own_process = await connection.fetchval(ask)
+                    own_process = await connection.fetchval(query)
                     async with other.transaction():
-                        other_process = await other.fetchval(ask)
-                        if other_process == own_process or await connection.fetchval(ask) != own_process:
+                        other_process = await other.fetchval(query)
+                        if other_process == own_process or await connection.fetchval(query) != own_process:
                             raise refuse(Reason.CONFLICT, SHARED_CONNECTION)
     finally:
         other.terminate()
@@ -273,13 +273,13 @@ def _keep_alive(connection: asyncpg.Connection[asyncpg.Record]) -> None:
     if found is None or found.family == socket.AF_UNIX:
         return
     # The event loop's socket object accepts no options, so set them through a duplicate.
-    with socket.socket(fileno=os.dup(found.fileno())) as link:
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+    with socket.socket(fileno=os.dup(found.fileno())) as duplicate:
+        duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
+        duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
+        duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
         silence_ms = (KEEPALIVE_IDLE_S + KEEPALIVE_INTERVAL_S * KEEPALIVE_PROBES) * 1000
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
+        duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
 
 
 def _check_version(connection: asyncpg.Connection[asyncpg.Record]) -> None:

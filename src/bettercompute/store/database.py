@@ -144,7 +144,7 @@ class Database(Queries):
         self._pool = pool
         # Serves callers in their order. The pool itself gives a free connection to the next caller, even if others have
         # waited longer, so under load some would wait until their timeout.
-        self._turns = asyncio.Semaphore(pool_size)
+        self._slots = asyncio.Semaphore(pool_size)
         self._dice = dice
         self._time = time
         self._primary_check: asyncio.Task[None] | None = None
@@ -178,7 +178,7 @@ class Database(Queries):
         async def connect(*_: object, **options: Any) -> asyncpg.Connection[asyncpg.Record]:
             connection = await connect_to_primary(address, application_name=application_name, limits=limits, **options)
             try:
-                await _rehearse(connection, rehearsed)
+                await _warm_up(connection, rehearsed)
             except BaseException:
                 connection.terminate()
                 raise
@@ -247,10 +247,10 @@ class Database(Queries):
     async def _acquired(self) -> AsyncIterator[asyncpg.pool.PoolConnectionProxy[asyncpg.Record]]:
         try:
             async with asyncio.timeout(ACQUIRE_TIMEOUT_MS / 1000):
-                await self._turns.acquire()
+                await self._slots.acquire()
         except TimeoutError:
-            waited = f"all connections to the database have been in use for {ACQUIRE_TIMEOUT_MS} ms"
-            raise Unavailable(waited, reason=Reason.DATABASE) from None
+            message = f"all connections to the database have been in use for {ACQUIRE_TIMEOUT_MS} ms"
+            raise Unavailable(message, reason=Reason.DATABASE) from None
         try:
             with translated():
                 # With its own timeout argument, the pool would create a task for each call.
@@ -266,7 +266,7 @@ class Database(Queries):
                 with translated():
                     await self._pool.release(connection, timeout=ACQUIRE_TIMEOUT_MS / 1000)
         finally:
-            self._turns.release()
+            self._slots.release()
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
         async with self._acquired() as connection:
@@ -357,8 +357,8 @@ async def _response_deadline() -> AsyncIterator[None]:
         async with asyncio.timeout(PROBE_S):
             yield
     except TimeoutError:
-        silent = f"the database has not answered for {PROBE_S:.0f} s on the connection that receives notifications"
-        raise Unavailable(silent, reason=Reason.DATABASE) from None
+        message = f"the database has not answered for {PROBE_S:.0f} s on the connection that receives notifications"
+        raise Unavailable(message, reason=Reason.DATABASE) from None
 
 
 def _statement(name: str) -> Statement:
@@ -368,7 +368,7 @@ def _statement(name: str) -> Statement:
         raise Bug(f"there is no statement {name} in store/queries") from None
 
 
-async def _rehearse(connection: _Connection, names: Sequence[str]) -> None:
+async def _warm_up(connection: _Connection, names: Sequence[str]) -> None:
     if not names:
         return
     transaction = connection.transaction()

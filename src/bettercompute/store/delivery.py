@@ -191,7 +191,7 @@ def _column(values: Sequence[str]) -> str:
     """
     joined = COLUMN_SEPARATOR.join(values)
     if joined.count(COLUMN_SEPARATOR) != len(values) - 1:
-        raise StatementFailed("a value of an event holds the separator of columns", sqlstate="22023", constraint=None)
+        raise StatementFailed("an event value contains the column separator", sqlstate="22023", constraint=None)
     return joined
 
 
@@ -234,14 +234,16 @@ async def store_statuses(queries: Queries, statuses: Sequence[MergedStatus]) -> 
 
 async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> None:
     """Write pieces of live output. About the last 64 KiB of each command's latest run are kept."""
-    begun: dict[tuple[str, str], int] = {}
+    run_starts: dict[tuple[str, str], int] = {}
     for number, piece in enumerate(pieces):
         if piece.begins_run:
-            begun[piece.command_id, piece.node_id] = number
-    if begun:
-        await queries.execute("delivery.drop_output", **columns(sorted(begun), "command_ids", "node_ids"))
+            run_starts[piece.command_id, piece.node_id] = number
+    if run_starts:
+        await queries.execute("delivery.drop_output", **columns(sorted(run_starts), "command_ids", "node_ids"))
         pieces = [
-            piece for number, piece in enumerate(pieces) if number >= begun.get((piece.command_id, piece.node_id), 0)
+            piece
+            for number, piece in enumerate(pieces)
+            if number >= run_starts.get((piece.command_id, piece.node_id), 0)
         ]
     await queries.execute(
         "delivery.store_output",
@@ -266,7 +268,7 @@ async def dispatch(
     queries: Queries, demands: Sequence[DispatchDemand], *, lease: FencingToken
 ) -> dict[str, list[OutgoingCommand]]:
     """Mark as many commands as the sessions can take, in one statement. Return them by node, in seq order."""
-    asked = [
+    lane_demands = [
         (
             demand.node_id,
             demand.session_id,
@@ -283,7 +285,7 @@ async def dispatch(
     rows = await queries.fetch(
         "delivery.dispatch",
         **columns(
-            asked, "node_ids", "session_ids", "session_epochs", "lanes", "pending_limits", "kinds", "signed_only"
+            lane_demands, "node_ids", "session_ids", "session_epochs", "lanes", "pending_limits", "kinds", "signed_only"
         ),
         **columns(held, "held_node_ids", "held_ids"),
         gateway_id=lease.gateway_id,

@@ -41,9 +41,9 @@ _FILES = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 # Parameter names of Python's `SSLContext.load_cert_chain`.
 _CERT_CHAIN_ARGUMENTS = {"sslcert": "certfile", "sslkey": "keyfile", "sslpassword": "password"}
 _ALIASES = {"database": "dbname", "username": "user", "ssl": "sslmode"}
-_TRUTHS = {"true": "require", "1": "require", "false": "disable", "0": "disable"}
+_SSLMODE_BOOLEANS = {"true": "require", "1": "require", "false": "disable", "0": "disable"}
 # This program sets these for every connection, or the driver has no use for them.
-_OURS = frozenset(
+_IGNORED = frozenset(
     {"application_name", "fallback_application_name", "client_encoding", "connect_timeout", "tcp_user_timeout"}
     | {"keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count"}
     | {"load_balance_hosts", "sslcompression", "sslsni", "sslcertmode", "gssdelegation", "timezone"}
@@ -53,20 +53,23 @@ _OURS = frozenset(
 _HARMLESS: Mapping[str, tuple[frozenset[str], str]] = {
     "channel_binding": (
         frozenset({"prefer", "disable"}),
-        "the driver cannot bind channels: take it out, and prove the server by sslmode=verify-full instead",
+        (
+            "the driver does not support channel binding: remove it, and verify the server with sslmode=verify-full "
+            "instead"
+        ),
     ),
-    "gssencmode": (frozenset({"prefer", "disable"}), "the driver encrypts by TLS only: take it out, and set sslmode"),
+    "gssencmode": (frozenset({"prefer", "disable"}), "the driver encrypts only with TLS: remove it, and set sslmode"),
     "target_session_attrs": (
         frozenset({"any", "read-write", "primary", "prefer-standby"}),
-        "this program writes, and always looks for the primary: take it out",
+        "this program writes, and always looks for the primary: remove it",
     ),
     "require_auth": (
         frozenset(),
-        "the driver cannot check it: take it out, and prove the server by sslmode=verify-full",
+        "the driver cannot check it: remove it, and verify the server with sslmode=verify-full",
     ),
-    "requirepeer": (frozenset(), "the driver cannot check it: take it out"),
+    "requirepeer": (frozenset(), "the driver cannot check it: remove it"),
     "hostaddr": (frozenset(), "write the address as host"),
-    "replication": (frozenset({"false", "off", "no", "0"}), "this program needs an ordinary connection: take it out"),
+    "replication": (frozenset({"false", "off", "no", "0"}), "this program needs an ordinary connection: remove it"),
 }
 PORT = 5432
 _ESCAPED = re.compile(r"([\s\\])")
@@ -102,31 +105,33 @@ class Server:
 
 def read(dsn: str) -> Address:
     """Parse an address. Raises `Refused` with the wrong name and the cure, never with a value."""
-    given = _parameters(dsn)
-    hosts = _split(given.pop("host", ""))
-    ports = _ports(given.pop("port", ""), hosts=len(hosts))
+    parameters = _parameters(dsn)
+    hosts = _split(parameters.pop("host", ""))
+    ports = _ports(parameters.pop("port", ""), hosts=len(hosts))
     in_url: dict[str, str] = {}
     arguments: dict[str, Any] = {}
     settings: dict[str, str] = {}
-    for name, value in given.items():
+    for name, value in parameters.items():
         if name in _HARMLESS:
             harmless, cure = _HARMLESS[name]
             if value not in harmless:
-                raise _refuse(f"{name} cannot be kept: {cure}")
+                raise _refuse(f"{name} is not supported: {cure}")
         elif name in _IN_URL:
             in_url[name] = value
         elif name in _ARGUMENTS:
             arguments[_ARGUMENTS[name]] = value
         elif name == "options":  # the server reads them only when a connection starts
             arguments["server_settings"] = {name: value}
-        elif name not in _OURS:
+        elif name not in _IGNORED:
             settings[name] = value
     client_certificate = None
     if in_url.get("sslrootcert") == "system":
         del in_url["sslrootcert"]
-        client_certificate = {shown: in_url[name] for name, shown in _CERT_CHAIN_ARGUMENTS.items() if name in in_url}
+        client_certificate = {
+            argument: in_url[name] for name, argument in _CERT_CHAIN_ARGUMENTS.items() if name in in_url
+        }
         if arguments.get("ssl", "verify-full") != "verify-full":
-            raise _refuse("sslrootcert=system proves a server only by its name: write sslmode=verify-full with it")
+            raise _refuse("sslrootcert=system verifies a server only by its name: write sslmode=verify-full with it")
     shared = {"dsn": f"postgresql://?{urlencode(in_url, quote_via=quote)}" if in_url else "postgresql://", **arguments}
     servers = tuple({**shared, **_host_and_port(host, port)} for host, port in zip(hosts, ports, strict=True))
     files = {name: in_url[name] for name in _FILES if name in in_url}
@@ -141,11 +146,11 @@ def check(dsn: str) -> str:
 
 def for_client_program(dsn: str, server: Server) -> tuple[str, str]:
     """Return the password and libpq's connection string for one server of an address."""
-    given = _parameters(dsn)
-    password = given.pop("password", "")
-    kept = {name: value for name, value in given.items() if name in _IN_URL or name in _ARGUMENTS}
+    parameters = _parameters(dsn)
+    password = parameters.pop("password", "")
+    kept = {name: value for name, value in parameters.items() if name in _IN_URL or name in _ARGUMENTS}
     settings = [f"-c {name}={_ESCAPED.sub(_BACKSLASH, value)}" for name, value in read(dsn).settings.items()]
-    options = " ".join([given["options"], *settings] if "options" in given else settings)
+    options = " ".join([parameters["options"], *settings] if "options" in parameters else settings)
     kept |= {"host": server.host, "port": str(server.port), "target_session_attrs": "primary"}
     kept |= ({"hostaddr": server.ip} if server.ip else {}) | ({"options": options} if options else {})
     quoted = {name: re.sub(r"(['\\\\])", _BACKSLASH, value) for name, value in kept.items()}
@@ -169,28 +174,28 @@ def _read_url(rest: str) -> dict[str, str]:
     before, _, query = rest.partition("?")
     authority, _, database = before.partition("/")
     if "@" in database:
-        raise _refuse("user or password hold a character that means something in an URL: write / as %2F and ? as %3F")
-    given: dict[str, str] = {}
-    credentials, at, places = authority.rpartition("@")
+        raise _refuse("the user or password contains a character that is reserved in URLs: write / as %2F and ? as %3F")
+    parameters: dict[str, str] = {}
+    credentials, at, endpoints = authority.rpartition("@")
     if at:
         user, _, password = credentials.partition(":")
-        given |= ({"user": unquote(user)} if user else {}) | ({"password": unquote(password)} if password else {})
+        parameters |= ({"user": unquote(user)} if user else {}) | ({"password": unquote(password)} if password else {})
     if database:
-        given["dbname"] = unquote(database)
-    if places:
-        given |= _read_places(places)
+        parameters["dbname"] = unquote(database)
+    if endpoints:
+        parameters |= _read_endpoints(endpoints)
     for pair in filter(None, query.split("&")):
         name, equals, value = pair.partition("=")
         if not equals:
-            raise _refuse("behind its ? stand name=value pairs, joined by &")
-        _put(given, unquote(name), unquote(value))
-    return given
+            raise _refuse("the part after ? must be name=value pairs, joined by &")
+        _put(parameters, unquote(name), unquote(value))
+    return parameters
 
 
-def _read_places(places: str) -> dict[str, str]:
+def _read_endpoints(endpoints: str) -> dict[str, str]:
     hosts, ports = [], []
-    for place in places.split(","):
-        match = _HOST.fullmatch(place)
+    for endpoint in endpoints.split(","):
+        match = _HOST.fullmatch(endpoint)
         if match is None:
             raise _refuse(
                 "host and port cannot be read: write host:port, [::1]:port for IPv6, and : / ? # @ % within user and "
@@ -202,26 +207,26 @@ def _read_places(places: str) -> dict[str, str]:
 
 
 def _read_pairs(text: str) -> dict[str, str]:
-    given: dict[str, str] = {}
-    place = 0
-    while place < len(text):
-        match = _PAIR.match(text, place)
+    parameters: dict[str, str] = {}
+    offset = 0
+    while offset < len(text):
+        match = _PAIR.match(text, offset)
         if match is None:
             raise _refuse(
                 "it is neither postgresql://user:password@host/database nor host=... dbname=... user=... password=...; "
-                "in the second form a value with blanks stands in single quotes"
+                "in the second form put a value with spaces in single quotes"
             )
         value = match["plain"] if match["quoted"] is None else match["quoted"]
-        _put(given, match["name"], re.sub(r"\\(.)", r"\1", value, flags=re.DOTALL))
-        place = match.end()
-    return given
+        _put(parameters, match["name"], re.sub(r"\\(.)", r"\1", value, flags=re.DOTALL))
+        offset = match.end()
+    return parameters
 
 
-def _put(given: dict[str, str], name: str, value: str) -> None:
+def _put(parameters: dict[str, str], name: str, value: str) -> None:
     """Store a value. An empty value counts as not given, as in libpq."""
     name = _ALIASES.get(name, name)
     if value:
-        given[name] = _TRUTHS.get(value.lower(), value) if name == "sslmode" else value
+        parameters[name] = _SSLMODE_BOOLEANS.get(value.lower(), value) if name == "sslmode" else value
 
 
 def _split(hosts: str) -> list[str]:

@@ -219,7 +219,7 @@ async def finish_restore(dsn: str, *, restored: Server) -> None:
     try:
         if connection.server.timeline != restored.timeline:
             raise Unavailable(
-                "while the backup was restored, a standby of the database was promoted, which may not have all of it: "
+                "a standby of the database was promoted during the restore, and may lack part of the backup: "
                 "restore it again",
                 reason=Reason.DATABASE,
             )

@@ -183,7 +183,7 @@ class EmbeddedPostgres:
         finally:
             # The server has inherited the lock, and keeps it even if this process ends first.
             os.close(self._lock)
-            _leave_to_owner_of(self.data_dir, *(path for path in self.data_dir.iterdir() if path.is_file()))
+            _chown_like(self.data_dir, *(path for path in self.data_dir.iterdir() if path.is_file()))
 
     def stop(self) -> None:
         """Stop the server. Open transactions are rolled back. Does nothing if the server does not run."""
@@ -215,9 +215,9 @@ class EmbeddedPostgres:
         shutil.rmtree(self._fresh, ignore_errors=True)
         self._fresh.mkdir(mode=0o700)
         os.chown(self._fresh, self._owner.user, self._owner.group)
-        what = ("--no-locale", "--encoding=UTF8", f"--username={OWNER_ROLE}", "--no-instructions")
+        basics = ("--no-locale", "--encoding=UTF8", f"--username={OWNER_ROLE}", "--no-instructions")
         auth = ("--auth-local=peer", "--auth-host=scram-sha-256")
-        self._run_tool([str(bin_dir / "initdb"), *what, *auth, *self._initdb_options, *options, "-D"], self._fresh)
+        self._run_tool([str(bin_dir / "initdb"), *basics, *auth, *self._initdb_options, *options, "-D"], self._fresh)
 
     def _upgrade(self, old_bin: Path, new_bin: Path) -> None:
         """Copy the data for a newer PostgreSQL and switch to the copy. The old data stay beside it as `PREVIOUS`."""
@@ -278,7 +278,10 @@ class EmbeddedPostgres:
         """
         folders = {path: os.open(path, os.O_RDONLY | os.O_DIRECTORY) for path in rest if isinstance(path, Path)}
         try:
-            command = [*argv, *(_path_of(folders[one]) if isinstance(one, Path) else one for one in rest)]
+            command = [
+                *argv,
+                *(_path_of(folders[argument]) if isinstance(argument, Path) else argument for argument in rest),
+            ]
             process = subprocess.Popen(
                 self._launch(command, then=then),
                 stdin=subprocess.PIPE,
@@ -373,7 +376,7 @@ def start(
     data_dir = data_dir.absolute()
     if not data_dir.exists():
         data_dir.mkdir(mode=0o700, parents=True)
-        _leave_to_owner_of(data_dir.parent, data_dir)
+        _chown_like(data_dir.parent, data_dir)
     server = EmbeddedPostgres(data_dir, settings=settings or {}, initdb_options=initdb_options)
     server.start()
     return server
@@ -426,17 +429,17 @@ def _server_owner(data_dir: Path) -> _Owner:
         why = f"user id {user} has no name here" if user else f"there is no user {UNPRIVILEGED_USER}"
         raise refuse(
             Reason.CONFLICT,
-            f"PostgreSQL runs neither as root nor as a user without a name, and {why}: start better-compute as an "
+            f"PostgreSQL cannot run as root or as a user without a name, and {why}: start better-compute as an "
             "ordinary user that /etc/passwd knows, or give it a dsn",
         ) from None
     return _Owner(entry.pw_uid, os.getgid() if os.getuid() else entry.pw_gid)
 
 
-def _leave_to_owner_of(folder: Path, *made: Path) -> None:
+def _chown_like(folder: Path, *paths: Path) -> None:
     """Let a service use the files that root created in its folder."""
     owner = folder.stat()
     if os.getuid() == 0 and owner.st_uid != 0:
-        for path in made:
+        for path in paths:
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 

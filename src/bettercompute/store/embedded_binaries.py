@@ -25,13 +25,13 @@ def installed() -> Path:
 
 def upgradable(cluster: Path, found: str, *, to: str) -> Path:
     """Return the bin folder of the PostgreSQL that made a cluster, of major version `found`, to upgrade it."""
-    held = {major_version(bin_dir): bin_dir for bin_dir in all_installed()}
-    if found in held and int(found) < int(to):
-        return held[found]
+    by_version = {major_version(bin_dir): bin_dir for bin_dir in all_installed()}
+    if found in by_version and int(found) < int(to):
+        return by_version[found]
     raise refuse(
         Reason.CONFLICT,
-        f"{cluster} was made by PostgreSQL {found}, and the installed package {PACKAGE} brings "
-        f"{' and '.join(sorted(held))}: install the version of that package with which this folder ran last, run "
+        f"{cluster} was made by PostgreSQL {found}, and the installed package {PACKAGE} provides "
+        f"{' and '.join(sorted(by_version))}: install the version of that package with which this folder ran last, run "
         "`better-compute db backup FILE`, and restore the file after the upgrade",
     )
 
@@ -46,7 +46,7 @@ def all_installed() -> list[Path]:
     if spec is None or spec.origin is None:
         raise refuse(
             Reason.CONFLICT,
-            f"no dsn was given and the package {PACKAGE}, which brings PostgreSQL, is not installed: "
+            f"no dsn was given and the package {PACKAGE}, which provides PostgreSQL, is not installed: "
             "install it, or give a dsn of a PostgreSQL 15 or newer",
         )
     found = [path.parent for path in Path(spec.origin).parent.glob("pginstall*/bin/postgres")]
@@ -60,8 +60,8 @@ def all_installed() -> list[Path]:
 
 def major_version(bin_dir: Path) -> str:
     """Return the major version of the server in a bin folder."""
-    done = subprocess.run([str(bin_dir / "postgres"), "--version"], capture_output=True, check=True, text=True)
-    return done.stdout.split()[-1].partition(".")[0]
+    result = subprocess.run([str(bin_dir / "postgres"), "--version"], capture_output=True, check=True, text=True)
+    return result.stdout.split()[-1].partition(".")[0]
 
 
 def reachable(source: Path | None = None, *, for_other_user: bool) -> Path:
@@ -91,29 +91,29 @@ def reachable(source: Path | None = None, *, for_other_user: bool) -> Path:
 def _copy(site_packages: Path, install: Path, home: Path) -> None:
     """Copy the server's files (40 MB) to a temporary folder and rename it, so that no partial copy is ever used."""
     home.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    room = Path(tempfile.mkdtemp(prefix=".copy-", dir=home.parent))
+    staging = Path(tempfile.mkdtemp(prefix=".copy-", dir=home.parent))
     try:
         for part in ("share", "lib", "bin"):
             shutil.copytree(
                 site_packages / install / part,
-                room / install / part,
+                staging / install / part,
                 symlinks=True,
                 ignore=shutil.ignore_patterns("*.a", "pgxs", "pkgconfig"),
             )
         # The wheel's programs find their libraries by a relative path.
         libraries = f"{install.parts[0]}.libs"
         if (site_packages / libraries).exists():
-            shutil.copytree(site_packages / libraries, room / libraries)
-        for path in (room, *room.rglob("*")):
+            shutil.copytree(site_packages / libraries, staging / libraries)
+        for path in (staging, *staging.rglob("*")):
             if not path.is_symlink():
                 path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)
         try:
-            room.rename(home)
+            staging.rename(home)
         except OSError:
             if not home.exists():
                 raise
     finally:
-        shutil.rmtree(room, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def _open_to_all(path: Path) -> bool:

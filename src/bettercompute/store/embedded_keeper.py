@@ -49,7 +49,7 @@ def running(data_dir: Path) -> Iterator[str]:
     try:
         yield dsn
     finally:
-        keeper.over.set()
+        keeper.stopping.set()
         keeper.join()
         server.stop()
     if keeper.failure is not None:
@@ -61,28 +61,28 @@ class _Keeper(threading.Thread):
 
     def __init__(self, server: EmbeddedPostgres, *, dsn: str) -> None:
         super().__init__(name="embedded-postgres", daemon=True)
-        self.over = threading.Event()
+        self.stopping = threading.Event()
         self.failure: Unavailable | None = None
         self._server = server
         self._dsn = dsn
 
     def run(self) -> None:
         """Watch the server until the program no longer needs it."""
-        ends, began = 0, time.monotonic()
-        while not self.over.wait(LOOK_S):
+        exits, began = 0, time.monotonic()
+        while not self.stopping.wait(LOOK_S):
             if self._server.running() or embedded.find_running(self._server.data_dir) == self._dsn:
                 continue
-            ends = 1 if time.monotonic() - began >= STEADY_S else ends + 1
+            exits = 1 if time.monotonic() - began >= STEADY_S else exits + 1
             if not embedded.exists(self._server.data_dir):  # a start would make an empty database
-                self._give_up(f"the data of the embedded PostgreSQL are gone from {self._server.data_dir}")
+                self._give_up(f"the embedded PostgreSQL's data is gone from {self._server.data_dir}")
                 return
-            if ends > RESTARTS_MAX:
+            if exits > RESTARTS_MAX:
                 log = self._server.data_dir / "postgres.log"
                 tried = f"{RESTARTS_MAX} restarts in a row"
-                self._give_up(f"the embedded PostgreSQL does not stay after {tried}: see the end of {log}")
+                self._give_up(f"the embedded PostgreSQL keeps exiting after {tried}: see the end of {log}")
                 return
-            _log.warning("the embedded PostgreSQL ended: it is started again", folder=str(self._server.data_dir))
-            if self.over.wait(2.0 ** (ends - 2) if ends > 1 else 0):
+            _log.warning("the embedded PostgreSQL exited: restarting it", folder=str(self._server.data_dir))
+            if self.stopping.wait(2.0 ** (exits - 2) if exits > 1 else 0):
                 return
             began = time.monotonic()
             try:
@@ -90,9 +90,9 @@ class _Keeper(threading.Thread):
             except (BetterComputeError, OSError) as error:
                 _log.warning("the embedded PostgreSQL did not start", error=str(error))
             else:
-                _log.warning("the embedded PostgreSQL runs again", took_s=round(time.monotonic() - began, 1))
+                _log.warning("the embedded PostgreSQL is running again", took_s=round(time.monotonic() - began, 1))
 
     def _give_up(self, problem: str) -> None:
         self.failure = Unavailable(problem, reason=Reason.DATABASE)
-        _log.error("this program ends, because it has no database", error=problem)
+        _log.error("exiting because the database is unavailable", error=problem)
         os.kill(os.getpid(), signal.SIGTERM)

@@ -49,8 +49,8 @@ SHARED_CONNECTION = (
 # Errors while connecting, and their cures. An administrator may be changing the password, so each may be transient.
 _CONNECT_ERRORS = {
     "28P01": "correct user and password in `database.dsn`",
-    "28000": "correct the user in `database.dsn`, or let it in by the server's pg_hba.conf",
-    "3D000": "correct the database's name in `database.dsn`, or make it: CREATE DATABASE name OWNER user",
+    "28000": "correct the user in `database.dsn`, or allow it in the server's pg_hba.conf",
+    "3D000": "correct the database's name in `database.dsn`, or create it: CREATE DATABASE name OWNER user",
     "42501": "permit this user to connect: GRANT CONNECT ON DATABASE name TO user",
     "42704": "remove the name that the server does not know from `database.dsn`",
     "22023": "correct the value in `database.dsn`",
@@ -89,8 +89,8 @@ def translated(*, connecting_to: str = "") -> Iterator[None]:
         raise Unavailable(f"the database connection is lost: {error}", reason=Reason.DATABASE) from error
     except ssl.SSLCertVerificationError as error:
         raise Unavailable(
-            f"the database's certificate is not trusted ({error.verify_message}): name the authority that issued it by "
-            "sslrootcert=FILE in `database.dsn`, or write sslrootcert=system where this host trusts it",
+            f"the database's certificate is not trusted ({error.verify_message}): name the authority that issued it "
+            "with sslrootcert=FILE in `database.dsn`, or write sslrootcert=system if this host trusts it",
             reason=Reason.DATABASE,
         ) from error
     except (OSError, TimeoutError, asyncpg.InternalClientError) as error:
@@ -110,14 +110,14 @@ def connecting(server: Mapping[str, Any]) -> Iterator[None]:
     except StatementFailed as failure:
         cure = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")
         raise Unavailable(
-            f"the database does not let this program in: {failure.__cause__}: {cure}", reason=Reason.DATABASE
+            f"the database refused the connection: {failure.__cause__}: {cure}", reason=Reason.DATABASE
         ) from failure
     except (Bug, ValueError) as error:
         cause = str(error.__cause__ or error).partition("\n")[0]
         if "root certificate" in cause:
             cause += (
-                ": name the authority that issued the server's certificate by sslrootcert=FILE, or write "
-                "sslrootcert=system where this host trusts it"
+                ": name the authority that issued the server's certificate with sslrootcert=FILE, or write "
+                "sslrootcert=system if this host trusts it"
             )
         raise refuse(Reason.INVALID_CONFIG, f"the address of the database (`database.dsn`): {cause}") from error
 

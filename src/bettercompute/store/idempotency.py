@@ -26,7 +26,7 @@ async def claim(
     stored = await transaction.fetch_one("idempotency.get", principal=principal, key=key)
     if stored is None or not hmac.compare_digest(stored["request_sha256"], request_sha256):
         raise refuse(
-            Reason.CONFLICT, f"Idempotency-Key {key} was used for another request: draw a new key for each request"
+            Reason.CONFLICT, f"Idempotency-Key {key} was used for another request: use a new key for each request"
         )
     return json_columns.decode(stored["response"])
 

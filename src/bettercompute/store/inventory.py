@@ -68,7 +68,9 @@ async def store_sections(transaction: Queries, sections: Sequence[NewSection]) -
 
 async def record_hashes(transaction: Queries, hashes: Mapping[str, Mapping[str, bytes]]) -> None:
     """Store reported hashes by node id and section. Sections that a node does not mention keep their hash."""
-    rows = sorted((node_id, section, sha256) for node_id, of in hashes.items() for section, sha256 in of.items())
+    rows = sorted(
+        (node_id, section, sha256) for node_id, sections in hashes.items() for section, sha256 in sections.items()
+    )
     if not rows:
         return
     await transaction.execute(
@@ -117,10 +119,10 @@ async def unlabelled(queries: Queries, *, page_size: int) -> list[UnlabelledSect
 
 async def set_labels(transaction: Transaction, labels: Sequence[tuple[str, str, str]]) -> None:
     """Set system labels: node id, key and value. An empty value removes the label."""
-    gone = [(node_id, key) for node_id, key, value in labels if not value]
-    held = sorted(label for label in labels if label[2])
-    await transaction.execute("inventory.remove_labels", **columns(gone, "node_ids", "keys"))
-    await transaction.execute("inventory.set_labels", **columns(held, "node_ids", "keys", "values"))
+    removed = [(node_id, key) for node_id, key, value in labels if not value]
+    kept = sorted(label for label in labels if label[2])
+    await transaction.execute("inventory.remove_labels", **columns(removed, "node_ids", "keys"))
+    await transaction.execute("inventory.set_labels", **columns(kept, "node_ids", "keys", "values"))
 
 
 async def mark_labelled(transaction: Transaction, sections: Sequence[UnlabelledSection]) -> None:

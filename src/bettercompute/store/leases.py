@@ -127,7 +127,7 @@ async def renew(
     queries: Queries, *, name: str, token: str, stream_count: int, draining: bool = False, health: Health | None = None
 ) -> RenewedLease | None:
     """Extend the lease. None: the lease was retired, so the gateway must fence for good."""
-    held = None if health is None else health.certificates
+    certificates = None if health is None else health.certificates
     row = await queries.fetch_one(
         "leases.renew",
         name=name,
@@ -138,9 +138,9 @@ async def renew(
         draining=draining,
         wall_ms=None if health is None else health.wall_ms,
         revocations_age_ms=None if health is None else health.revocations_age_ms,
-        serving_not_after_ms=None if held is None else held.serving_not_after_ms,
-        serving_ca_sha256=None if held is None else held.serving_ca_sha256,
-        node_cas_sha256=None if held is None else list(held.node_cas_sha256),
+        serving_not_after_ms=None if certificates is None else certificates.serving_not_after_ms,
+        serving_ca_sha256=None if certificates is None else certificates.serving_ca_sha256,
+        node_cas_sha256=None if certificates is None else list(certificates.node_cas_sha256),
     )
     return None if row is None else RenewedLease(drain_requested_by=row["drain_requested_by"], timeline=row["timeline"])
 

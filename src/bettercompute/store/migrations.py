@@ -33,7 +33,7 @@ TURN_POLL_MS = 100
 
 # IF NOT EXISTS does not see tables that another runner has not committed yet. Creating them then fails with a unique
 # violation in the catalogue, a duplicate table or a duplicate type.
-_MADE_MEANWHILE = frozenset({"23505", "42P07", "42710"})
+_CREATED_CONCURRENTLY = frozenset({"23505", "42P07", "42710"})
 
 _NOT_ALLOWED = "42501"
 # Nodes and operators write text in any language. Any other encoding would reject some of it.
@@ -141,9 +141,9 @@ async def migrate(dsn: str, *, folder: Path = FOLDER, contract: bool = False) ->
         dsn, application_name="better-compute db migrate (lock)", limits=MIGRATION_LIMITS
     )
     try:
-        about = await _database_info(guard)
-        _check_encoding(about)
-        with _explaining_ownership(about):
+        info = await _database_info(guard)
+        _check_encoding(info)
+        with _explaining_ownership(info):
             return await _migrate(guard, dsn, folder=folder, contract=contract)
     finally:
         await guard.close()
@@ -175,17 +175,17 @@ async def _database_info(connection: DedicatedConnection) -> Row:
     return row
 
 
-def _check_encoding(about: Row) -> None:
-    if about["encoding"] != _ENCODING:
+def _check_encoding(info: Row) -> None:
+    if info["encoding"] != _ENCODING:
         raise _refusal(
-            f"database {about['name']} is in {about['encoding']}, which lacks letters that nodes and operators write: "
-            f"make one by CREATE DATABASE ... ENCODING 'UTF8' TEMPLATE template0 OWNER {about['role']}, and name it in "
-            "`database.dsn`; pg_dump and pg_restore carry over what this one holds"
+            f"database {info['name']} is in {info['encoding']}, which cannot store all the characters that nodes and "
+            "operators use: create one with CREATE DATABASE ... ENCODING 'UTF8' TEMPLATE template0 OWNER "
+            f"{info['role']}, and name it in `database.dsn`; pg_dump and pg_restore can copy the data"
         )
 
 
 @contextlib.contextmanager
-def _explaining_ownership(about: Row) -> Iterator[None]:
+def _explaining_ownership(info: Row) -> Iterator[None]:
     """Explain which user must own the database if PostgreSQL denies permission."""
     try:
         yield
@@ -194,8 +194,8 @@ def _explaining_ownership(about: Row) -> Iterator[None]:
             raise
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"user {about['role']} may not do this in database {about['name']} ({failure.__cause__}): it must own the "
-            f"database and what is in it: ALTER DATABASE {about['name']} OWNER TO {about['role']}",
+            f"user {info['role']} may not do this in database {info['name']} ({failure.__cause__}): it must own the "
+            f"database and its contents: ALTER DATABASE {info['name']} OWNER TO {info['role']}",
         ) from failure
 
 
@@ -207,14 +207,14 @@ async def _runner_lock(guard: DedicatedConnection) -> AsyncIterator[None]:
     CONCURRENTLY of the active runner would wait for that snapshot for ever.
     """
     for _ in range(TURN_WAIT_MS // TURN_POLL_MS):
-        held = False
+        locked = False
         try:
             async with guard.transaction() as transaction:
                 await transaction.script("LOCK TABLE schema_migrations_lock IN ACCESS EXCLUSIVE MODE NOWAIT")
-                held = True
+                locked = True
                 yield
         except LockNotAvailable:
-            if held:
+            if locked:
                 raise
         else:
             return
@@ -239,7 +239,7 @@ async def _create_own_tables(connection: DedicatedConnection) -> None:
         try:
             await connection.script(_OWN_TABLES)
         except StatementFailed as failure:
-            if last or failure.sqlstate not in _MADE_MEANWHILE:
+            if last or failure.sqlstate not in _CREATED_CONCURRENTLY:
                 raise
         else:
             return
@@ -274,14 +274,14 @@ def _refuse_changed(found: SchemaStatus) -> None:
     if found.changed:
         raise _refusal(
             f"migration {_title(found.changed[0])} was changed after it was applied to this database: "
-            "restore the file as released; a change of the schema is a new file"
+            "restore the file as released; put schema changes in a new file"
         )
 
 
 def _refuse_newer(newest: Applied) -> Refused:
     return _refusal(
         f"the database has migration {_title(newest)}, which this program does not know: "
-        "a newer better-compute has moved it; run that one, or restore a backup made before"
+        "a newer better-compute has migrated it; run that version, or restore an earlier backup"
     )
 
 

@@ -127,7 +127,7 @@ async def forget(
         reason=FORGOTTEN_REASON,
         messages=(
             f"the node was forgotten by {forgotten_by} before it was sent",
-            f"the node was forgotten by {forgotten_by}; what it did with it is not known",
+            f"the node was forgotten by {forgotten_by}; the command's outcome is not known",
         ),
         draw_id=draw_id,
         event_type=event_type,
@@ -187,13 +187,13 @@ async def _end_commands(
 
 
 def _standing(row: Row) -> NodeStanding:
-    held = (
+    node_lock = (
         Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"]) if row["locked"] else None
     )
     revoked = row["revoked_by"] is not None
     return NodeStanding(
         node_id=row["node_id"],
         changed_at_ms=row["changed_at_ms"],
-        lock=held,
+        lock=node_lock,
         revocation=Revocation(by=row["revoked_by"], reason=row["revoked_reason"]) if revoked else None,
     )

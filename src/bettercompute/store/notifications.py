@@ -25,9 +25,9 @@ log = structlog.get_logger(__name__)
 
 def tell_after(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
     """Send these names to their channels after the transaction commits."""
-    told = _notify_arguments(names)
-    if told["channels"]:
-        transaction.after_commit("notifications.tell", **told)
+    arguments = _notify_arguments(names)
+    if arguments["channels"]:
+        transaction.after_commit("notifications.tell", **arguments)
 
 
 async def tell(database: Database, names: Mapping[str, Iterable[str]]) -> None:
@@ -35,15 +35,17 @@ async def tell(database: Database, names: Mapping[str, Iterable[str]]) -> None:
 
     It takes the database, not a transaction, because it turns off the durability of the transaction that it runs in.
     """
-    told = _notify_arguments(names)
-    if told["channels"]:
+    arguments = _notify_arguments(names)
+    if arguments["channels"]:
         with contextlib.suppress(Unavailable):
-            await database.execute("notifications.tell", **told)
+            await database.execute("notifications.tell", **arguments)
 
 
 def _notify_arguments(names: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
-    told = [(channel, payload) for channel, some in names.items() for payload in channels.payloads(some)]
-    return {"channels": [channel for channel, _ in told], "payloads": [payload for _, payload in told]}
+    pairs = [
+        (channel, payload) for channel, channel_names in names.items() for payload in channels.payloads(channel_names)
+    ]
+    return {"channels": [channel for channel, _ in pairs], "payloads": [payload for _, payload in pairs]}
 
 
 class NotificationListener:

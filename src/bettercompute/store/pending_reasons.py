@@ -47,14 +47,14 @@ async def _approvals(queries: Queries, batch_id: str | None) -> Approvals | None
     """Return the approvals of a batch that waits for them."""
     if batch_id is None:
         return None
-    batch, held = await approvers.batch(queries, batch_id=batch_id), await approvers.current(queries)
+    batch, approver_set = await approvers.batch(queries, batch_id=batch_id), await approvers.current(queries)
     if batch is None or batch.state != approvers.WAITING:
         return None
     kids = [messages.Signature.FromString(signature).kid for signature in batch.signatures]
     return Approvals(
         batch_id=batch_id,
-        approved_by=tuple((held.names.get(kid) if held else None) or kid for kid in kids),
-        required=held.approvers.threshold if held else 0,
+        approved_by=tuple((approver_set.names.get(kid) if approver_set else None) or kid for kid in kids),
+        required=approver_set.approvers.threshold if approver_set else 0,
     )
 
 
@@ -66,7 +66,7 @@ async def abandon(
         "pending_reasons.abandon",
         command_id=command_id,
         reason=ABANDONED_REASON,
-        message=f"abandoned by {abandoned_by}: {why}; what the node did with it is not known",
+        message=f"abandoned by {abandoned_by}: {why}; its outcome on the node is not known",
         outbox_id=outbox_id,
         event_type=event_type,
     )

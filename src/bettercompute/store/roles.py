@@ -55,7 +55,7 @@ async def _create(connection: DedicatedConnection) -> None:
         await connection.script(f"CREATE ROLE {GATEWAY} NOLOGIN")
     except StatementFailed as failure:
         if failure.sqlstate == _NOT_ALLOWED:
-            raise _may_not(failure) from failure
+            raise _permission_denied(failure) from failure
         if failure.sqlstate not in _DUPLICATE:
             raise
 
@@ -66,7 +66,7 @@ async def _grant(connection: DedicatedConnection, grants: str | None) -> None:
             await transaction.script(_statements(grants))
     except StatementFailed as failure:
         if failure.sqlstate == _NOT_ALLOWED:
-            raise _may_not(failure) from failure
+            raise _permission_denied(failure) from failure
         raise
 
 
@@ -79,7 +79,7 @@ def _statements(grants: str | None) -> str:
     )
 
 
-def _may_not(failure: StatementFailed) -> Refused:
+def _permission_denied(failure: StatementFailed) -> Refused:
     return refuse(
         Reason.ACCESS_DENIED,
         f"this database user may not manage the role {GATEWAY} ({failure.message}): have an administrator of the "

@@ -188,15 +188,15 @@ async def insert(transaction: Transaction, rollout: NewRollout, workflows: Seque
         **{**fields, "payload": json_columns.encode(rollout.payload), "sections": list(rollout.sections)},
     )
     for start in range(0, len(workflows), INSERT_ROWS):
-        some = workflows[start : start + INSERT_ROWS]
+        chunk = workflows[start : start + INSERT_ROWS]
         await transaction.execute(
             "rollouts.insert_workflows",
             type=rollout.type,
             rollout_id=rollout.rollout_id,
-            workflow_ids=[one.workflow_id for one in some],
-            subjects=[one.subject for one in some],
-            canaries=[one.canary for one in some],
-            command_ids=[one.command_id for one in some],
+            workflow_ids=[workflow.workflow_id for workflow in chunk],
+            subjects=[workflow.subject for workflow in chunk],
+            canaries=[workflow.canary for workflow in chunk],
+            command_ids=[workflow.command_id for workflow in chunk],
         )
 
 
@@ -245,7 +245,7 @@ async def change(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any
 
 
 async def has_news(queries: Queries, *, rollout_id: str, since: int) -> bool:
-    """Return whether a rollout has another revision than `since`, is over, or is gone."""
+    """Return whether a rollout has a revision other than `since`, is over, or is gone."""
     row = await queries.fetch_one("rollouts.revision", rollout_id=rollout_id)
     return row is None or row["over"] or row["revision"] != since
 
@@ -309,15 +309,15 @@ async def start(transaction: Transaction, rollout: StoredRollout, started: Seque
     try:
         await transaction.execute(
             "rollouts.start",
-            workflow_ids=[one.workflow_id for one in started],
-            command_ids=[one.command_id for one in started],
-            datas=[json_columns.encode(one.data) for one in started],
+            workflow_ids=[node.workflow_id for node in started],
+            command_ids=[node.command_id for node in started],
+            datas=[json_columns.encode(node.data) for node in started],
             revision=rollout.revision + 1,
         )
     except StatementFailed as failure:
         if failure.constraint != ONE_AT_A_TIME:
             raise
-        raise Conflict("another rollout is at work on one of these nodes", reason=Reason.DATABASE) from failure
+        raise Conflict("another rollout is running on one of these nodes", reason=Reason.DATABASE) from failure
 
 
 async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> int:
@@ -342,10 +342,10 @@ async def end_workflows(transaction: Transaction, rollout: StoredRollout, ended:
     if ended:
         await transaction.execute(
             "rollouts.end_workflows",
-            workflow_ids=[one.workflow_id for one in ended],
-            states=[one.state.value for one in ended],
-            reasons=[one.reason for one in ended],
-            messages=[one.message for one in ended],
+            workflow_ids=[node.workflow_id for node in ended],
+            states=[node.state.value for node in ended],
+            reasons=[node.reason for node in ended],
+            messages=[node.message for node in ended],
             revision=rollout.revision + 1,
         )
 

@@ -77,7 +77,7 @@ async def used_keys(queries: Queries) -> frozenset[str]:
 
 
 async def under_other_keys(transaction: Transaction, *, key_id: str, page_size: int) -> list[StoredSecret]:
-    """Lock and return secrets that are sealed under another key than this one."""
+    """Lock and return secrets that are sealed under a key other than this one."""
     rows = await transaction.fetch("secrets.under_other_keys", key_id=key_id, page_size=page_size)
     return [_secret(row) for row in rows]
 

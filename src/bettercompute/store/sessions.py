@@ -204,7 +204,10 @@ async def apply_hello(
     held = {command.command_id for command in plan.replay.held}
     commands: list[tuple[Any, ...]] = []
     commands += [(end.command_id, None, end.state, end.reason, end.message, False) for end in plan.replay.ends]
-    commands += [(one, attempts.get(one), None, None, None, one in held) for one in plan.replay.in_flight]
+    commands += [
+        (command_id, attempts.get(command_id), None, None, None, command_id in held)
+        for command_id in plan.replay.in_flight
+    ]
     row = await transaction.fetch_one(
         "sessions.apply_hello",
         node_id=plan.node_id,
@@ -226,7 +229,9 @@ async def apply_hello(
 
 def _row_arguments(values: RowValues) -> dict[str, Any]:
     """Return the columns of node_sessions: the fields of `RowValues` under their own names."""
-    boots = [{"boot_id": one.boot_id, "seen_ms": one.seen_at_ms, "forked": one.forked} for one in values.recent_boots]
+    boots = [
+        {"boot_id": boot.boot_id, "seen_ms": boot.seen_at_ms, "forked": boot.forked} for boot in values.recent_boots
+    ]
     return {
         **{name: getattr(values, name) for name in RowValues.__slots__},
         "recent_boots": json.dumps(boots),
@@ -246,7 +251,10 @@ def _announcements(
     """Return the arguments for conditions of the node, outbox events and notifications."""
     return {
         **columns(
-            [(one.type, "true" if one.holds else "false", one.reason, one.message) for one in conditions],
+            [
+                (condition.type, "true" if condition.holds else "false", condition.reason, condition.message)
+                for condition in conditions
+            ],
             "condition_types",
             "condition_statuses",
             "condition_reasons",

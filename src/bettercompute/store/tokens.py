@@ -149,7 +149,7 @@ async def redeem(
                 await transaction.fetch_one("tokens.record_use", **used, node_id=row["used_node_id"], source=source)
                 is None
             ):
-                raise Conflict(f"join token {row['token_id']} is used by the same request just now: try again")
+                raise Conflict(f"join token {row['token_id']} is being redeemed by the same request: try again")
         return _redeemed(row, node_id=row["used_node_id"], again=False)
     row = await transaction.fetch_one("tokens.find_by_secret", secret_sha256=secret_sha256)
     row = _known(row, attestor=attestor)
@@ -180,7 +180,7 @@ def _known(row: Row | None, *, attestor: str) -> Row:
         raise refuse(
             Reason.ATTESTATION,
             f"join token {row['token_id']} is for attestor {row['attestor']}, not {attestor}: "
-            "join by that one, or make another token",
+            "join with that attestor, or make another token",
         )
     return row
 
@@ -192,7 +192,7 @@ def _refuse_redeeming(row: Row, *, role: str, asked_node_id: str | None) -> None
     if row["used_at_ms"] is not None:
         raise refuse(
             Reason.TOKEN_USED,
-            f"{token} was used by node {row['used_node_id']}; each is good for one machine: make another one",
+            f"{token} was used by node {row['used_node_id']}; it is valid for only one machine: make another one",
         )
     if row["expired"]:
         raise refuse(Reason.TOKEN_EXPIRED, f"{token} has expired: make another one")

@@ -129,16 +129,16 @@ async def returning_behind(
     queries: Queries, *, version: int, grace_ms: int, excepted: Sequence[str] = (), of_excepted: bool = False
 ) -> NodesBehind:
     """Return the nodes that lack `version` and can still reconnect with their certificate, connected or not."""
-    asked = {"version": version, "grace_ms": grace_ms}
-    return await _nodes_behind(queries, "trust.returning_behind", excepted, of_excepted, **asked)
+    arguments = {"version": version, "grace_ms": grace_ms}
+    return await _nodes_behind(queries, "trust.returning_behind", excepted, of_excepted, **arguments)
 
 
 async def issued_before(
     queries: Queries, *, moment_ms: int, grace_ms: int, excepted: Sequence[str] = (), of_excepted: bool = False
 ) -> NodesBehind:
     """Return the nodes whose current certificate was issued before a moment, or is not in the database."""
-    asked = {"moment_ms": moment_ms, "grace_ms": grace_ms}
-    return await _nodes_behind(queries, "trust.issued_before", excepted, of_excepted, **asked)
+    arguments = {"moment_ms": moment_ms, "grace_ms": grace_ms}
+    return await _nodes_behind(queries, "trust.issued_before", excepted, of_excepted, **arguments)
 
 
 async def gateways_serving_under(queries: Queries, *, keys: Sequence[str]) -> NodesBehind:
@@ -188,11 +188,13 @@ async def nodes(
 
 
 async def _nodes_behind(
-    queries: Queries, statement: str, excepted: Sequence[str], of_excepted: bool, **asked: int
+    queries: Queries, statement: str, excepted: Sequence[str], of_excepted: bool, **arguments: int
 ) -> NodesBehind:
     named_max = EXCEPTED_MAX if of_excepted else NAMED_MAX
     return _behind(
-        await queries.fetch(statement, excepted=list(excepted), of_excepted=of_excepted, named_max=named_max, **asked)
+        await queries.fetch(
+            statement, excepted=list(excepted), of_excepted=of_excepted, named_max=named_max, **arguments
+        )
     )
 
 

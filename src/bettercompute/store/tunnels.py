@@ -15,7 +15,7 @@ from bettercompute.store.database import Queries, Row
 NEWEST: Final = "\uffff"
 LOST_AFTER_MS: Final = 60_000
 """A tunnel that is not marked alive for this long is lost: the API process that served it was killed."""
-_LOST = "the api process that served it ended without a word: its log says more"
+_LOST = "the api process that served it exited unexpectedly: see its log"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,13 +103,13 @@ async def insert(queries: Queries, tunnel: NewTunnel) -> None:
     )
 
 
-async def keep(queries: Queries, carried: Sequence[TunnelBytes]) -> list[EndOrder]:
+async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[EndOrder]:
     """Mark the tunnels of this process as alive. Return those that must end."""
     rows = await queries.fetch(
         "tunnels.keep",
-        tunnel_ids=[one.tunnel_id for one in carried],
-        input_bytes=[one.input_bytes for one in carried],
-        output_bytes=[one.output_bytes for one in carried],
+        tunnel_ids=[counts.tunnel_id for counts in byte_counts],
+        input_bytes=[counts.input_bytes for counts in byte_counts],
+        output_bytes=[counts.output_bytes for counts in byte_counts],
     )
     orders = []
     for row in rows:
@@ -125,13 +125,13 @@ async def keep(queries: Queries, carried: Sequence[TunnelBytes]) -> list[EndOrde
     return orders
 
 
-async def finish(queries: Queries, carried: TunnelBytes, end: TunnelEnd) -> None:
+async def finish(queries: Queries, byte_counts: TunnelBytes, end: TunnelEnd) -> None:
     """Record the end of a tunnel. Reason and message may come from a node, so they are truncated to fit."""
     await queries.execute(
         "tunnels.finish",
-        tunnel_id=carried.tunnel_id,
-        input_bytes=carried.input_bytes,
-        output_bytes=carried.output_bytes,
+        tunnel_id=byte_counts.tunnel_id,
+        input_bytes=byte_counts.input_bytes,
+        output_bytes=byte_counts.output_bytes,
         exit_code=end.exit_code,
         reason=end.reason.replace("\0", "")[:MAX_NAME_CHARS],
         message=end.message.replace("\0", "")[:MAX_SENTENCE_CHARS],
@@ -155,13 +155,13 @@ async def list_page(
     queries: Queries, *, before: str = NEWEST, page_size: int, node_id: str | None = None, open_only: bool = False
 ) -> list[Tunnel]:
     """Return the next older tunnels before the id `before`, newest first."""
-    place = {"before": before, "page_size": page_size}
+    paging = {"before": before, "page_size": page_size}
     if open_only:
-        rows = await queries.fetch("tunnels.list_open", node_id=node_id, lost_after_ms=LOST_AFTER_MS, **place)
+        rows = await queries.fetch("tunnels.list_open", node_id=node_id, lost_after_ms=LOST_AFTER_MS, **paging)
     elif node_id is not None:
-        rows = await queries.fetch("tunnels.list_of_node", node_id=node_id, **place)
+        rows = await queries.fetch("tunnels.list_of_node", node_id=node_id, **paging)
     else:
-        rows = await queries.fetch("tunnels.list", **place)
+        rows = await queries.fetch("tunnels.list", **paging)
     return [_tunnel(row) for row in rows]
 
 

@@ -28,22 +28,22 @@ async def approve(context: ServiceContext, *, batch_id: str, signature: messages
         batch = await _lock_waiting(transaction, batch_id)
         approver_set = await stored.current(transaction)
         if approver_set is None or not approver_set.approvers.keys:
-            raise refuse(Reason.CONFLICT, "the approver set was given up meanwhile: run the kind again")
+            raise refuse(Reason.CONFLICT, "the approver set has since been removed: start the run again")
         approvers = approver_set.approvers
         approval = _approval(batch)
         signing_input = batch_approval_input(approval, trust_domain=batch.trust_domain)
         check_approver(signature, approver_keys=approvers.keys, signing_input=signing_input)
-        if any(given.kid == signature.kid for given in approval.signatures):
+        if any(entry.kid == signature.kid for entry in approval.signatures):
             raise refuse(Reason.CONFLICT, "this approver has signed the batch already")
         # Signatures of approvers who have left the set no longer count, so they are dropped.
         kids = {certificates.spki_sha256(quorum.approver_key(spki)) for spki in approvers.keys}
-        signatures = [*(given for given in approval.signatures if given.kid in kids), signature]
+        signatures = [*(entry for entry in approval.signatures if entry.kid in kids), signature]
         del approval.signatures[:]
         approval.signatures.extend(signatures)
         await stored.sign_batch(
             transaction,
             batch_id=batch_id,
-            signatures=[given.SerializeToString(deterministic=True) for given in signatures],
+            signatures=[entry.SerializeToString(deterministic=True) for entry in signatures],
         )
         approver = approver_set.names.get(signature.kid) or signature.kid
         released = 0
@@ -88,7 +88,7 @@ def no_approval(batch_id: str) -> Refused:
     """Return the refusal of an id whose batch needs no approval, or does not exist."""
     return refuse(
         Reason.NOT_FOUND,
-        f"no batch {batch_id} waits, or waited, for approvals: `better-compute approve` lists those that do",
+        f"no batch {batch_id} needs approval: `better-compute approve` lists those that do",
     )
 
 

@@ -45,7 +45,7 @@ async def propose(
         epoch = await stored.next_epoch(transaction)
         approvers = _approver_set(proposal, epoch=epoch)
         if current is None and not approvers.keys:
-            raise refuse(Reason.CONFLICT, "there is no approver set to give up")
+            raise refuse(Reason.CONFLICT, "there is no approver set to remove")
         names = {
             certificates.spki_sha256(quorum.approver_key(spki)): name
             for spki, name in proposal.approvers.items()
@@ -75,26 +75,26 @@ async def sign(
     async with context.database.transaction() as transaction:
         await stored_trust.lock(transaction)
         sets = await stored.sets(transaction)
-        signed = next((one for one in sets if one.approvers.epoch == epoch), None)
-        if signed is None or signed.state not in {stored.PROPOSED, stored.CURRENT}:
+        target = next((stored_set for stored_set in sets if stored_set.approvers.epoch == epoch), None)
+        if target is None or target.state not in {stored.PROPOSED, stored.CURRENT}:
             raise refuse(Reason.NOT_FOUND, f"no set of epoch {epoch} is proposed or in force")
-        signers = [one for one in sets if one.approvers.epoch < epoch]
-        if signed.state == stored.PROPOSED:
-            signers = [one for one in signers if one.state == stored.CURRENT]
-        signing_input = signed.approvers.signing_input(trust_domain=context.trust_domain)
-        _check_new(signature, signed)
+        signers = [stored_set for stored_set in sets if stored_set.approvers.epoch < epoch]
+        if target.state == stored.PROPOSED:
+            signers = [stored_set for stored_set in signers if stored_set.state == stored.CURRENT]
+        signing_input = target.approvers.signing_input(trust_domain=context.trust_domain)
+        _check_new(signature, target)
         check_approver(
             signature,
-            approver_keys=[spki for one in signers for spki in one.approvers.keys],
+            approver_keys=[spki for stored_set in signers for spki in stored_set.approvers.keys],
             signing_input=signing_input,
         )
         await stored.sign(transaction, epoch=epoch, signature=signature.SerializeToString(deterministic=True))
-        if signed.state == stored.CURRENT:
+        if target.state == stored.CURRENT:
             await trust.publish(transaction)
         else:
-            given = [*map(messages.Signature.FromString, signed.signatures), signature]
+            signatures = [*map(messages.Signature.FromString, target.signatures), signature]
             current = signers[0].approvers
-            if quorum.approvers_who_signed(current, given, signing_input) >= current.threshold:
+            if quorum.approvers_who_signed(current, signatures, signing_input) >= current.threshold:
                 await _put_in_force(transaction, trust, epoch=epoch)
         await context.record(
             transaction,
@@ -132,12 +132,12 @@ def _approver_set(proposal: ProposedSet, *, epoch: int) -> ApproverSet:
             unbatched_per_hour=proposal.unbatched_per_hour,
         )
     if proposal.threshold or proposal.tiers or proposal.unbatched_per_hour:
-        raise refuse(Reason.BAD_REQUEST, "a threshold, tiers or an hourly limit without approvers mean nothing")
+        raise refuse(Reason.BAD_REQUEST, "a threshold, tiers or an hourly limit have no effect without approvers")
     return ApproverSet(epoch=epoch, keys=(), threshold=0, tiers=())
 
 
-def _check_new(signature: messages.Signature, signed: StoredSet) -> None:
-    if any(messages.Signature.FromString(given).kid == signature.kid for given in signed.signatures):
+def _check_new(signature: messages.Signature, target: StoredSet) -> None:
+    if any(messages.Signature.FromString(existing).kid == signature.kid for existing in target.signatures):
         raise refuse(Reason.CONFLICT, "this approver has signed it already")
-    if len(signed.signatures) >= APPROVERS_MAX:
+    if len(target.signatures) >= APPROVERS_MAX:
         raise refuse(Reason.CONFLICT, f"a set carries at most {APPROVERS_MAX} signatures")

@@ -33,7 +33,7 @@ async def approvers_for(queries: Queries, kind: CommandKind, *, unbatched: bool 
     if not found.approvers.unbatched_per_hour:
         raise refuse(
             Reason.CONFLICT,
-            f"the approver set lets no {kind.name} pass without approval: run it without --unbatched and have it "
+            f"the approver set does not allow {kind.name} without approval: run it without --unbatched and have it "
             "approved",
         )
     return None
@@ -94,7 +94,7 @@ def check_stepwise(*, batch_id: str | None) -> None:
     if batch_id is not None:
         raise refuse(
             Reason.CONFLICT,
-            f"`stepwise` adds nothing to batch {batch_id}: begin a batch with all nodes, or add to this one without it",
+            f"`stepwise` cannot add to batch {batch_id}: begin a batch with all nodes, or add to this one without it",
         )
 
 
@@ -103,6 +103,6 @@ async def refuse_adding(queries: Queries, *, batch_id: str, approvers: ApproverS
     if approvers is not None or await stored_approvers.batch(queries, batch_id=batch_id) is not None:
         raise refuse(
             Reason.CONFLICT,
-            f"batch {batch_id} is approved as a whole and takes no further commands: name all nodes at its beginning, "
-            "with `stepwise` to have them asked a few at a time",
+            f"batch {batch_id} is approved as a whole and takes no further commands: name all nodes when you start it, "
+            "with `stepwise` to run on a few at a time",
         )

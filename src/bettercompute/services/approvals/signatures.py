@@ -18,7 +18,7 @@ def check_approver(signature: messages.Signature, *, approver_keys: Iterable[byt
     for key in map(approver_key, approver_keys):
         if certificates.spki_sha256(key) == signature.kid:
             return check_signature(signature, key=key, signing_input=signing_input)
-    raise refuse(Reason.ACCESS_DENIED, "the signature is by a key of no approver who may sign this")
+    raise refuse(Reason.ACCESS_DENIED, "the signature is not from an approver who may sign this")
 
 
 def check_signature(signature: messages.Signature, *, key: ec.EllipticCurvePublicKey, signing_input: bytes) -> None:

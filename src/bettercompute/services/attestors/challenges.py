@@ -55,16 +55,18 @@ class Challenges:
             return SealedSecret(secret=secret, sealed_to=key.public_key(), answered=None)
         answer = decode_message(messages.SealedChallengeAnswer, request.challenge_answer, limit=MAX_JOIN_BYTES)
         answered = self.read(answer.challenge, csr)
-        again, _ = self.open(answer.sealed_secret, csr, role=role, challenge=answer.challenge)
-        if not hmac.compare_digest(again, secret):
-            raise refuse(Reason.BAD_PROOF, "the challenge was answered with another secret than the request's")
+        answered_secret, _ = self.open(answer.sealed_secret, csr, role=role, challenge=answer.challenge)
+        if not hmac.compare_digest(answered_secret, secret):
+            raise refuse(
+                Reason.BAD_PROOF, "the challenge was answered with a different secret from the one in the request"
+            )
         return SealedSecret(secret=secret, sealed_to=key.public_key(), answered=answered)
 
     def give(self, sealed: SealedSecret, csr: Request, *, now_ms: int) -> Deferral:
         """Return a new challenge for this request."""
         return Deferral(
             reason=REASON_CHALLENGE,
-            message=f"attestor {self.attestor} asks for a proof that is made now",
+            message=f"attestor {self.attestor} requires a fresh proof",
             challenge=self.make(csr, sealed_to=sealed.sealed_to, now_ms=now_ms),
         )
 
@@ -96,18 +98,21 @@ class Challenges:
             late_ms = moment.now_ms - answered.expires_at_ms
             raise refuse(
                 Reason.BAD_PROOF,
-                f"the challenge expired {late_ms} ms ago, it is good for {join_challenge.LIFETIME_MS} ms: ask again",
+                f"the challenge expired {late_ms} ms ago (it is valid for {join_challenge.LIFETIME_MS} ms): request a "
+                "new one",
             )
         if not await replay.consume(
             transaction, purpose=REPLAY_PURPOSE, jti=answered.nonce, expires_at_ms=answered.expires_at_ms
         ):
-            raise refuse(Reason.BAD_PROOF, "the challenge was answered before, each is good for once: ask again")
+            raise refuse(
+                Reason.BAD_PROOF, "the challenge was answered before and can be used only once: request a new one"
+            )
 
     def open(
         self, compact: str, csr: Request, *, role: str, challenge: bytes = b""
     ) -> tuple[bytes, ec.EllipticCurvePrivateKey]:
         """Decrypt with the matching join-encryption key. During a rotation there are two."""
-        why: Refused | None = None
+        first_refusal: Refused | None = None
         for key in self.keys.read().join_encryption_keys:
             try:
                 proof = join_token.open_proof(
@@ -119,8 +124,8 @@ class Challenges:
                     challenge=challenge,
                 )
             except Refused as refused:
-                why = why or refused
+                first_refusal = first_refusal or refused
                 continue
             return proof.secret, key
-        assert why is not None, "there was a key to fail with"
-        raise why
+        assert first_refusal is not None, "at least one key was tried"
+        raise first_refusal

@@ -44,18 +44,20 @@ class CloudClaim:
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
         """Redeem the document and its account's token."""
         node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
-        instead = f"join it by `better-compute token create --node-id {node_id}`"
+        remedy = f"join it with a token from `better-compute token create --node-id {node_id}`"
         # This comes first: a second join of the instance waits here for the transaction of the first.
-        first = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
+        first_use = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
         issued = await answered_before(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
         if issued is not None:
             return issued
         redeemed = await self._redeem_token(transaction, moment)
-        # A request that the token has served before would cost no use of it.
-        if not first or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
-            raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {instead}")
+        # Also refuse a repeated request, because it would not count against the token's uses.
+        if not first_use or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
+            raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {remedy}")
         if expires_at_ms <= moment.now_ms:
-            raise refuse_instance(f"its document is good for an hour, on aws from the instance's start: {instead}")
+            raise refuse_instance(
+                f"its document is valid for only an hour (on aws, from the instance's start): {remedy}"
+            )
         return granted(redeemed)
 
     async def _redeem_token(self, transaction: Transaction, moment: Moment) -> RedeemedToken:
@@ -74,7 +76,7 @@ class CloudClaim:
             if refusal.reason != Reason.TOKEN_UNKNOWN:
                 raise
             raise refuse_instance(
-                "no operator expects its account: if it is yours, run "
+                "its account is not registered: if it is yours, run "
                 f"`better-compute token create --attestor {NAME} --account {self.instance.account} --uses N`"
             ) from None
 
@@ -96,7 +98,7 @@ class CloudAttestor:
         if request.node_id not in {"", instance.instance_id}:
             raise refuse(
                 Reason.NODE_MISMATCH,
-                f"the node of an instance has its id, {instance.instance_id}, not {request.node_id}: "
+                f"the node id must be the instance id, {instance.instance_id}, not {request.node_id}: "
                 "leave out --node-id",
             )
         return CloudClaim(instance=instance, request=csr, role=role, sealed_to=key.public_key())

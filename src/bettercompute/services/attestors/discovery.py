@@ -55,54 +55,52 @@ class DiscoveryClaim:
 
     async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
         """Verify the assertion, challenge the machine, and admit it once."""
-        found = discovery.verify_assertion(
+        assertion = discovery.verify_assertion(
             self.evidence,
             roots=[authority.certificate for authority in self.issuer.keys.node_cas],
             trust_domain=self.issuer.installation.trust_domain,
             now_ms=moment.now_ms,
         )
-        self._check_machine(found)
-        await _check_agent(transaction, found, now_ms=moment.now_ms)
+        self._check_machine(assertion)
+        await _check_agent(transaction, assertion, now_ms=moment.now_ms)
         if self.sealed.answered is None:
             return self.challenges.give(self.sealed, self.request, now_ms=moment.now_ms)
         await self.challenges.use(transaction, self.sealed.answered, moment)
-        node_id = discovered_node_id(site=found.site_agent.site, mac_address=found.mac_address)
-        used_first = await replay.consume(
+        node_id = discovered_node_id(site=assertion.site_agent.site, mac_address=assertion.mac_address)
+        first_use = await replay.consume(
             transaction,
             purpose=SignaturePurpose.DISCOVERY_ASSERTION,
-            jti=hashlib.sha256(found.body).hexdigest(),
-            expires_at_ms=found.not_after_ms,
+            jti=hashlib.sha256(assertion.body).hexdigest(),
+            expires_at_ms=assertion.not_after_ms,
         )
-        if not used_first:
+        if not first_use:
             issued = await answered_before(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
             if issued is None:
                 raise refuse(Reason.ATTESTATION, "the discovery assertion was used before: boot the machine again")
             return issued
-        held = await nodes.get(transaction, node_id=node_id)
-        if held is not None and held.attestor != NAME:
-            raise refuse(Reason.CONFLICT, f"node {node_id} has joined by {held.attestor}: forget it first")
+        node = await nodes.get(transaction, node_id=node_id)
+        if node is not None and node.attestor != NAME:
+            raise refuse(Reason.CONFLICT, f"node {node_id} has joined with attestor {node.attestor}: forget it first")
         return Grant(
             node_id=node_id,
-            site=found.site_agent.site,
+            site=assertion.site_agent.site,
             role=ROLE_RAMDISK,
             tenant_controlled=False,
             allowed_kinds=None,
-            granted_by=f"node/{found.site_agent.node_id}",
+            granted_by=f"node/{assertion.site_agent.node_id}",
         )
 
-    def _check_machine(self, found: Discovered) -> None:
-        if not hmac.compare_digest(hashlib.sha256(self.sealed.secret).digest(), found.nonce_sha256):
-            raise refuse(Reason.BAD_PROOF, "the secret is not that of the script which the assertion is about")
+    def _check_machine(self, assertion: Discovered) -> None:
+        if not hmac.compare_digest(hashlib.sha256(self.sealed.secret).digest(), assertion.nonce_sha256):
+            raise refuse(Reason.BAD_PROOF, "the secret does not match the boot script in the assertion")
         addresses = [str(address).lower() for address in self.hardware.get("mac_addresses", ())]
-        if found.mac_address not in addresses:
-            raise refuse(
-                Reason.ATTESTATION, f"the assertion is about machine {found.mac_address}, which this one is not"
-            )
+        if assertion.mac_address not in addresses:
+            raise refuse(Reason.ATTESTATION, f"the assertion is for machine {assertion.mac_address}, not this one")
         uuid = str(self.hardware.get("dmi_uuid", "")).lower()
-        if found.uuid and uuid and found.uuid != uuid:
+        if assertion.uuid and uuid and assertion.uuid != uuid:
             raise refuse(
                 Reason.ATTESTATION,
-                f"the assertion is about the machine with UUID {found.uuid[:64]!a}, not {uuid[:64]!a}",
+                f"the assertion is for the machine with UUID {assertion.uuid[:64]!a}, not {uuid[:64]!a}",
             )
 
 
@@ -116,12 +114,11 @@ class DiscoveryAttestor:
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> DiscoveryClaim:
         """Decrypt the sealed secret, and read the machine's hardware claims."""
         if role != ROLE_RAMDISK:
-            raise refuse(
-                Reason.ROLE_MISMATCH, f"a machine that was discovered joins as {ROLE_RAMDISK}, and it asks for {role}"
-            )
+            raise refuse(Reason.ROLE_MISMATCH, f"a discovered machine joins as {ROLE_RAMDISK}, not as {role}")
         if request.node_id:
             raise refuse(
-                Reason.NODE_MISMATCH, f"a machine that was discovered is named by JoinService, not {request.node_id}"
+                Reason.NODE_MISMATCH,
+                f"a discovered machine gets its id from JoinService and cannot request {request.node_id}",
             )
         return DiscoveryClaim(
             sealed=self.challenges.examine(request, csr, role=role),
@@ -133,15 +130,15 @@ class DiscoveryAttestor:
         )
 
 
-async def _check_agent(transaction: Transaction, found: Discovered, *, now_ms: int) -> None:
+async def _check_agent(transaction: Transaction, assertion: Discovered, *, now_ms: int) -> None:
     """Refuse a site agent that is quarantined, revoked or replaced, or that has an older identity."""
-    agent_id = found.site_agent.node_id
+    agent_id = assertion.site_agent.node_id
     agent = await nodes.get(transaction, node_id=agent_id)
-    certificate = await stored_certificates.find(transaction, serial=found.shown.serial)
+    certificate = await stored_certificates.find(transaction, serial=assertion.shown.serial)
     if agent is not None and certificate is None:
         # The certificate may be missing after a database restore. The assertion is minutes old, and proves that the
         # agent has the key.
-        certificate = (await certificate_lookup.look_up(transaction, found.shown)).certificate
+        certificate = (await certificate_lookup.look_up(transaction, assertion.shown)).certificate
     if agent is None or certificate is None or certificate.node_id != agent_id:
         raise refuse(Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, is not known here")
     if agent.quarantined_at_ms is not None:

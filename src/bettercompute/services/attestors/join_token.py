@@ -48,12 +48,14 @@ class JoinTokenClaim:
             )
         if self.asked_node_id is not None and redeemed.node_id != self.asked_node_id:
             # The exception rolls the redemption back. A token without a node id must not let a machine replace a node.
-            token, asked = f"join token {redeemed.token_id}", self.asked_node_id
+            token, requested_id = f"join token {redeemed.token_id}", self.asked_node_id
             why = (
-                f"{token} was used by this machine as node {redeemed.node_id}: join without a node id, or by another"
+                f"{token} was used by this machine as node {redeemed.node_id}: join without a node id, or with "
+                "another token"
                 if redeemed.again
-                else f"there is a node {asked}, and {token} is not for it: join without a node id; only a machine that "
-                f"replaces node {asked} needs a token made with `token create --node-id {asked}`"
+                else f"node {requested_id} already exists, and {token} is not for it: join without a node id; only a "
+                f"machine that replaces node {requested_id} needs a token made with `token create --node-id "
+                f"{requested_id}`"
             )
             raise refuse(Reason.TOKEN_NODE, why)
         if redeemed.again:
@@ -94,14 +96,14 @@ class JoinTokenAttestor:
 
         During a rotation of the join keys it may be encrypted for either of two keys.
         """
-        why: Refused | None = None
+        first_refusal: Refused | None = None
         for key in self.keys.read().join_encryption_keys:
             try:
                 proof = join_token.open_proof(
                     key, request.sealed_token, csr_der=csr.csr_der, role=role, now_ms=self.clock.now_ms()
                 )
             except Refused as refused:
-                why = why or refused
+                first_refusal = first_refusal or refused
                 continue
             return JoinTokenClaim(
                 secret_sha256=bytes.fromhex(join_token.secret_sha256(proof.secret)),
@@ -110,5 +112,5 @@ class JoinTokenAttestor:
                 asked_node_id=request.node_id or None,
                 sealed_to=key.public_key(),
             )
-        assert why is not None, "there was a key to fail with"
-        raise why
+        assert first_refusal is not None, "at least one key was tried"
+        raise first_refusal

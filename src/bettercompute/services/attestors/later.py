@@ -1,4 +1,4 @@
-"""An attestor that refuses every join. JoinService has none; programs of the first release may import it."""
+"""An attestor that refuses every join. Unused, but kept because the first release exported it."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ class LaterAttestor:
 
     name: str
     instead: str
-    """What to join by meanwhile."""
+    """The attestors to use instead."""
 
     def examine(
         self,
-        request: messages.JoinRequest,  # noqa: ARG002 - the port's
+        request: messages.JoinRequest,  # noqa: ARG002 - required by `Attestor`
         csr: Request,  # noqa: ARG002 - as above
         *,
         role: str,  # noqa: ARG002 - as above

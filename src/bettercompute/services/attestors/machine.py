@@ -48,27 +48,29 @@ def expected_of(claims: Mapping[str, Any]) -> dict[str, Any]:
 def difference(expected: Mapping[str, Any], claimed: Mapping[str, Any]) -> str:
     """Describe how a machine differs from the expected one, or return "". A missing claim is a difference."""
     for name in _NAMES:
-        if name in expected and _plain(expected[name]) != _plain(claimed.get(name, "")):
+        if name in expected and _normalize(expected[name]) != _normalize(claimed.get(name, "")):
             return (
                 f"{name} {str(expected[name])[:80]!a} was expected, and it claims {str(claimed.get(name, ''))[:80]!a}"
             )
-    if _ADDRESSES in expected and not _plain_all(expected[_ADDRESSES]) & _plain_all(claimed.get(_ADDRESSES, ())):
-        return f"none of its hardware addresses is one of {', '.join(sorted(_plain_all(expected[_ADDRESSES]))[:4])}"
+    if _ADDRESSES in expected and not _normalize_all(expected[_ADDRESSES]) & _normalize_all(
+        claimed.get(_ADDRESSES, ())
+    ):
+        return f"none of its hardware addresses is one of {', '.join(sorted(_normalize_all(expected[_ADDRESSES]))[:4])}"
     return ""
 
 
-def _plain(text: object) -> str:
+def _normalize(text: object) -> str:
     return str(text).strip().lower()
 
 
-def _plain_all(texts: Sequence[object]) -> set[str]:
-    return {_plain(text) for text in texts}
+def _normalize_all(texts: Sequence[object]) -> set[str]:
+    return {_normalize(text) for text in texts}
 
 
 def _bounded(name: str, text: str) -> str:
     if len(text) > MAX_NAME_CHARS or "\0" in text:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"{name} of the request has {len(text)} characters or a NUL in it, the limit is {MAX_NAME_CHARS}",
+            f"{name} of the request has {len(text)} characters: the limit is {MAX_NAME_CHARS}, and NUL is not allowed",
         )
     return text

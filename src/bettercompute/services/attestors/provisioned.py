@@ -61,7 +61,7 @@ class ProvisionedClaim:
             if node is not None and _is_live(node, now_ms=moment.now_ms):
                 return Deferral(
                     reason=REASON_CONNECTED,
-                    message=f"node {node.node_id} has a live session: its credential is used when that has ended",
+                    message=f"node {node.node_id} has a live session: its credential can be used once the session ends",
                     retry_after_s=RETRY_AFTER_S,
                 )
         await self.challenges.use(transaction, self.sealed.answered, moment)
@@ -84,7 +84,7 @@ class ProvisionedClaim:
         if not expected:
             raise refuse(
                 Reason.ATTESTATION,
-                f"nothing is known of the machine of node {node_id}: make its credential with --machine-uuid, "
+                f"no hardware is recorded for node {node_id}: create its credential with --machine-uuid, "
                 "--machine-serial or --machine-mac",
             )
         difference = machine.difference(expected, self.hardware)

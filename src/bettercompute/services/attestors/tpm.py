@@ -54,7 +54,7 @@ class TpmClaim:
             if refusal.reason != Reason.TOKEN_UNKNOWN:
                 raise
             raise tpm.refuse_tpm(
-                "no operator expects it: run `better-compute token create --attestor tpm --node-id NODE "
+                "it is not registered: run `better-compute token create --attestor tpm --node-id NODE "
                 f"--ek-sha256 {digest}`"
             ) from None
         if self.answered is None:
@@ -81,13 +81,13 @@ class TpmClaim:
         return replace(granted(redeemed), attestation_key_sha256=self.attestation_key.sha256.hex())
 
     def _challenge(self, *, now_ms: int) -> Deferral:
-        made = self.challenges.make(
+        full_challenge = self.challenges.make(
             self.request,
             sealed_to=self.sealed_to,
             now_ms=now_ms,
             about=_key_digests(self.endorsement_key, self.attestation_key),
         )
-        head, secret = join_challenge.split(made)
+        head, secret = join_challenge.split(full_challenge)
         credential, encrypted_seed = tpm.make_credential(
             self.endorsement_key,
             attestation_key=self.attestation_key,

@@ -49,16 +49,16 @@ class X509PopClaim:
         self._check_times(moment.now_ms)
         found = await certificate_lookup.look_up(transaction, self.shown)
         node_id, generation = found.node.node_id, found.node.identity_generation
-        present = found.certificate
-        if present.revoked_at_ms is not None and present.revocation_reason != REASON_REJOINED:
-            raise self._refused(Reason.REVOKED, f"was revoked ({present.revocation_reason})")
-        answered = await issued_before(transaction, node_id=node_id, request=self.request)
-        if answered is not None and _is_waiting(answered, identity_generation=generation):
-            if answered.not_after_ms > moment.now_ms:
-                return IssuedIdentity.of(answered)
+        certificate = found.certificate
+        if certificate.revoked_at_ms is not None and certificate.revocation_reason != REASON_REJOINED:
+            raise self._refused(Reason.REVOKED, f"was revoked ({certificate.revocation_reason})")
+        previous = await issued_before(transaction, node_id=node_id, request=self.request)
+        if previous is not None and _is_current_and_unused(previous, identity_generation=generation):
+            if previous.not_after_ms > moment.now_ms:
+                return IssuedIdentity.of(previous)
             await self._use_proof(transaction, now_ms=moment.now_ms)
-            return await self._reissue(transaction, answered, now_ms=moment.now_ms)
-        self._check_newest(present, identity_generation=generation)
+            return await self._reissue(transaction, previous, now_ms=moment.now_ms)
+        self._check_newest(certificate, identity_generation=generation)
         await self._use_proof(transaction, now_ms=moment.now_ms)
         assert self.shown.identity.role is not None, "examine compared the roles"
         return Grant(
@@ -66,7 +66,7 @@ class X509PopClaim:
             site=self.shown.identity.site,
             role=self.shown.identity.role,
             tenant_controlled=self.shown.identity.tenant_controlled,
-            allowed_kinds=present.allowed_kinds,
+            allowed_kinds=certificate.allowed_kinds,
             granted_by=f"node/{node_id}",
             attestation_key_sha256=self.shown.identity.attestation_key_sha256,
         )
@@ -76,38 +76,38 @@ class X509PopClaim:
         if now_ms < self.shown.not_after_ms - EARLY_MS:
             raise refuse(
                 Reason.CONFLICT,
-                f"certificate {self.shown.serial} of node {self.shown.identity.node_id} is still good: dial with it, "
-                "and renew it",
+                f"certificate {self.shown.serial} of node {self.shown.identity.node_id} is still valid: connect with "
+                "it, and renew it",
             )
         if now_ms > self.shown.not_after_ms + EXPIRED_MAX_MS:
             hours = (now_ms - self.shown.not_after_ms) // 3_600_000
             raise self._refused(
                 Reason.CERTIFICATE_EXPIRED,
-                f"expired {hours} h ago, and {EXPIRED_MAX_MS // 3_600_000} h are the limit for coming back by it",
+                f"expired {hours} h ago, and the limit for rejoining with it is {EXPIRED_MAX_MS // 3_600_000} h",
             )
 
-    def _check_newest(self, present: StoredCertificate, *, identity_generation: int) -> None:
-        if present.identity_generation != identity_generation:
-            raise self._refused(Reason.OLD_GENERATION, "is of an older identity of the node")
-        if present.superseded_at_ms is not None:
+    def _check_newest(self, certificate: StoredCertificate, *, identity_generation: int) -> None:
+        if certificate.identity_generation != identity_generation:
+            raise self._refused(Reason.OLD_GENERATION, "belongs to an older identity of the node")
+        if certificate.superseded_at_ms is not None:
             raise self._refused(Reason.SUPERSEDED_CERTIFICATE, "was replaced by a newer one")
-        if present.revoked_at_ms is not None:
-            raise self._refused(Reason.REVOKED, f"was revoked ({present.revocation_reason})")
+        if certificate.revoked_at_ms is not None:
+            raise self._refused(Reason.REVOKED, f"was revoked ({certificate.revocation_reason})")
 
     async def _use_proof(self, transaction: Transaction, *, now_ms: int) -> None:
         await certificate_lookup.use_proof(
             transaction, purpose=SignaturePurpose.X509POP, proof_sha256=self.proof_sha256, now_ms=now_ms
         )
 
-    async def _reissue(self, transaction: Transaction, answered: StoredCertificate, *, now_ms: int) -> IssuedIdentity:
+    async def _reissue(self, transaction: Transaction, previous: StoredCertificate, *, now_ms: int) -> IssuedIdentity:
         """Reissue a certificate that expired unused. This is safe, because only the key's holder can use it."""
-        await stored_certificates.withdraw(transaction, serial=answered.serial)
+        await stored_certificates.withdraw(transaction, serial=previous.serial)
         return await self.issuer.issue(
             transaction,
             self.shown.identity,
             self.request,
-            identity_generation=answered.identity_generation,
-            allowed_kinds=answered.allowed_kinds,
+            identity_generation=previous.identity_generation,
+            allowed_kinds=previous.allowed_kinds,
             now_ms=now_ms,
         )
 
@@ -129,38 +129,39 @@ class X509PopAttestor:
         chain_der = list(evidence.certificate_chain)
         if not chain_der:
             raise refuse(Reason.ATTESTATION, f"the evidence of {NAME} holds no certificate: send the chain, leaf first")
-        shown = possession.shown(
+        proof = possession.shown(
             chain_der,
             roots=[authority.certificate for authority in self.issuer.keys.node_cas],
             trust_domain=self.issuer.installation.trust_domain,
         )
-        identity = shown.identity
+        identity = proof.identity
         if identity.role != role:
             raise refuse(
                 Reason.ROLE_MISMATCH,
-                f"the certificate is for role {identity.role}, and the request asks for {role}: a re-join keeps it",
+                f"the certificate is for role {identity.role}, and the request asks for {role}: a re-join cannot "
+                "change the role",
             )
         if request.node_id not in {"", identity.node_id}:
             raise refuse(
                 Reason.NODE_MISMATCH,
                 f"the certificate is node {identity.node_id}'s, and the request is for {request.node_id}",
             )
-        possession.check_new_key(shown, evidence.key_attestation, csr_der=csr.csr_der, public_key=csr.public_key)
+        possession.check_new_key(proof, evidence.key_attestation, csr_der=csr.csr_der, public_key=csr.public_key)
         signed = x509pop_input(csr=csr.csr_der, node_id=identity.node_id, client_time_ms=evidence.client_time_ms)
         return X509PopClaim(
-            shown=shown,
+            shown=proof,
             request=csr,
             client_time_ms=evidence.client_time_ms,
-            proof_sha256=possession.prove(shown, signed, evidence.proof),
+            proof_sha256=possession.prove(proof, signed, evidence.proof),
             issuer=self.issuer,
         )
 
 
-def _is_waiting(answered: StoredCertificate, *, identity_generation: int) -> bool:
+def _is_current_and_unused(previous: StoredCertificate, *, identity_generation: int) -> bool:
     """Return whether the certificate that this request got before is still current and unused."""
     return (
-        answered.identity_generation == identity_generation
-        and answered.revoked_at_ms is None
-        and answered.superseded_at_ms is None
-        and answered.first_used_at_ms is None
+        previous.identity_generation == identity_generation
+        and previous.revoked_at_ms is None
+        and previous.superseded_at_ms is None
+        and previous.first_used_at_ms is None
     )

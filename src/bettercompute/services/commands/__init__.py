@@ -1,1 +1,1 @@
-"""Making, cancelling and abandoning commands."""
+"""Create, cancel and abandon commands."""

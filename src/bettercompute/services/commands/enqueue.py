@@ -171,8 +171,8 @@ def check_times(*, not_before_in_ms: int, not_after_in_ms: int) -> None:
         before, after = (f"{time_ms} ({format_duration(time_ms)})" for time_ms in (not_before_in_ms, not_after_in_ms))
         raise refuse(
             Reason.BAD_REQUEST,
-            f"not_before_ms {before} leaves no time before not_after_ms {after}: both count from now, so let "
-            "not_after_ms be the greater one",
+            f"not_before_ms {before} leaves no time before not_after_ms {after}: both count from now, so make "
+            "not_after_ms the larger",
         )
 
 
@@ -188,13 +188,14 @@ def _check_size(payload: messages.ProtoMessage, *, nodes_count: int) -> None:
 
 async def _check_batch(queries: Queries, kind: CommandKind, *, asked_by: str, batch_id: str) -> None:
     """Refuse to add to a batch that does not exist, is another caller's, or has another kind."""
-    begun = await commands.list_batch(queries, batch_id=batch_id, page_size=1)
-    if not begun:
+    existing = await commands.list_batch(queries, batch_id=batch_id, page_size=1)
+    if not existing:
         raise refuse(Reason.NOT_FOUND, f"no batch {shown(batch_id)} to add to: begin one without batch_id")
-    if (begun[0].created_by, begun[0].kind) != (asked_by, kind.name):
+    if (existing[0].created_by, existing[0].kind) != (asked_by, kind.name):
         raise refuse(
             Reason.CONFLICT,
-            f"batch {batch_id} is {begun[0].kind} of {begun[0].created_by}: only its maker adds to it, and that kind",
+            f"batch {batch_id} is a {existing[0].kind} run by {existing[0].created_by}: only its creator can add to "
+            "it, and only commands of that kind",
         )
 
 
@@ -204,32 +205,32 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         context, transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes], caller=request
     )
     batch_id = request.batch_id or context.world.ids.uuid7()
-    made = await _new_commands(context, transaction, request, plan, batch_id=batch_id)
+    new_commands = await _new_commands(context, transaction, request, plan, batch_id=batch_id)
     if plan.approvers is not None or request.stepwise:
-        made, root = quorum.scoped(made)
+        new_commands, root = quorum.scoped(new_commands)
         await quorum.open_batch(
             transaction,
-            made,
+            new_commands,
             batch_id=batch_id,
             root=root,
             trust_domain=context.trust_domain,
             stepwise=request.stepwise,
             needs_approval=plan.approvers is not None,
         )
-    for start in range(0, len(made), INSERT_ROWS):
-        await commands.enqueue(transaction, made[start : start + INSERT_ROWS])
+    for start in range(0, len(new_commands), INSERT_ROWS):
+        await commands.enqueue(transaction, new_commands[start : start + INSERT_ROWS])
     await context.record(
         transaction,
         actor=request.asked_by,
         action="command.run",
         target=f"batch/{batch_id}",
-        details={"kind": plan.kind.name, "nodes": len(made), "approvals": plan.approvals_required},
+        details={"kind": plan.kind.name, "nodes": len(new_commands), "approvals": plan.approvals_required},
     )
     return EnqueueResult(
         batch_id=batch_id,
         kind=plan.kind.name,
         gives_up_after_ms=request.not_after_in_ms + (request.timeout_ms or plan.kind.timeout_ms),
-        commands=[EnqueuedCommand(command.command_id, command.node_id) for command in made],
+        commands=[EnqueuedCommand(command.command_id, command.node_id) for command in new_commands],
         without_session=[node.node_id for node in plan.nodes if node.state != CONNECTED],
         approvals_required=plan.approvals_required,
     )
@@ -313,12 +314,12 @@ class _CommandTemplate:
 
 
 def _to_json(result: EnqueueResult) -> dict[str, Any]:
-    made = [{"id": command.id, "node_id": command.node_id} for command in result.commands]
-    return {name: getattr(result, name) for name in EnqueueResult.__dataclass_fields__} | {"commands": made}
+    entries = [{"id": command.id, "node_id": command.node_id} for command in result.commands]
+    return {name: getattr(result, name) for name in EnqueueResult.__dataclass_fields__} | {"commands": entries}
 
 
 def _from_json(stored: Mapping[str, Any]) -> EnqueueResult:
-    return EnqueueResult(**{**stored, "commands": [EnqueuedCommand(**one) for one in stored["commands"]]})
+    return EnqueueResult(**{**stored, "commands": [EnqueuedCommand(**entry) for entry in stored["commands"]]})
 
 
 def _request_sha256(request: EnqueueRequest) -> bytes:

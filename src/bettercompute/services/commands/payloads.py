@@ -21,9 +21,14 @@ from bettercompute.text.quantities import parse_for_field
 from bettercompute.text.quoting import shown
 from bettercompute.text.spelling import nearest
 
-_FAULTS = (ParseError, TypeError, ValueError, ArithmeticError)  # json_format lets some of Python's own errors through
+_PARSE_ERRORS = (
+    ParseError,
+    TypeError,
+    ValueError,
+    ArithmeticError,
+)  # json_format lets some of Python's own errors through
 
-_TAKES: Mapping[int, str] = MappingProxyType(
+_TYPE_DESCRIPTIONS: Mapping[int, str] = MappingProxyType(
     {
         FieldDescriptor.CPPTYPE_STRING: "text",
         FieldDescriptor.CPPTYPE_BOOL: "true or false",
@@ -44,20 +49,20 @@ _UNSIGNED = frozenset({FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_U
 
 def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
     """Return the payload. Raises `Refused` for an unknown field, a value it does not take, or a name not allowed."""
-    described = _descriptor(kind)
+    descriptor = _descriptor(kind)
     for name in value:
-        if name not in described.fields_by_name and name not in described.fields_by_camelcase_name:
+        if name not in descriptor.fields_by_name and name not in descriptor.fields_by_camelcase_name:
             raise _invalid_payload(
-                kind, f"there is no field {shown(name)}; its fields are: {known(name, described.fields_by_name)}"
+                kind, f"there is no field {shown(name)}; its fields are: {known(name, descriptor.fields_by_name)}"
             )
-    value = with_quantities(described, value)
+    value = with_quantities(descriptor, value)
     if kind.payload is messages.DriverInvokePayload and isinstance(value.get("input"), dict | list):
         # As text, because protobuf's own JSON type would turn whole numbers into floating-point ones.
         value = {**value, "input": json.dumps(value["input"], sort_keys=True, ensure_ascii=False)}
     try:
         payload = ParseDict(dict(value), kind.payload())
-    except _FAULTS:
-        raise _invalid_payload(kind, _fault(kind, value)) from None
+    except _PARSE_ERRORS:
+        raise _invalid_payload(kind, _describe_invalid_field(kind, value)) from None
     check = _CHECKS.get(kind.payload)
     if check is not None:
         check(kind, payload)
@@ -79,52 +84,53 @@ def _invalid_payload(kind: CommandKind, why: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"payload of {kind.name}: {why}")
 
 
-def _fault(kind: CommandKind, value: Mapping[str, Any]) -> str:
+def _describe_invalid_field(kind: CommandKind, value: Mapping[str, Any]) -> str:
     """Describe the first field that also fails to parse on its own."""
-    described = _descriptor(kind)
+    descriptor = _descriptor(kind)
     for name, item in value.items():
         try:
             ParseDict({name: item}, kind.payload())
-        except _FAULTS:
-            field = next(each for each in described.fields_by_name.values() if name in {each.name, each.json_name})
+        except _PARSE_ERRORS:
+            field = next(entry for entry in descriptor.fields_by_name.values() if name in {entry.name, entry.json_name})
             return f"{name} is {shown(item)}: it takes {takes(field)}"
     return "two of its fields exclude each other; give one of them"
 
 
-def with_quantities(described: Descriptor, value: Mapping[str, Any]) -> dict[str, Any]:
+def with_quantities(descriptor: Descriptor, value: Mapping[str, Any]) -> dict[str, Any]:
     """Return `value` with `"10m"` and `"2MiB"` as the numbers that its fields take.
 
     Only unsigned fields are durations and sizes: timestamps are signed, and a duration there would mean the year 1970.
     """
-    return {name: _quantity(described.fields_by_name.get(name), item) for name, item in value.items()}
+    return {name: _quantity(descriptor.fields_by_name.get(name), item) for name, item in value.items()}
 
 
 def _quantity(field: FieldDescriptor | None, value: object) -> object:
     if field is None:
         return value
     if isinstance(value, list):
-        return [_quantity(field, each) for each in value]
+        return [_quantity(field, entry) for entry in value]
     if isinstance(value, dict) and field.message_type is not None:
         return with_quantities(field.message_type, value)
     if isinstance(value, str) and field.cpp_type in _UNSIGNED:
-        read = parse_for_field(field.name, value)
-        return value if read is None else read
+        number = parse_for_field(field.name, value)
+        return value if number is None else number
     return value
 
 
 def takes(field: FieldDescriptor) -> str:
     """Describe the JSON values that a field takes."""
     if field.enum_type is not None:
-        one = f"one of {', '.join(value.name for value in field.enum_type.values)}"
+        description = f"one of {', '.join(value.name for value in field.enum_type.values)}"
     elif field.message_type is not None:
-        one = f"an object of {', '.join(field.message_type.fields_by_name)}"
+        description = f"an object of {', '.join(field.message_type.fields_by_name)}"
     elif field.type == FieldDescriptor.TYPE_BYTES:
-        one = "bytes in base64"
+        description = "bytes in base64"
     elif field.cpp_type in _UNSIGNED and field.name.endswith(("_ms", "_bytes")):
-        one = f"{_TAKES[field.cpp_type]}, or a text such as {'10m' if field.name.endswith('_ms') else '10MiB'}"
+        example = "10m" if field.name.endswith("_ms") else "10MiB"
+        description = f"{_TYPE_DESCRIPTIONS[field.cpp_type]}, or a text such as {example}"
     else:
-        one = _TAKES[field.cpp_type]
-    return f"a list, each entry {one}" if field.is_repeated else one
+        description = _TYPE_DESCRIPTIONS[field.cpp_type]
+    return f"a list, each entry {description}" if field.is_repeated else description
 
 
 def _check_sections(kind: CommandKind, payload: messages.ProtoMessage) -> None:
@@ -141,7 +147,7 @@ def _check_script(kind: CommandKind, payload: messages.ProtoMessage) -> None:
         raise _invalid_payload(kind, "there is nothing to run: name a program in argv, or give the text of a script")
     if payload.directory and not payload.directory.startswith("/"):
         raise _invalid_payload(
-            kind, f"directory {shown(payload.directory)} does not begin with /: write the whole path"
+            kind, f"directory {shown(payload.directory)} does not begin with /: use an absolute path"
         )
     seen = set()
     for variable in payload.variables:
@@ -150,7 +156,7 @@ def _check_script(kind: CommandKind, payload: messages.ProtoMessage) -> None:
                 kind, f"a variable is named {shown(variable.name)}: a name has letters, digits and _"
             )
         if variable.name in seen:
-            raise _invalid_payload(kind, f"variable {variable.name} is given twice: take one out")
+            raise _invalid_payload(kind, f"variable {variable.name} is given twice: remove one")
         seen.add(variable.name)
 
 

@@ -32,9 +32,9 @@ async def release_step(
     """Release these commands of an approved run. A repeated step releases nothing twice."""
     async with context.database.transaction() as transaction:
         batch = await _lock_own_run(transaction, batch_id, caller=released_by)
-        strangers = await approvers.not_of_batch(transaction, batch_id=batch_id, command_ids=command_ids)
-        if strangers:
-            raise refuse(Reason.NOT_FOUND, f"batch {batch_id} has no command {', '.join(strangers)}")
+        unknown_ids = await approvers.not_of_batch(transaction, batch_id=batch_id, command_ids=command_ids)
+        if unknown_ids:
+            raise refuse(Reason.NOT_FOUND, f"batch {batch_id} has no command {', '.join(unknown_ids)}")
         if batch.state != approvers.APPROVED:
             return StepResult(state=batch.shown_state, released=0)
         released = await approvers.release_step(transaction, batch_id=batch_id, command_ids=command_ids)
@@ -51,7 +51,7 @@ async def release_step(
 
 async def stop_run(context: ServiceContext, *, batch_id: str, stopped_by: str) -> int:
     """Cancel the unreleased commands and return their number. A run that awaits approval is marked as refused."""
-    why = "the run was stopped by its maker"
+    why = "the run was stopped by its creator"
     async with context.database.transaction() as transaction:
         batch = await _lock_own_run(transaction, batch_id, caller=stopped_by)
         held = await approvers.held_of(transaction, batch_id=batch_id)
@@ -81,9 +81,10 @@ async def stop_run(context: ServiceContext, *, batch_id: str, stopped_by: str) -
 async def _lock_own_run(transaction: Transaction, batch_id: str, *, caller: str) -> ApprovalBatch:
     batch = await approvers.lock_batch(transaction, batch_id=batch_id)
     if batch is None or not batch.stepwise:
-        raise refuse(Reason.NOT_FOUND, f"no batch {batch_id} that goes in steps: begin one with `stepwise`")
+        raise refuse(Reason.NOT_FOUND, f"no stepwise batch {batch_id}: start one with `stepwise`")
     if batch.asked_by != caller:
         raise refuse(
-            Reason.CONFLICT, f"batch {batch_id} is {batch.kind} of {batch.asked_by}: only its maker leads it on"
+            Reason.CONFLICT,
+            f"batch {batch_id} is a {batch.kind} run by {batch.asked_by}: only its creator can continue or stop it",
         )
     return batch

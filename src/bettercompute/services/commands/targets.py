@@ -47,7 +47,8 @@ async def choose_by_role(queries: Queries, targets: Targets, *, roles: set[str],
         found += [node for node in page if node.role in roles]
         if len(found) > BATCH_NODES_MAX:
             raise refuse(
-                Reason.BAD_REQUEST, f"these are more than {BATCH_NODES_MAX} nodes: select fewer, in several runs"
+                Reason.BAD_REQUEST,
+                f"the selection has more than {BATCH_NODES_MAX} nodes: select fewer, in several runs",
             )
         if len(page) < PAGE_ROWS:
             break

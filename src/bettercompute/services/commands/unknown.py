@@ -13,4 +13,4 @@ def no_command(command_id: str) -> Refused:
 
 def no_batch(batch_id: str) -> Refused:
     """Return the error for an unknown batch id."""
-    return refuse(Reason.NOT_FOUND, f"no batch {batch_id}: `commands list` shows the latest commands with theirs")
+    return refuse(Reason.NOT_FOUND, f"no batch {batch_id}: `commands list` shows the latest commands and their batches")

@@ -24,22 +24,22 @@ async def check_migrations(around: DoctorContext) -> Finding:
 
 def judge_migrations(status: migrations.SchemaStatus) -> Finding:
     """Fail for a changed or missing migration. Warn of a pending contract step, or one from a newer release."""
-    missing = [one for one in status.pending if one.phase is MigrationPhase.EXPAND]
+    missing = [migration for migration in status.pending if migration.phase is MigrationPhase.EXPAND]
     if status.changed:
         return failed(
             f"migration {status.changed[0].version:04d} was changed after it was applied",
-            cure="restore the file as released; a change of the schema is a new file",
+            cure="restore the file as released; put schema changes in a new file",
         )
     if missing:
         return failed(f"{len(missing)} migrations are missing", cure="run `better-compute db migrate`")
     if status.newer:
         return warning(
-            f"a newer release has moved the schema on to migration {status.newer[-1].version:04d}",
+            f"a newer release has upgraded the schema to migration {status.newer[-1].version:04d}",
             cure="upgrade this process",
         )
     if status.pending:
         return warning(
-            f"{len(status.pending)} contract migrations wait",
+            f"{len(status.pending)} contract migrations are pending",
             cure="when every process runs this release: `better-compute db migrate --contract`",
         )
     return ok(f"all {len(status.applied)} migrations are applied")
@@ -63,7 +63,7 @@ def judge_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
     if abs(ahead_ms) > CLOCK_FAILS_MS:
         return failed(
             f"the database's clock is wrong: {abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'} the "
-            "control plane's hosts, by whose time it goes on",
+            "control plane's hosts, whose time is used instead",
             cure="set the clock of the database's host, and run a time service (chrony, systemd-timesyncd) on it",
         )
     sentence = f"the database's clock is {abs(offset_ms)} ms {'ahead of' if offset_ms > 0 else 'behind'} the API's"
@@ -80,9 +80,9 @@ async def check_notify_queue(around: DoctorContext) -> Finding:
 
 def judge_notify_queue(share: float) -> Finding:
     """A full queue makes every commit that notifies fail."""
-    sentence = f"the queue of notifications is {share:.0%} full"
+    sentence = f"the notification queue is {share:.0%} full"
     cure = (
-        "a session that listens holds a transaction open: find it in pg_stat_activity (state 'idle in transaction', "
+        "a listening session holds a transaction open: find it in pg_stat_activity (state 'idle in transaction', "
         "the oldest xact_start) and end it"
     )
     if share > QUEUE_FAILS:
@@ -98,8 +98,8 @@ async def check_outbox(around: DoctorContext) -> Finding:
 def judge_outbox(waits_ms: int) -> Finding:
     """Judge how long the oldest event has waited."""
     if waits_ms <= UNNUMBERED_WARNS_MS:
-        return ok("published events are numbered as they come")
-    sentence = f"an event waits for its place in the stream since {waits_ms // 1000} s"
+        return ok("published events are numbered without delay")
+    sentence = f"an event has waited {waits_ms // 1000} s for its position in the stream"
     return (failed if waits_ms > UNNUMBERED_FAILS_MS else warning)(sentence, cure=START_WORKER)
 
 
@@ -115,7 +115,7 @@ def judge_controllers(since_ms: int | None, *, holder: str) -> Finding:
     """Judge how long ago the controllers last ran; None: never."""
     if since_ms is None:
         return failed("no worker has ever run", cure=START_WORKER)
-    sentence = f"{holder} last looked at the fleet {max(0, since_ms) // 1000} s ago"
+    sentence = f"{holder} last checked the fleet {max(0, since_ms) // 1000} s ago"
     if since_ms > RAN_FAILS_MS:
         return failed(sentence, cure=START_WORKER)
     return warning(sentence, cure=START_WORKER) if since_ms > RAN_WARNS_MS else ok(sentence)

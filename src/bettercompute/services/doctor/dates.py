@@ -17,7 +17,7 @@ def judge_life(what: str, *, left_ms: int, life_ms: int, cure: str) -> Finding:
     """Rate a certificate's remaining lifetime."""
     if left_ms <= 0:
         return failed(f"{what} has expired", cure=cure)
-    sentence = f"{what} is good for another {describe_time_left(left_ms)}"
+    sentence = f"{what} is valid for another {describe_time_left(left_ms)}"
     if left_ms < min(FAILS_MAX_MS, life_ms // FAILS_SHARE):
         return failed(sentence, cure=cure)
     if left_ms < min(WARNS_MAX_MS, life_ms // WARNS_SHARE):

@@ -31,7 +31,7 @@ def judge_certificates(expiring: Sequence[NamedCount]) -> Finding:
     if not expiring:
         return ok("every connected node has renewed in time")
     return failed(
-        f"{count_of(expiring)} connected in the last sixth of a certificate's life",
+        f"{count_of(expiring)} connected with less than a sixth of the certificate's lifetime left",
         cure="their renewals fail: `the certificate was not renewed` in bcd's log says why; the API must be reachable "
         "from the gateways",
         nodes=expiring,
@@ -46,9 +46,9 @@ async def check_rejoin(around: DoctorContext) -> Finding:
 def judge_rejoin(locked_out: Sequence[NamedCount]) -> Finding:
     """Judge the nodes whose `bcd status` says NeedsRejoin, as far as it is known here."""
     if not locked_out:
-        return ok("every node that is away can come back by itself")
+        return ok("every offline node can rejoin by itself")
     return warning(
-        f"{count_of(locked_out)} away whose certificates have all ended",
+        f"{count_of(locked_out)} offline with all certificates expired",
         cure="re-join each with a new token (`bcd rejoin`); forget those that are gone for good (`nodes forget`)",
         nodes=locked_out,
     )
@@ -64,7 +64,7 @@ def judge_quarantined(quarantined: Sequence[NamedCount]) -> Finding:
     if not quarantined:
         return ok("no identity is in quarantine")
     return failed(
-        f"{count_of(quarantined)} in quarantine: two machines say that they are the node",
+        f"{count_of(quarantined)} in quarantine: two machines claim the same identity",
         cure="find the real machine, stop the other, re-join the real one (`bcd rejoin`)",
         nodes=quarantined,
     )
@@ -80,9 +80,9 @@ def judge_clocks(unconfirmed: Sequence[NamedCount]) -> Finding:
     if not unconfirmed:
         return ok("every node's clock agrees with the control plane's")
     return warning(
-        f"{count_of(unconfirmed)} with a clock of their own that is more than an hour from the control plane's",
-        cure="set the clocks of these hosts (chrony): a gateway that lies as such a clock does is believed, and locks "
-        "the node out until `bcd clock reset`; or, if theirs are right, see db.clock and gateways.clocks",
+        f"{count_of(unconfirmed)} with a host clock more than an hour from the control plane's",
+        cure="set the clocks of these hosts (chrony): a node accepts a false gateway time that matches its clock, "
+        "which locks the node out until `bcd clock reset`; or, if theirs are right, see db.clock and gateways.clocks",
         nodes=unconfirmed,
     )
 
@@ -106,8 +106,8 @@ def judge_unsettled(unsettled: Sequence[NamedCount]) -> Finding:
         return ok(f"no node has lost {UNSETTLED_ENDS_MIN} sessions within {minutes} min")
     return warning(
         f"{count_of(unsettled)} lost at least {UNSETTLED_ENDS_MIN} sessions within {minutes} min",
-        cure="`bcd status` there says why: a time that it refuses (server-time-backwards: `bcd clock reset`, once "
-        "db.clock is green), another machine with its identity, a network that cuts connections",
+        cure="`bcd status` on the node says why: a rejected server time (server-time-backwards: `bcd clock reset`, "
+        "once db.clock is green), another machine with its identity, a network that cuts connections",
         nodes=unsettled,
     )
 
@@ -138,7 +138,7 @@ def judge_refusals(refusing: Sequence[NamedCount]) -> Finding:
     if not refusing:
         return ok("no node refuses a spec, a trust bundle or an approver set")
     return failed(
-        f"{count_of(refusing)} refuse what was signed for them",
+        f"{count_of(refusing)} refused a signed spec, trust bundle or approver set",
         cure="`nodes show` has the reason: another installation's keys, a version that went back after a restore, a "
         "gateway that alters what it relays",
         nodes=refusing,

@@ -34,11 +34,14 @@ def judge_leases(gateways: Sequence[GatewayHealth]) -> Finding:
             cure="start a gateway (`better-compute serve --role gateway`); its log and its /readyz say what it lacks",
         )
     if all(gateway.draining for gateway in live):
-        return failed("every gateway drains: none takes a session", cure="`better-compute gateway drain ID --undo`")
+        return failed(
+            "every gateway is draining: none accepts sessions", cure="`better-compute gateway drain ID --undo`"
+        )
     if lost:
         return warning(
             f"{_names(lost)} let the lease expire",
-            cure="nothing, if it was stopped or killed: its nodes go elsewhere; else see its log and its host",
+            cure="nothing, if it was stopped or killed: its nodes move to other gateways; otherwise check its log "
+            "and its host",
         )
     return ok(f"{len(live)} hold{'s' if len(live) == 1 else ''} a lease")
 
@@ -53,7 +56,7 @@ def judge_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
     return _judge_worst(
         gateways,
         lambda gateway: None if gateway.clock_offset_ms is None else abs(gateway.clock_offset_ms),
-        says=lambda gateway, value: f"the clock of {gateway.name} is {value} ms from the database's",
+        describe=lambda gateway, value: f"the clock of {gateway.name} is {value} ms from the database's",
         warns=CLOCK_WARNS_MS,
         fails=CLOCK_FAILS_MS,
         cure="run a time service (chrony, systemd-timesyncd) on its host",
@@ -70,10 +73,12 @@ def judge_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
     return _judge_worst(
         gateways,
         lambda gateway: gateway.revocations_age_ms,
-        says=lambda gateway, value: f"{gateway.name} last read the revocations {value} ms before it renewed its lease",
+        describe=lambda gateway, value: (
+            f"{gateway.name} last read the revocations {value} ms before it renewed its lease"
+        ),
         warns=REVOCATIONS_WARN_MS,
         fails=REVOCATIONS_FAIL_MS,
-        cure="see `revocations not read` in its log; restart it when the database answers others",
+        cure="see `revocations not read` in its log; restart it if other clients can reach the database",
     )
 
 
@@ -86,7 +91,7 @@ def judge_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the certificate that expires first."""
     known = [gateway for gateway in gateways if gateway.live and gateway.serving_left_ms is not None]
     if not known:
-        return ok("no gateway has said yet until when its certificate is good")
+        return ok("no gateway has reported its certificate's expiry yet")
     first = min(known, key=lambda gateway: gateway.serving_left_ms or 0)
     return judge_life(
         f"the serving certificate of {first.name}",
@@ -100,7 +105,7 @@ def _judge_worst(
     gateways: Sequence[GatewayHealth],
     value_of: Callable[[GatewayHealth], int | None],
     *,
-    says: Callable[[GatewayHealth, int], str],
+    describe: Callable[[GatewayHealth, int], str],
     warns: int,
     fails: int,
     cure: str,
@@ -108,10 +113,10 @@ def _judge_worst(
     """Rate the gateway with the highest value. Gateways that have not reported yet are skipped."""
     known = [(value, gateway) for gateway in gateways if gateway.live and (value := value_of(gateway)) is not None]
     if not known:
-        return ok("no gateway has said anything yet")
+        return ok("no gateway has reported yet")
     value, worst = max(known, key=lambda pair: pair[0])
     level = Level.FAILED if value > fails else Level.WARNING if value > warns else Level.OK
-    return Finding(level=level, sentence=says(worst, value), cure=cure if level else "")
+    return Finding(level=level, sentence=describe(worst, value), cure=cure if level else "")
 
 
 def _names(names: Sequence[str]) -> str:

@@ -59,9 +59,9 @@ class DoctorService:
     """Runs the checks for one caller at a time, so that they cannot overload the database."""
 
     def __init__(self, around: DoctorContext, *, checks: Sequence[Check] = CHECKS) -> None:
-        self._around = around
+        self._context = around
         self._checks = checks
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def examine(self, names: Sequence[str] = ()) -> list[Examined]:
         """Run all checks, or the named ones. Refuse an unknown name with BAD_REQUEST."""
@@ -69,23 +69,26 @@ class DoctorService:
         if unknown:
             known = ", ".join(check.name for check in self._checks)
             raise refuse(Reason.BAD_REQUEST, f"no check {unknown[0]}; there are {known}")
-        async with self._turn:
-            return [await self._make(check) for check in self._checks if not names or check.name in names]
+        async with self._lock:
+            return [await self._run_check(check) for check in self._checks if not names or check.name in names]
 
-    async def _make(self, check: Check) -> Examined:
-        clock = self._around.world.clock
+    async def _run_check(self, check: Check) -> Examined:
+        clock = self._context.world.clock
         began_ms = clock.monotonic_ms()
         try:
             async with asyncio.timeout(CHECK_S):
-                finding = await check.run(self._around)
+                finding = await check.run(self._context)
         except TimeoutError:
             finding = failed(
-                f"it was not answered within {CHECK_S:g} s", cure="see whether the database is overloaded or away"
+                f"the check did not finish within {CHECK_S:g} s",
+                cure="check whether the database is overloaded or unreachable",
             )
         except BetterComputeError as error:
-            finding = failed(f"it could not be asked: {error.message}", cure="see whether the database answers")
+            finding = failed(f"the check could not run: {error.message}", cure="see whether the database answers")
         except Exception as error:
             # One broken check must not hide the others.
             log.exception("check failed", check=check.name)
-            finding = failed(f"it failed: {type(error).__name__}: {error}", cure="tell us: the API's log says more")
+            finding = failed(
+                f"it failed: {type(error).__name__}: {error}", cure="report this bug: the API's log has details"
+            )
         return Examined(name=check.name, finding=finding, took_ms=clock.monotonic_ms() - began_ms)

@@ -15,7 +15,7 @@ from bettercompute.store.doctor import NamedCount
 # A node gets a new bundle with its next Welcome, at the latest when it renews. No node counts as behind until the
 # bundle is this old.
 SETTLES_MS = 600_000
-ROTATE = "rotate it: docs/operations.md has the steps of each"
+ROTATE = "rotate it: docs/operations.md has the steps for each key"
 
 
 async def check_authorities(around: DoctorContext) -> Finding:
@@ -24,10 +24,10 @@ async def check_authorities(around: DoctorContext) -> Finding:
     return judge_authorities(
         {
             name: (
-                certificates.not_after_ms(one) - now_ms,
-                certificates.not_after_ms(one) - certificates.not_before_ms(one),
+                certificates.not_after_ms(certificate) - now_ms,
+                certificates.not_after_ms(certificate) - certificates.not_before_ms(certificate),
             )
-            for name, one in around.authorities().items()
+            for name, certificate in around.authorities().items()
         }
     )
 
@@ -38,7 +38,9 @@ def judge_authorities(lives: Mapping[str, tuple[int, int]]) -> Finding:
         judge_life(f"{name}", left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
         for name, (left_ms, life_ms) in lives.items()
     ]
-    return max(findings, key=lambda finding: finding.level, default=ok("this process holds no certificate of others"))
+    return max(
+        findings, key=lambda finding: finding.level, default=ok("this process holds no CA or signing certificate")
+    )
 
 
 async def check_trust_version(around: DoctorContext) -> Finding:
@@ -62,8 +64,8 @@ def judge_trust_version(behind: Sequence[NamedCount], *, version: int, published
         return ok(sentence)
     return warning(
         sentence,
-        cure="they get it with their next session, at the latest when they renew; `gateway drain` brings it about; one "
-        "that stays behind refuses it: see `nodes show` and `bcd status` there",
+        cure="they get it with their next session, at the latest when they renew; `gateway drain` forces a new "
+        "session; a node that stays behind has refused the bundle: see `nodes show`, and `bcd status` on the node",
         nodes=behind,
     )
 
@@ -84,17 +86,17 @@ def judge_quorum_lag(others: Sequence[tuple[NamedCount, int]], *, approvers: App
     name = f"approver set {approvers.epoch}" if approvers.keys else "the absence of approvers"
     if not others:
         return ok(f"every connected node enforces {name}")
-    refusing = [node for node, held in others if held >= version]
+    refusing = [node for node, node_version in others if node_version >= version]
     if refusing:
         return failed(
-            f"{count_of(refusing)} connected with trust bundle {version} and another approver set than {name}",
-            cure="they follow only a set that enough approvers of their own signed: publish it with the missing "
+            f"{count_of(refusing)} connected with trust bundle {version} and an approver set other than {name}",
+            cure="they accept only a set signed by enough of the approvers that they know: publish it with the missing "
             "signatures (`pki approvers`), or re-join them",
             nodes=refusing,
         )
     behind = [node for node, _ in others]
     return warning(
-        f"{count_of(behind)} connected that do not enforce {name} yet",
-        cure="they take it with the trust bundle: see pki.trust-version",
+        f"{count_of(behind)} connected and not enforcing {name} yet",
+        cure="they receive it with the trust bundle: see pki.trust-version",
         nodes=behind,
     )

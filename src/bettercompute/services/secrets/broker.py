@@ -46,7 +46,7 @@ ANSWER_LIFETIME_MS: Final = 60_000
 
 
 class SecretBroker:
-    """One per API process."""
+    """Verifies and answers secret requests. Each API process has one instance."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class SecretBroker:
         command = await commands.get(self._database, command_id=request.step_id)
         signed = await commands.signed_body(self._database, command_id=request.step_id)
         if command is None or signed is None or signed.node_id != node_id or command.batch_id != request.workflow_id:
-            raise NoSecret(SecretError.NOT_BOUND, f"{request.step_id[:64]} is no command of this node and batch")
+            raise NoSecret(SecretError.NOT_BOUND, f"{request.step_id[:64]} is not a command of this node and batch")
         if command.state not in IN_FLIGHT:
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} is {command.state.name.lower()}")
         body = await self._verified(signed, now_ms=now_ms)

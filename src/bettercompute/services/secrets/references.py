@@ -65,7 +65,7 @@ def parse_reference(text: str) -> Reference:
             return VaultReference(mount=vault[1], path=vault[2], field=vault[3])
     raise refuse(
         Reason.BAD_REQUEST,
-        f"{shown(text)} is no reference to a secret: write secret://NAME, vault://MOUNT/PATH#FIELD or env://NAME",
+        f"{shown(text)} is not a secret reference: write secret://NAME, vault://MOUNT/PATH#FIELD or env://NAME",
     )
 
 

@@ -56,8 +56,8 @@ async def check_host_units(
     check_unit_rights(wanted, held=held, caller=caller)
     for field, unit in wanted.ListFields():
         if field.name in HOST_UNITS:
-            if wrong := unit_faults(wanted, field.name):
-                raise refuse(Reason.BAD_REQUEST, "; ".join(fault.sentence(shown) for fault in wrong[:SHOWN_MAX]))
+            if faults := unit_faults(wanted, field.name):
+                raise refuse(Reason.BAD_REQUEST, "; ".join(fault.sentence(shown) for fault in faults[:SHOWN_MAX]))
             await check_references(context, queries, unit, node_ids=node_ids, caller=caller)
 
 

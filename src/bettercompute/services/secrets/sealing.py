@@ -72,9 +72,9 @@ class SecretKeyFile:
         for key in self.keys():
             if key.key_id == secret.key_id:
                 return self._open(name, secret, key)
-        raise self.lacking()
+        raise self.missing_key_error()
 
-    def lacking(self) -> Unavailable:
+    def missing_key_error(self) -> Unavailable:
         """Return the error for a secret that another process sealed with a key that this one lacks."""
         return Unavailable(
             f"{self.path} lacks the key of this installation's secrets: copy {FILE} from the key folder of an API "
@@ -83,10 +83,10 @@ class SecretKeyFile:
 
     def _open(self, name: str, secret: SealedSecret, key: SealingKey) -> bytes:
         try:
-            held, _, value = key.cipher.decrypt(secret.sealed).partition(b"\0")
+            sealed_name, _, value = key.cipher.decrypt(secret.sealed).partition(b"\0")
         except InvalidToken:
-            held, value = b"", b""
-        if held != name.encode():
+            sealed_name, value = b"", b""
+        if sealed_name != name.encode():
             raise Unavailable(f"the stored secret {name} is damaged, or was altered in the database: set it again")
         return value
 
@@ -98,7 +98,7 @@ class SecretKeyFile:
             if line.strip() and not line.strip().startswith(b"#")
         ]
         if not found:
-            raise refuse(Reason.INVALID_CONFIG, f"{self.path} has no key: put it back from a backup")
+            raise refuse(Reason.INVALID_CONFIG, f"{self.path} has no key: restore it from a backup")
         return tuple(found)
 
     def _key(self, line: bytes, *, number: int) -> SealingKey:
@@ -107,7 +107,7 @@ class SecretKeyFile:
         except ValueError:
             raise refuse(
                 Reason.INVALID_CONFIG,
-                f"{self.path}, line {number}, is no key: a key has 32 bytes in base64url, 44 characters",
+                f"{self.path}, line {number}, is not a key: a key has 32 bytes in base64url, 44 characters",
             ) from None
         return SealingKey(hashlib.sha256(line).hexdigest()[:16], cipher)
 

@@ -25,7 +25,7 @@ RESEAL_BATCH: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class SecretStore:
-    """One per API process."""
+    """Reads and writes encrypted secrets. Each API process has one instance."""
 
     keys: SecretKeyFile
 
@@ -100,11 +100,11 @@ class SecretStore:
         return count
 
     async def _reseal_batch(self, transaction: Transaction) -> int:
-        held = self.keys.keys()
-        if not held:
+        keys = self.keys.keys()
+        if not keys:
             await self._ensure_key(transaction)
             return 0
-        page = await secrets.under_other_keys(transaction, key_id=held[0].key_id, page_size=RESEAL_BATCH)
+        page = await secrets.under_other_keys(transaction, key_id=keys[0].key_id, page_size=RESEAL_BATCH)
         for secret in page:
             value = self.keys.open(secret.name, SealedSecret(sealed=secret.sealed, key_id=secret.key_id))
             sealed = self.keys.seal(secret.name, value)
@@ -113,21 +113,21 @@ class SecretStore:
 
     async def _ensure_key(self, transaction: Transaction) -> None:
         """Create the key file for the first secret. Refuse if secrets were sealed with another process's file."""
-        held = self.keys.keys()
+        keys = self.keys.keys()
         used = await secrets.used_keys(transaction)
-        if used - key_ids(held):
-            raise self.keys.lacking()
-        if not held:
+        if used - key_ids(keys):
+            raise self.keys.missing_key_error()
+        if not keys:
             self.keys.create()
 
 
 def _check(name: str, value: bytes) -> None:
     if name.startswith(OWN_PREFIX):
-        raise refuse(Reason.BAD_REQUEST, f"names that begin with {OWN_PREFIX} are the control plane's own")
+        raise refuse(Reason.BAD_REQUEST, f"names that begin with {OWN_PREFIX} are reserved for the control plane")
     if re.fullmatch(NAME_FORM, name, re.ASCII) is None:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"{shown(name)} cannot name a secret: use letters, digits, dots, dashes and underscores, at most 128",
+            f"{shown(name)} is not a valid secret name: use letters, digits, dots, dashes and underscores, at most 128",
         )
     if len(value) > VALUE_BYTES_MAX:
         raise refuse(

@@ -54,19 +54,21 @@ class Vault:
         where = f"vault://{reference.mount}/{reference.path}"
         path = f"/v1/{quote(reference.mount)}/data/{quote(reference.path)}"
         token = self._token or await self._log_in(refused="")
-        answer = await self._get(path, token=token)
-        if answer.status_code == HTTPStatus.FORBIDDEN:
-            answer = await self._get(path, token=await self._log_in(refused=token))
-        if answer.status_code == HTTPStatus.FORBIDDEN:
+        response = await self._get(path, token=token)
+        if response.status_code == HTTPStatus.FORBIDDEN:
+            response = await self._get(path, token=await self._log_in(refused=token))
+        if response.status_code == HTTPStatus.FORBIDDEN:
             raise NoSecret(
                 SecretError.ACCESS_DENIED,
                 f"Vault refuses to read {where}: its policy forbids it, or the token has expired",
             )
-        if answer.status_code == HTTPStatus.NOT_FOUND:
-            raise NoSecret(SecretError.NOT_FOUND, f"{where} does not exist, was deleted, or is no version 2 store")
-        if answer.status_code != HTTPStatus.OK:
-            raise _unavailable(answer)
-        fields = _part(_part(_body(answer), "data"), "data")
+        if response.status_code == HTTPStatus.NOT_FOUND:
+            raise NoSecret(
+                SecretError.NOT_FOUND, f"{where} does not exist, was deleted, or is not in a version 2 store"
+            )
+        if response.status_code != HTTPStatus.OK:
+            raise _unavailable(response)
+        fields = _part(_part(_body(response), "data"), "data")
         if reference.field not in fields:
             raise NoSecret(SecretError.NOT_FOUND, f"{where} has no field {reference.field}")
         value = fields[reference.field]
@@ -80,9 +82,9 @@ class Vault:
     async def _get(self, path: str, *, token: str) -> httpx.Response:
         attempts = 1
         while True:
-            answer = await self._ask("GET", path, headers={"X-Vault-Token": token})
-            if answer.status_code != HTTPStatus.PRECONDITION_FAILED or attempts == BEHIND_ATTEMPTS_MAX:
-                return answer
+            response = await self._request("GET", path, headers={"X-Vault-Token": token})
+            if response.status_code != HTTPStatus.PRECONDITION_FAILED or attempts == BEHIND_ATTEMPTS_MAX:
+                return response
             attempts += 1
             await asyncio.sleep(BEHIND_RETRY_S)
 
@@ -97,31 +99,31 @@ class Vault:
                 return self._token
             if settings.role_id_file is None or settings.secret_id_file is None:
                 raise NoSecret(SecretError.UNAVAILABLE, "[secrets.vault] has neither token_file nor an AppRole's files")
-            answer = await self._ask(
+            response = await self._request(
                 "POST",
                 "/v1/auth/approle/login",
                 body={"role_id": _read(settings.role_id_file), "secret_id": _read(settings.secret_id_file)},
             )
-            if answer.status_code in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
+            if response.status_code in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
                 raise NoSecret(
                     SecretError.ACCESS_DENIED,
                     f"Vault refuses the AppRole: write a new secret id into {settings.secret_id_file}",
                 )
-            if answer.status_code != HTTPStatus.OK:
-                raise _unavailable(answer)
-            self._token = str(_part(_body(answer), "auth").get("client_token", ""))
+            if response.status_code != HTTPStatus.OK:
+                raise _unavailable(response)
+            self._token = str(_part(_body(response), "auth").get("client_token", ""))
             return self._token
 
-    async def _ask(
+    async def _request(
         self, method: str, path: str, *, headers: dict[str, str] | None = None, body: dict[str, str] | None = None
     ) -> httpx.Response:
         try:
-            return await self._opened().request(method, path, headers=headers, json=body)
+            return await self._http_client().request(method, path, headers=headers, json=body)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             why = str(error) or type(error).__name__
             raise NoSecret(SecretError.UNAVAILABLE, f"{self._settings.address} does not answer: {why}") from error
 
-    def _opened(self) -> httpx.AsyncClient:
+    def _http_client(self) -> httpx.AsyncClient:
         if self._client is None:
             settings = self._settings
             try:
@@ -150,11 +152,11 @@ def _read(path: Path) -> str:
     return text
 
 
-def _body(answer: httpx.Response) -> Any:
+def _body(response: httpx.Response) -> Any:
     try:
-        return answer.json()
+        return response.json()
     except ValueError as error:
-        raise NoSecret(SecretError.UNAVAILABLE, "Vault's answer is no JSON: is this its address?") from error
+        raise NoSecret(SecretError.UNAVAILABLE, "Vault's answer is not JSON: is this its address?") from error
 
 
 def _part(value: Any, name: str) -> dict[str, Any]:
@@ -163,8 +165,8 @@ def _part(value: Any, name: str) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def _unavailable(answer: httpx.Response) -> NoSecret:
-    body = _body(answer) if answer.headers.get("content-type", "").startswith("application/json") else None
+def _unavailable(response: httpx.Response) -> NoSecret:
+    body = _body(response) if response.headers.get("content-type", "").startswith("application/json") else None
     errors = body.get("errors") if isinstance(body, dict) else None
-    said = "; ".join(map(str, errors)) if isinstance(errors, list) else "is this the address of the active server?"
-    return NoSecret(SecretError.UNAVAILABLE, f"Vault answers {answer.status_code}: {said[:200]}")
+    detail = "; ".join(map(str, errors)) if isinstance(errors, list) else "is this the address of the active server?"
+    return NoSecret(SecretError.UNAVAILABLE, f"Vault answers {response.status_code}: {detail[:200]}")

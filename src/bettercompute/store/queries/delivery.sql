@@ -15,7 +15,7 @@ WITH said AS MATERIALIZED (
   ORDER BY c.id
   FOR NO KEY UPDATE OF c
 ), moved AS (
-  -- A higher state is news, a lower one is old, and a terminal one is final (delivery.commands.FACT_MERGE).
+  -- A higher state is stored, a lower one is stale, and a terminal one is final (delivery.commands.FACT_MERGE).
   UPDATE commands c
   SET state = said.state,
     acked_at = CASE WHEN said.saw_acked OR said.saw_running THEN coalesce(c.acked_at, compute_now()) ELSE c.acked_at END,
@@ -63,14 +63,14 @@ WITH batches AS MATERIALIZED (
     AS u (batch_number, seq, event_id, type, occurred_at_ms, recovered, payload)
   JOIN batches b ON b.number = u.batch_number
   JOIN locked ON locked.node_id = b.node_id
-  -- Nothing past a gap: what is missing before it comes with the next Hello, and would be stored after it.
+  -- Skip events after a gap: the missing ones arrive after the next Hello, and would be stored out of order.
   WHERE locked.journal_id IS DISTINCT FROM b.journal_id
     OR (b.first_seq <= locked.acked_event_seq + 1 AND u.seq <= b.last_seq)
   ORDER BY b.node_id, b.journal_id, u.seq
   ON CONFLICT DO NOTHING
   RETURNING node_id
 ), raised AS (
-  -- Only for the journal that the row names, and never past a gap.
+  -- Advance the ack only for the node's current journal, and never past a gap.
   UPDATE node_sessions s SET acked_event_seq = b.last_seq
   FROM locked, batches b
   WHERE s.node_id = locked.node_id AND b.node_id = locked.node_id AND b.journal_id = locked.journal_id
@@ -97,7 +97,7 @@ WITH said AS MATERIALIZED (
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), trusted AS (
-  -- A report only ever raises it, and an older report never pairs an old approver set with a newer version.
+  -- The trust version only rises, and a stale report never pairs an old approver set with a newer version.
   UPDATE node_sessions s
   SET trust_version = said.trust_version, approver_set_epoch = said.approver_epoch,
     approver_set_sha256 = said.approver_sha256
@@ -167,8 +167,8 @@ WHERE o.command_id = locked.command_id AND o.output_offset = locked.output_offse
 -- name: delivery.trim_output
 -- fact
 WITH sized AS MATERIALIZED (
-  -- By what is there and not by offsets, which are the daemon's word: a piece at each of them would be kept. Nor may
-  -- pieces of nothing be without number: each of them is read again with the next one.
+  -- Sum the stored sizes instead of trusting the daemon's offsets, which could keep a piece at every offset.
+  -- Each piece counts as a minimum size to bound their number, because every trim reads them all.
   SELECT o.command_id, o.output_offset,
     sum(greatest(octet_length(o.data), :piece_bytes_min::int))
       OVER (PARTITION BY o.command_id ORDER BY o.output_offset DESC ROWS UNBOUNDED PRECEDING)
@@ -192,7 +192,7 @@ WITH asked AS MATERIALIZED (
     :pending_limits::int[], :kinds::text[], :signed_only::boolean[])
     AS u (node_id, session_id, session_epoch, lane, pending_limit, kinds, signed_only)
 ), routed AS MATERIALIZED (
-  -- Shared, so that a Hello that takes the node over waits for these marks, or these wait and find a newer epoch.
+  -- A shared lock: either a Hello that takes over the node waits for this dispatch, or this sees its newer epoch.
   SELECT s.node_id, s.session_id, s.session_epoch, s.boot_id FROM node_sessions s
   WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM asked)
     AND s.gateway_id = :gateway_id AND (SELECT holds_lease(:gateway_id, :lease_token))
@@ -211,7 +211,7 @@ WITH asked AS MATERIALIZED (
        ORDER BY c.seq
        LIMIT asked.pending_limit)
       UNION ALL
-      -- Those whose time has come take their place by seq; the bound that excludes nothing names the index.
+      -- Scheduled commands that are due are merged by seq. The always-true bound selects the partial index.
       (SELECT c.id, c.seq FROM commands c
        WHERE c.node_id = routed.node_id AND c.lane = asked.lane AND c.state = 1
          AND c.not_before <= compute_now() AND c.not_before > '-infinity'
@@ -226,8 +226,8 @@ WITH asked AS MATERIALIZED (
   SELECT held.id, routed.* FROM routed JOIN unnest(:held_node_ids::text[], :held_ids::text[]) AS held (node_id, id)
     ON held.node_id = routed.node_id
 ), locked AS MATERIALIZED (
-  -- Judged below, by what was locked. A condition on the state would be estimated by statistics, which may be of a
-  -- moment when nothing was pending; then one row is expected, and thousands are joined in loops over whole tables.
+  -- Check the state below, on the locked rows. Here the planner would use statistics that may date from an idle
+  -- moment, expect one pending row, and join thousands in nested loops over whole tables.
   SELECT c.id, c.state, c.cancel_requested_at, chosen.session_id, chosen.session_epoch, chosen.boot_id,
     (c.session_id, c.session_epoch) = (chosen.session_id, chosen.session_epoch) AS in_session
   FROM commands c JOIN chosen ON chosen.id = c.id AND chosen.node_id = c.node_id
@@ -244,7 +244,7 @@ RETURNING c.id, c.node_id, c.session_id, c.kind, c.lane, c.seq, c.attempt, c.sta
   c.batch_approval, c.batch_proof;
 
 -- name: delivery.marked
--- other: read; what is marked for these sessions and not acked, after a dispatch whose outcome was not heard
+-- other: read; unacked commands marked for these sessions, after a dispatch with an unknown outcome
 SELECT c.node_id, c.id, c.kind, c.lane::int AS lane, c.seq, c.signature IS NOT NULL AS signed
 FROM unnest(:node_ids::text[], :session_ids::text[], :session_epochs::bigint[]) AS u (node_id, session_id, session_epoch)
 JOIN commands c ON c.node_id = u.node_id AND c.session_id = u.session_id AND c.session_epoch = u.session_epoch
@@ -273,12 +273,12 @@ WITH said AS MATERIALIZED (
   FOR NO KEY UPDATE OF c
 ), back AS (
   UPDATE commands c
-  -- What the node has once accepted stays in flight: its session holds it back and sends it again, with what was seen.
+  -- A command that the node has accepted stays in flight: its session holds it, and resends it with its last state.
   SET state = CASE WHEN c.cancel_requested_at IS NOT NULL THEN 7 WHEN locked.state = 2 THEN 1 ELSE locked.state END,
     session_id = CASE WHEN locked.state = 2 THEN NULL ELSE c.session_id END,
     session_epoch = CASE WHEN locked.state = 2 THEN NULL ELSE c.session_epoch END,
     busy_count = c.busy_count + 1, held_back = c.cancel_requested_at IS NULL AND locked.state > 2,
-    -- Never sooner than was asked for, whatever the database's clock did meanwhile.
+    -- Never earlier than the requested time, even if the database's clock has jumped.
     not_before = CASE WHEN locked.state = 2 THEN greatest(compute_now() + ms(locked.back_off_ms), c.asked_not_before)
                       ELSE c.not_before END,
     reason = CASE WHEN c.cancel_requested_at IS NULL THEN c.reason ELSE 'cancelled' END,
@@ -299,20 +299,20 @@ WITH said AS MATERIALIZED (
 SELECT id, kind, lane::int AS lane, seq, signed, state FROM back;
 
 -- name: delivery.pending_work
--- other: reads the cancels of what these nodes have in flight, and how soon a pending command of theirs falls due
+-- other: read; cancel requests for these nodes' in-flight commands, and when each node's next command is due
 (SELECT c.node_id, c.id AS cancelled_id, c.cancel_reason, NULL::bigint AS due_in_ms
  FROM commands c
  WHERE c.node_id = ANY (:node_ids::text[]) AND c.cancel_requested_at IS NOT NULL AND c.state IN (2, 3, 4)
  ORDER BY c.node_id, c.seq)
 UNION ALL
--- What was abandoned a moment ago is to stop where it runs: it would hold its credit until its own time is over.
+-- Also cancel recently abandoned commands, which would otherwise hold their credit until they time out.
 (SELECT c.node_id, c.id, c.reason, NULL
  FROM commands c JOIN node_sessions s ON s.node_id = c.node_id
  WHERE c.node_id = ANY (:node_ids::text[]) AND c.reason = 'abandoned' AND c.state = 6
    AND c.finished_at > compute_now() - interval '1 minute'
    AND c.session_id = s.session_id AND c.session_epoch = s.session_epoch)
 UNION ALL
--- Rounded up: who asks again then finds it due.
+-- Rounded up, so that the command is due when the gateway polls again.
 SELECT c.node_id, NULL, NULL, ceil(1000 * extract(epoch FROM min(c.not_before) - compute_now()))::bigint
 FROM commands c
 WHERE c.node_id = ANY (:node_ids::text[]) AND c.state = 1
@@ -321,15 +321,15 @@ WHERE c.node_id = ANY (:node_ids::text[]) AND c.state = 1
 GROUP BY c.node_id;
 
 -- name: delivery.nodes_with_work
--- other: the poll behind the notifications: nodes of this gateway with something to send, now or in a moment
+-- other: polls in case a notification was lost; this gateway's nodes with something to send now or soon
 SELECT s.node_id FROM node_sessions s
 WHERE s.gateway_id = :gateway_id AND EXISTS (
   SELECT FROM commands c
   WHERE c.node_id = s.node_id AND c.state = 1 AND c.not_before IS NULL
     AND c.cancel_requested_at IS NULL AND c.not_after > compute_now())
 UNION
--- What is held until somebody releases it has not_before = not_after, and never falls due. OFFSET 0 has each session
--- looked up by its node: a join may read all sessions of the gateway for each of thousands that fall due together.
+-- A held command has not_before = not_after, so it never falls due. OFFSET 0 forces a session lookup by node:
+-- a join may scan all of the gateway's sessions for each of thousands of commands that fall due together.
 SELECT s.node_id FROM commands c
 CROSS JOIN LATERAL (SELECT o.node_id, o.gateway_id FROM node_sessions o WHERE o.node_id = c.node_id OFFSET 0) s
 WHERE c.state = 1 AND c.not_before <= compute_now() + ms(:ahead_ms) AND c.not_before < 'infinity'
@@ -343,10 +343,10 @@ WHERE c.reason = 'abandoned' AND c.state = 6 AND c.finished_at > compute_now() -
   AND s.gateway_id = :gateway_id;
 
 -- name: delivery.expire
--- other: a controller's move of pending commands whose deadline has passed, which no session has anything to do with
+-- other: a controller expires pending commands past their deadline; no session owns them
 WITH overdue AS MATERIALIZED (
   SELECT c.id FROM commands c
-  -- The second bound excludes nothing: it names the index that only expiry may use.
+  -- The second bound is always true. It selects the partial index reserved for expiry.
   WHERE c.state = 1 AND c.not_after <= compute_now() AND c.not_after < 'infinity'
   ORDER BY c.not_after
   LIMIT :batch
@@ -357,7 +357,7 @@ WITH overdue AS MATERIALIZED (
   FOR NO KEY UPDATE OF c
 ), expired AS (
   UPDATE commands c
-  -- Each time that it was sent was answered BUSY, or of one of them nothing was heard.
+  -- More attempts than BUSY replies means that one delivery was never answered, so the command may have started.
   SET state = 8, finished_at = compute_now(), reason = 'expired',
     message = CASE WHEN c.attempt > c.busy_count THEN :message_unsure ELSE :message END
   FROM locked WHERE c.id = locked.id

@@ -29,7 +29,7 @@ SELECT tunnel_id AS id, node_id || '  ' || op AS about FROM tunnels
  WHERE tunnel_id >= :beginning AND tunnel_id < :beginning || 'g' ORDER BY tunnel_id LIMIT :page_size;
 
 -- name: id_prefixes.rollouts
--- other: read; also runs that an older command line has left: resuming one makes it a rollout
+-- other: read; includes unfinished runs of an older CLI, which become rollouts when resumed
 SELECT rollout_id AS id, coalesce(nullif(kind, ''), type) AS about FROM rollouts
  WHERE rollout_id >= :beginning AND rollout_id < :beginning || 'g'
 UNION

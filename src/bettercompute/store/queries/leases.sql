@@ -62,7 +62,7 @@ SELECT name, to_ms(expires_at) AS expires_at_ms, advertise_url, internal_url, ve
  ORDER BY name;
 
 -- name: leases.session_holder
--- other: read; the gateway to which the API brings a tunnel
+-- other: read; the gateway through which the API opens a tunnel
 SELECT l.name AS gateway_id, l.advertise_url, l.internal_url
   FROM node_sessions s JOIN leases l ON l.name = s.gateway_id
  WHERE s.node_id = :node_id AND s.disconnected_at IS NULL AND l.retired_at IS NULL AND l.expires_at > compute_now();

@@ -1,7 +1,7 @@
--- Nodes: what joined, and what people and the control plane say of it.
+-- Nodes: their join records, and their operator and system labels.
 
 -- name: nodes.lock_session
--- other: makes joining, renewing and revoking of one node take turns with its Hello
+-- other: serializes a node's joins, renewals and revocations with its Hello
 SELECT session_epoch, gateway_id FROM node_sessions WHERE node_id = :node_id FOR NO KEY UPDATE;
 
 -- name: nodes.insert
@@ -57,7 +57,7 @@ SELECT n.node_id, n.role, n.state
    AND NOT EXISTS (
          SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
                      AS wanted (key, source, value_set, negated)
-         -- One key of one source has one value, so that this node's labels are probed and no others.
+         -- Each source and key has one value, so this subquery probes only this node's labels.
          CROSS JOIN LATERAL (
            SELECT CASE WHEN wanted.source <> 'field'
                        THEN (SELECT l.value FROM node_labels l
@@ -69,7 +69,7 @@ SELECT n.node_id, n.role, n.state
  LIMIT :page_size;
 
 -- name: nodes.choose_labelled
--- other: read; the same from among the nodes with one label, found by it
+-- other: read; like nodes.choose, but scans only the nodes with one given label
 SELECT n.node_id, n.role, n.state
   FROM node_labels carried JOIN nodes n ON n.node_id = carried.node_id
  WHERE carried.key = :label_key AND carried.value = :label_value AND carried.source = :label_source
@@ -77,7 +77,7 @@ SELECT n.node_id, n.role, n.state
    AND NOT EXISTS (
          SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
                      AS wanted (key, source, value_set, negated)
-         -- One key of one source has one value, so that this node's labels are probed and no others.
+         -- Each source and key has one value, so this subquery probes only this node's labels.
          CROSS JOIN LATERAL (
            SELECT CASE WHEN wanted.source <> 'field'
                        THEN (SELECT l.value FROM node_labels l
@@ -89,7 +89,7 @@ SELECT n.node_id, n.role, n.state
  LIMIT :page_size;
 
 -- name: nodes.outside
--- other: read; which of these have not every one of the labels
+-- other: read; the given nodes that lack at least one of the labels
 SELECT asked.node_id FROM unnest(:node_ids::text[]) AS asked (node_id)
  WHERE EXISTS (
          SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
@@ -104,7 +104,7 @@ SELECT asked.node_id FROM unnest(:node_ids::text[]) AS asked (node_id)
 SELECT node_id, role, state FROM nodes WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id;
 
 -- name: nodes.with_digits
--- other: read; among these is what a misspelt id means
+-- other: read; candidates for correcting a misspelt id
 SELECT node_id FROM nodes
  WHERE translate(node_id, 'abcdefghijklmnopqrstuvwxyz.-', '') = :digits
  ORDER BY node_id LIMIT 300;
@@ -114,7 +114,7 @@ SELECT node_id FROM nodes
 SELECT state, count(*) AS nodes FROM nodes GROUP BY state ORDER BY state;
 
 -- name: nodes.set_labels
--- other: labels of one source, written by whoever owns that source
+-- other: labels of one source, written by that source's owner
 INSERT INTO node_labels (node_id, source, key, value)
 SELECT :node_id, :source, wanted.key, wanted.value
   FROM unnest(:keys::text[], :values::text[]) AS wanted (key, value)
@@ -122,7 +122,7 @@ SELECT :node_id, :source, wanted.key, wanted.value
 ON CONFLICT (node_id, source, key) DO UPDATE SET value = excluded.value;
 
 -- name: nodes.remove_labels
--- other: labels of one source, written by whoever owns that source
+-- other: labels of one source, written by that source's owner
 WITH locked AS (
   SELECT key FROM node_labels
    WHERE node_id = :node_id AND source = :source AND key = ANY (:keys::text[])
@@ -135,7 +135,7 @@ DELETE FROM node_labels l USING locked
 SELECT count(*) AS labels FROM node_labels WHERE node_id = :node_id;
 
 -- name: nodes.fleet
--- other: read; every node in a few columns, for all who watch the fleet
+-- other: read; a few columns of every node, for the fleet view
 SELECT n.node_id, n.state, to_ms(n.state_changed_at) AS since_ms, n.site, n.role,
        coalesce(s.peer_address, '') AS address,
        (n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()))::int

@@ -1,11 +1,11 @@
 -- The releases of bcd, and their files.
 
 -- name: releases.lock
--- other: serializes changes; readers go on
+-- other: serializes changes without blocking readers
 LOCK TABLE releases IN SHARE ROW EXCLUSIVE MODE;
 
 -- name: releases.put
--- other: under the table's lock; a file that is there gets the new signature
+-- other: under the table's lock; an existing release gets the new signature
 INSERT INTO releases (sha256, version, platform, size_bytes, signature, added_by)
 VALUES (:sha256, :version, :platform, :size_bytes, :signature, :added_by)
 ON CONFLICT (sha256) DO UPDATE SET signature = excluded.signature, added_by = excluded.added_by, added_at = compute_now()
@@ -21,7 +21,7 @@ SELECT sha256, version, platform, size_bytes, signature, added_by, to_ms(added_a
   FROM releases ORDER BY version, platform;
 
 -- name: releases.delete
--- other: under the table's lock; the pieces go with them
+-- other: under the table's lock; also deletes the pieces of their files
 DELETE FROM releases WHERE sha256 = ANY (:hashes::bytea[]);
 
 -- name: releases.piece

@@ -73,7 +73,7 @@ DELETE FROM outbox o WHERE o.id = ANY (ARRAY (SELECT id FROM locked))
 RETURNING o.id;
 
 -- name: retention.events
--- other: retention; the ack in node_sessions shows how far a journal had come
+-- other: retention; the ack in node_sessions keeps the journal's position
 WITH locked AS MATERIALIZED (
   SELECT e.ctid AS place FROM node_events e
   WHERE e.received_at < compute_now() - ms(:older_than_ms)

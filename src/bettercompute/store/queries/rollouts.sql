@@ -21,7 +21,7 @@ SELECT made.workflow_id, :type, made.subject, :rollout_id, made.canary, made.com
 SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'running';
 
 -- name: rollouts.open_ids
--- other: read by the controller; paused and halted ones only while nodes are at work, and at their deadline
+-- other: read by the controller; includes paused and halted ones only while nodes are running, or at their deadline
 SELECT r.rollout_id FROM rollouts r
  WHERE r.ended_at IS NULL
    AND (r.state IN ('running', 'cancelled') OR r.changed_at < compute_now() - ms(:paused_max_ms)
@@ -29,15 +29,15 @@ SELECT r.rollout_id FROM rollouts r
  ORDER BY r.rollout_id;
 
 -- name: rollouts.lock
--- other: several workers never take the same step; whoever comes second finds nothing
+-- other: keeps two workers from taking the same step; the second one gets no row
 SELECT rollout_id FROM rollouts WHERE rollout_id = :rollout_id AND ended_at IS NULL FOR NO KEY UPDATE SKIP LOCKED;
 
 -- name: rollouts.lock_waiting
--- other: a person's change waits for the controller's step
+-- other: an operator's change waits for the controller's step
 SELECT rollout_id FROM rollouts WHERE rollout_id = :rollout_id FOR NO KEY UPDATE;
 
 -- name: rollouts.get
--- other: read; `leader` has begun or resumed it last
+-- other: read; `leader` is the operator who last started, paused or resumed it
 SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.canaries, r.canaries_chosen, r.soak_ms,
        r.hours, r.timeout_ms, to_ms(r.not_before) AS not_before_ms, to_ms(r.not_after) AS not_after_ms, r.held, r.begun,
        r.unbatched, r.state, r.waits_for, to_ms(r.waits_until) AS waits_until_ms, r.reason, r.message, r.why,
@@ -48,11 +48,11 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
 
 -- name: rollouts.change
--- other: read when nodes are asked; it may have a megabyte
+-- other: read only when nodes are started, because it may be a megabyte in size
 SELECT payload::text AS payload, spec FROM rollouts WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.revision
--- other: read by those who wait for news
+-- other: read by clients that wait for changes
 SELECT revision, ended_at IS NOT NULL AS over FROM rollouts WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.page
@@ -65,16 +65,16 @@ SELECT rollout_id, state, count(*) AS nodes FROM workflows
  WHERE rollout_id = ANY (:rollout_ids::text[]) GROUP BY rollout_id, state;
 
 -- name: rollouts.count_away
--- other: read; how many of those that wait have no session
+-- other: read; the number of waiting nodes that are offline
 SELECT count(*) AS nodes FROM workflows w LEFT JOIN nodes n ON n.node_id = w.subject
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting' AND n.state IS DISTINCT FROM 'connected';
 
 -- name: rollouts.halted
--- other: read by an operator's doctor
+-- other: read by `doctor`
 SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'halted' ORDER BY rollout_id DESC;
 
 -- name: rollouts.progress
--- other: read under the rollout's lock, at each step; of the thousands that wait or have succeeded it reads one each
+-- other: read at each step under the rollout's lock; reads only one waiting and one succeeded node, not thousands
 WITH telling AS (
   SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('running', 'failed', 'cancelled')
   UNION ALL
@@ -102,7 +102,7 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
   FROM telling w;
 
 -- name: rollouts.ready
--- other: read under the rollout's lock; nodes that wait and can be asked now, in the order of their turns
+-- other: read under the rollout's lock; waiting nodes that can start now, in starting order
 SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities
   FROM workflows w
   JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
@@ -114,7 +114,7 @@ SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;
 
 -- name: rollouts.running
--- other: read under the rollout's lock; nodes at work whose command has ended, or that have been silent for long
+-- other: read under the rollout's lock; running nodes whose command has ended, or that have been silent too long
 SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
        c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report
   FROM workflows w
@@ -133,7 +133,7 @@ UPDATE workflows w
  WHERE w.workflow_id = begun.workflow_id;
 
 -- name: rollouts.put_back
--- other: under the rollout's lock; a held command stays the node's
+-- other: under the rollout's lock; a node keeps its held command
 UPDATE workflows SET state = 'waiting', command_id = CASE WHEN :held::boolean THEN command_id END, revision = :revision
  WHERE workflow_id = ANY (:workflow_ids::text[]);
 
@@ -154,7 +154,7 @@ UPDATE workflows w
  WHERE w.workflow_id = ended.workflow_id;
 
 -- name: rollouts.end_waiting
--- other: under the rollout's lock; with `away_ms` only the work on nodes that have had no session for so long
+-- other: under the rollout's lock; `away_ms` limits this to nodes that have been offline that long
 UPDATE workflows w
    SET state = :state, reason = :reason, message = :message, ended_at = compute_now(), revision = :revision
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
@@ -188,7 +188,7 @@ UPDATE workflows SET canary = true WHERE workflow_id = ANY (:workflow_ids::text[
 UPDATE rollouts SET canaries_chosen = false WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.at_version
--- other: read when an upgrade begins; a node on which a rollout is at work may be about to leave the version
+-- other: read when an upgrade begins; a node with a running workflow may be about to change its version
 SELECT s.node_id FROM node_sessions s
  WHERE s.node_id = ANY (:node_ids::text[]) AND s.daemon_version = :version
    AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running');
@@ -203,14 +203,14 @@ SELECT n.node_id, n.spec_body, t.report,
  WHERE n.node_id = ANY (:node_ids::text[]) AND n.spec_body IS NOT NULL;
 
 -- name: rollouts.forgive
--- other: a person resumes the rollout
+-- other: an operator resumes the rollout
 UPDATE workflows w SET forgiven = true FROM rollouts r
  WHERE r.rollout_id = :rollout_id AND w.rollout_id = r.rollout_id
    AND (w.state IN ('failed', 'cancelled')
         OR r.reason IN ('canary-lost', 'no-canary') AND w.canary AND w.state IN ('succeeded', 'skipped'));
 
 -- name: rollouts.retry_failed
--- other: a person resumes the rollout; nodes that were away have not failed, and get another turn too
+-- other: an operator resumes the rollout; nodes that were given up as offline are retried too
 UPDATE workflows
    SET state = 'waiting', command_id = NULL, forgiven = false, reason = '', message = '', ended_at = NULL,
        revision = :revision
@@ -218,7 +218,7 @@ UPDATE workflows
 RETURNING workflow_id;
 
 -- name: rollouts.set_state
--- other: under the rollout's lock; the controller leaves `changed_by` to persons
+-- other: under the rollout's lock; only operators set `changed_by`, the controller does not
 UPDATE rollouts
    SET state = :state, waits_for = :waits_for, waits_until = at_ms(:waits_until_ms::bigint), reason = :reason,
        message = :message, changed_by = coalesce(:changed_by, changed_by), changed_at = compute_now(),
@@ -227,7 +227,7 @@ UPDATE rollouts
  WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.touch
--- other: under the rollout's lock; whoever watches reads it again
+-- other: under the rollout's lock; makes watching clients reload the rollout
 UPDATE rollouts SET changed_at = compute_now(), revision = revision + 1 WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.set_limits
@@ -236,7 +236,7 @@ UPDATE rollouts SET at_once = :at_once, failures_max = :failures_max, not_after 
  WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.nodes
--- other: read; a page of the work on nodes
+-- other: read; a page of the rollout's nodes
 SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries, to_ms(w.started_at) AS started_at_ms,
        to_ms(w.ended_at) AS ended_at_ms, n.state = 'connected' AS connected, to_ms(s.disconnected_at) AS away_since_ms,
        coalesce(s.upgrade_only, false) AS upgrade_only,
@@ -255,7 +255,7 @@ SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries,
 SELECT subject FROM workflows WHERE rollout_id = :rollout_id ORDER BY subject;
 
 -- name: rollouts.delete_ended
--- other: retention; their nodes' rows go with them
+-- other: retention; also deletes the rollouts' workflows
 DELETE FROM rollouts WHERE rollout_id = ANY (ARRAY (
   SELECT rollout_id FROM rollouts WHERE ended_at < compute_now() - ms(:older_than_ms)
    ORDER BY ended_at LIMIT :batch_size FOR UPDATE SKIP LOCKED))

@@ -1,7 +1,7 @@
 -- Secrets of our own store, sealed by keys that only API processes hold.
 
 -- name: secrets.lock
--- other: serializes changes; readers go on
+-- other: serializes changes without blocking readers
 LOCK TABLE secrets IN SHARE ROW EXCLUSIVE MODE;
 
 -- name: secrets.put

@@ -1,7 +1,7 @@
 -- Sessions: the Hello transaction, liveness, closing. Lock order: node_sessions, nodes, node_certs, commands, inserts.
 
 -- name: sessions.lock_for_hello
--- other: takes the lock under which everything else of the Hello is read, in statements after this one
+-- other: takes the lock under which the following statements of a Hello run
 SELECT s.node_id, (SELECT holds_lease(:gateway_id, :lease_token)) AS lease_held
 FROM node_sessions s
 WHERE s.node_id = :node_id
@@ -43,7 +43,7 @@ LEFT JOIN nodes n ON n.node_id = asked.node_id
 LEFT JOIN node_certs c ON c.serial = :cert_serial AND c.node_id = asked.node_id;
 
 -- name: sessions.apply_hello
--- other: takes the row over under the lock that it holds, so that there is no older epoch to compare with
+-- other: takes over the row while holding its lock, so no epoch check is needed
 WITH taken AS (
   UPDATE node_sessions s
   SET gateway_id = :gateway_id, session_id = :session_id, session_epoch = :session_epoch, boot_id = :boot_id,
@@ -131,8 +131,8 @@ WITH taken AS (
   SET status = excluded.status, reason = excluded.reason, message = excluded.message, updated_at = compute_now(),
     changed_at = CASE WHEN d.status = excluded.status THEN d.changed_at ELSE compute_now() END
 ), gap AS (
-  -- A node that was forgotten begins at 1 again: what is known to be missing from there on is told no second time, and
-  -- does not hide what is missing behind it.
+  -- The ack of a forgotten node restarts at event 1. Skip gaps that are already recorded, so that they are not
+  -- reported twice and do not hide a later gap.
   INSERT INTO node_event_gaps (node_id, journal_id, first_seq, last_seq)
   SELECT taken.node_id, :journal_id, known.first_seq, :gap_last_seq::bigint
   FROM taken CROSS JOIN LATERAL (
@@ -157,7 +157,7 @@ SELECT taken.node_id, (SELECT count(*) FROM moved) AS moved,
 FROM taken;
 
 -- name: sessions.refuse_hello
--- other: what a refused Hello still commits, under the lock of sessions.lock_for_hello and the lease
+-- other: the changes that a refused Hello still commits, under the lock of sessions.lock_for_hello and the lease
 WITH allowed AS MATERIALIZED (
   SELECT s.node_id FROM node_sessions s
   WHERE s.node_id = :node_id AND (SELECT holds_lease(:gateway_id, :lease_token))
@@ -253,7 +253,7 @@ SELECT (SELECT holds_lease(:gateway_id, :lease_token)) AS lease_held, ARRAY (SEL
   pg_notify(:outbox_channel, '') AS notified;
 
 -- name: sessions.newer_specs
--- other: reads what the sessions of this gateway have not been offered yet
+-- other: read; specs that this gateway's sessions have not been sent yet
 SELECT n.node_id, n.spec_generation, n.spec_body, n.spec_signature, p.patch_base, p.patch_body, p.patch_signature
 FROM unnest(:node_ids::text[], :generations::bigint[]) AS u (node_id, generation)
 JOIN nodes n ON n.node_id = u.node_id
@@ -261,11 +261,11 @@ LEFT JOIN node_specs p ON p.node_id = n.node_id AND p.generation = n.spec_genera
 WHERE n.spec_generation > u.generation;
 
 -- name: sessions.recently_published_specs
--- other: the poll behind the notification of a newer spec
+-- other: polls for newer specs in case a notification was lost
 SELECT n.node_id
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
 WHERE n.spec_updated_at > compute_now() - ms(:window_ms) AND s.gateway_id = :gateway_id;
 
 -- name: sessions.server_time
--- other: asks the only clock of record
+-- other: read; the database's time, which is authoritative
 SELECT to_ms(compute_now()) AS now_ms;

@@ -65,7 +65,7 @@ ORDER BY n.node_id
 LIMIT :page_size;
 
 -- name: specs.unsigned
--- other: read by the node_spec controller, which signs what was published before signing was switched on
+-- other: read by the node_spec controller, which signs specs published before signing was switched on
 SELECT n.node_id FROM nodes n
 WHERE n.spec_updated_at >= at_ms(:since_ms::bigint) AND n.spec_signature IS NULL AND n.spec_generation > 0
 ORDER BY n.spec_updated_at, n.node_id

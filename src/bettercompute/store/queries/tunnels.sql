@@ -1,7 +1,7 @@
--- Tunnels into nodes: by whom, what for, and how each ended.
+-- Tunnels into nodes: who opened each, why, and how it ended.
 
 -- name: tunnels.insert
--- other: before the node is asked, so that nothing opens unrecorded
+-- other: runs before the node is contacted, so that every tunnel is recorded
 INSERT INTO tunnels (tunnel_id, node_id, opened_by, why, op, root, request)
 VALUES (:tunnel_id, :node_id, :opened_by, :why, :op, :root, :request::text::jsonb);
 
@@ -44,7 +44,7 @@ UPDATE tunnels
  WHERE tunnel_id = :tunnel_id;
 
 -- name: tunnels.ask_to_end
--- other: asked by an operator; the api process that serves the tunnel ends it
+-- other: requested by an operator; the api process that serves the tunnel ends it
 UPDATE tunnels SET end_asked_by = coalesce(end_asked_by, :asked_by)
  WHERE tunnel_id = :tunnel_id AND ended_at IS NULL
 RETURNING tunnel_id;
