@@ -81,7 +81,7 @@ def test_a_revoked_node_is_handed_a_new_token_without_a_restart(daemon: Daemon, 
     assert after["journal_id"] == before["journal_id"]
     assert after["epoch"] > before["epoch"]
     again = daemon.run("rejoin", "--token-file", str(daemon.folder / "token"))
-    assert (again.returncode, "each is good for one machine" in again.stderr) == (2, True), "it has been used"
+    assert (again.returncode, "it is valid for only one machine" in again.stderr) == (2, True), "it has been used"
 
 
 def test_a_token_for_another_node_begins_anew_in_the_same_process(daemon: Daemon) -> None:
@@ -130,9 +130,9 @@ def test_what_is_refused_is_said_by_sentence_and_exit_code(daemon: Daemon, provi
 
 def test_a_credential_is_asked_for_in_words(stack: Stack) -> None:
     for arguments, words in (
-        (("--attestor", "provisioned"), "is for one node: say node_id"),
-        (("--machine-serial", "S1"), "a join token is good for any machine"),
-        (("--attestor", "tpm"), "is for one node: say node_id"),
+        (("--attestor", "provisioned"), "is for one node: set node_id"),
+        (("--machine-serial", "S1"), "a join token is valid for any machine"),
+        (("--attestor", "tpm"), "is for one node: set node_id"),
     ):
         done = stack.run("token", "create", *arguments, check=False)
         assert (done.returncode, words in done.stderr) == (2, True), done.stderr

@@ -233,7 +233,7 @@ async def test_a_run_in_steps_is_approved_as_a_whole_and_sent_as_its_maker_says(
     assert commands[first]["not_before"] == commands[first]["asked_not_before"] < commands[first]["not_after"]
     assert commands[second]["not_before"] == commands[second]["not_after"]
     other = await clients["operator"].post(f"/v1/batches/{batch_id}/steps", json={"commands": [second]})
-    assert (other.status_code, "only its maker" in other.text) == (409, True)
+    assert (other.status_code, "only its creator" in other.text) == (409, True)
     strange = await api.post(f"/v1/batches/{batch_id}/steps", json={"commands": [second, "c-9"]})
     assert (strange.status_code, "has no command c-9" in strange.text) == (404, True)
     assert (await api.post(f"/v1/batches/{batch_id}/stop")).json() == {"batch_id": batch_id, "cancelled": 1}
@@ -366,7 +366,7 @@ async def test_epochs_rise_above_what_nodes_enforce(api: httpx.AsyncClient, cont
         ({"approvers": [ALICE.shape], "threshold": 2, "tiers": [1]}, "threshold of 2"),
         ({"approvers": [{"public_key": "AAAA"}], "threshold": 1, "tiers": [1]}, "not a SubjectPublicKeyInfo"),
         ({"approvers": [{"public_key": "?"}], "threshold": 1, "tiers": [1]}, "not base64"),
-        ({"approvers": [], "threshold": 1, "tiers": [1]}, "mean nothing"),
+        ({"approvers": [], "threshold": 1, "tiers": [1]}, "have no effect"),
     ],
     ids=["threshold", "key", "base64", "nobody"],
 )

@@ -93,7 +93,7 @@ async def test_a_run_proceeds_step_by_step_in_one_batch(clients: Clients, contex
     news = (await clients["viewer"].get(path, params={"since": cursor, "size": 2, "wait_ms": 10_000})).json()
     assert (news["open"], [item["node_id"] for item in news["items"]]) == (1, ["n2"])
     foreign = await clients["admin"].post("/v1/commands", json=step)
-    assert (foreign.status_code, "only its maker adds to it" in foreign.json()["detail"]) == (409, True)
+    assert (foreign.status_code, "only its creator can add to it" in foreign.json()["detail"]) == (409, True)
 
 
 async def test_a_preview_asks_nobody(clients: Clients, context: ApiContext, two_nodes) -> None:

@@ -157,7 +157,7 @@ async def test_a_token_for_many_machines(clients: Clients) -> None:
         ({"role": "king"}, "kin"),
         ({"site": "U_ber"}, "u_ber"),
         ({"node_id": "Not A Name"}, "for example not-a-name"),
-        ({"node_id": "n1", "uses": 2}, "is good for one machine"),
+        ({"node_id": "n1", "uses": 2}, "is valid for one machine"),
         ({"labels": {"bc.dev/x": "1"}}, "reserved for the control plane"),
         ({"labels": {"rack": "a b"}}, "label rack"),
     ],
@@ -190,8 +190,8 @@ async def test_tokens_for_tpms_have_one_text(clients: Clients) -> None:
     assert [item["state"] for item in listed] == ["unused", "unused", "revoked", "revoked"]
     for body, says in (
         ({"node_id": "n1"}, "`bcd tpm show` prints it"),
-        ({"ek_sha256": digest}, "is for one node: say node_id"),
-        ({"node_id": "n1", "ek_sha256": digest, "attestor": "join-token"}, "ask for attestor tpm, not join-token"),
+        ({"ek_sha256": digest}, "is for one node: set node_id"),
+        ({"node_id": "n1", "ek_sha256": digest, "attestor": "join-token"}, "use attestor tpm, not join-token"),
     ):
         refused = await make(**body)
         assert (refused.status_code, says in refused.json()["detail"]) == (400, True), refused.text
@@ -214,7 +214,7 @@ async def test_tokens_for_accounts_of_clouds_have_one_text_and_may_live_long(cli
         ({}, "needs an account"),
         ({"account": accounts[0], "node_id": "n1"}, "leave out node_id"),
         ({"account": accounts[0], "machine": {"serial": "S1"}}, "checks no serial"),
-        ({"account": accounts[0], "attestor": "join-token"}, "ask for attestor cloud-iid"),
+        ({"account": accounts[0], "attestor": "join-token"}, "use attestor cloud-iid"),
         ({"account": accounts[0], "ttl_ms": 11 * year_ms}, "ttl_ms"),
         ({"attestor": "join-token", "ttl_ms": year_ms}, "ttl_ms"),
     ):

@@ -27,7 +27,7 @@ async def test_a_release_is_signed_added_listed_and_removed(bettercompute, datab
     assert (await bettercompute("releases", "keygen", "--out", str(key))).exit_code == 0
     assert "never replaced" in (await bettercompute("releases", "keygen", "--out", str(key))).stderr
     mistaken = await bettercompute("releases", "add", str(key), "--key", str(key), token="secret-admin")
-    assert f"{key} is no release" in mistaken.stderr  # by its name: it has not left this machine
+    assert f"{key} is not a release" in mistaken.stderr  # by its name: it has not left this machine
     added = await bettercompute("releases", "add", str(archive), "--key", str(key), token="secret-admin")
     assert added.exit_code == 0, added.output
     [stored] = await releases.list_all(database)
@@ -51,8 +51,8 @@ async def test_a_version_keeps_its_file_and_takes_a_new_signature(clients, datab
     admin, signed_again = clients["admin"], sign(RELEASE.data, certificates.generate_key())
     for release in (RELEASE, make_release("10.0.0", KEY), signed_again):
         assert (await upload(admin, release)).status_code == 201
-    assert "another file is 9.0.0" in (await upload(admin, make_release("9.0.0", KEY, script="true"))).text
-    assert "which is the most" in (await upload(admin, make_release("11.0.0", KEY))).text
+    assert "already stored as 9.0.0" in (await upload(admin, make_release("9.0.0", KEY, script="true"))).text
+    assert "which is the limit" in (await upload(admin, make_release("11.0.0", KEY))).text
     newer, older = await services.newest_first(database)
     assert (newer.version, older.signature) == ("10.0.0", signed_again.signature)
 
@@ -60,7 +60,7 @@ async def test_a_version_keeps_its_file_and_takes_a_new_signature(clients, datab
 async def test_what_is_no_release_is_refused(clients, monkeypatch):
     monkeypatch.setattr(release_file, "UNPACKED_BYTES_MAX", 100_000)
     for why, release in {
-        "not a whole .tar.gz": sign(RELEASE.data[:-4], KEY),
+        "not a complete .tar.gz": sign(RELEASE.data[:-4], KEY),
         "is not a version": make_release("../9", KEY),
         "is not a platform": make_release("9.0.0", KEY, platform="linux-\0"),
         "unpacks to more": make_release("9.0.0", KEY, script="#" * 100_000),

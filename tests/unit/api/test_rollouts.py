@@ -69,7 +69,7 @@ async def test_people_pause_resume_and_cancel_it(clients, connected_nodes, datab
     again = await clients["operator"].post(f"/v1/rollouts/{rollout_id[:13]}/cancel", json={})
     assert (again.json()["state"], again.json()["nodes"]["cancelled"]) == ("cancelled", 4)
     late = await clients["operator"].post(f"/v1/rollouts/{rollout_id}/pause", json={})
-    assert (late.status_code, "only a running one is paused" in late.json()["detail"]) == (409, True)
+    assert (late.status_code, "only a running one can be paused" in late.json()["detail"]) == (409, True)
     listed = (await clients["viewer"].get("/v1/rollouts")).json()["items"]
     assert [one["rollout_id"] for one in listed] == [rollout_id]
     rows = await database.query("SELECT action FROM audit_log ORDER BY id")
@@ -120,9 +120,9 @@ async def test_a_scoped_token_sees_what_goes_over_its_nodes_only(clients, connec
         ({"sections": {"host": None}, "all": True}, 400, "host is null"),
         ({"sections": {"hots": {}}, "all": True}, 400, "there is no section 'hots'"),
         ({"sections": {}, "all": True}, 400, "at least one section"),
-        ({**REFRESH, "max_concurrency": "half"}, 400, "write a number, as 10"),
-        ({**REFRESH, "max_failures": -1}, 400, "write a number, as 10"),
-        ({**REFRESH, "window": "Sat 02:00-05:00 Europe/Berln"}, 400, "is no time zone"),
+        ({**REFRESH, "max_concurrency": "half"}, 400, "write a number, such as 10"),
+        ({**REFRESH, "max_failures": -1}, 400, "write a number, such as 10"),
+        ({**REFRESH, "window": "Sat 02:00-05:00 Europe/Berln"}, 400, "is not a time zone"),
         ({**REFRESH, "soak": "5m"}, 422, "soak is no field"),
     ],
 )
@@ -140,7 +140,7 @@ async def test_an_older_command_line_cannot_take_steps_in_it(clients, connected_
         (f"/v1/batches/{rollout_id}/stop", {}),
     ):
         answer = await clients["operator"].post(path, json=body)
-        assert (answer.status_code, "the control plane leads this run" in answer.json()["detail"]) == (409, True)
+        assert (answer.status_code, "managed as a rollout" in answer.json()["detail"]) == (409, True)
     # Cancelling the batch means the whole run.
     await clients["operator"].post(f"/v1/batches/{rollout_id}/cancel", json={})
     assert (await clients["viewer"].get(f"/v1/rollouts/{rollout_id}")).json()["state"] == "cancelled"

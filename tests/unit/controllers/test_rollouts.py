@@ -309,7 +309,7 @@ async def test_it_does_not_wait_for_an_offline_node_that_has_applied_the_section
 
 async def test_bad_requests_are_refused_before_anything_is_stored(context):
     for changes, why in (
-        ({"max_concurrency": "many"}, "write a number, as 10, or a share, as 25%"),
+        ({"max_concurrency": "many"}, "write a number, such as 10, or a percentage, such as 25%"),
         ({"canary": "ring=9"}, "canary 'ring=9' matches no node"),
         ({"window": "02:00-02:01"}, "shorter than the timeout"),
         ({"not_before_in_ms": 90_000_000}, "leaves no time"),
@@ -394,14 +394,14 @@ async def test_a_run_that_an_older_command_line_left_becomes_a_rollout(context):
     await services.resume(context, rollout_id=run.batch_id, asked_by="ben")
     await step(context)
     assert await states(context, run.batch_id) == {"n1": "succeeded", "n2": "running", "n3": "waiting"}
-    with pytest.raises(Refused, match="the control plane leads this run"):
+    with pytest.raises(Refused, match="managed as a rollout"):
         await services.refuse_led(context.database, batch_id=run.batch_id)
     await answer_one(context, run.commands[1].id, SUCCEEDED)
     await step(context)
     await answer_one(context, run.commands[2].id, SUCCEEDED)
     await step(context)
     assert (await read(context, run.batch_id)).state == "succeeded"
-    with pytest.raises(Refused, match="no batch of this id holds commands back"):
+    with pytest.raises(Refused, match="no batch with this id has held commands"):
         await services.resume(context, rollout_id="nothing", asked_by="ben")
 
 
@@ -483,9 +483,9 @@ async def test_neither_beginning_nor_resuming_passes_the_limit(context, monkeypa
     paused = await begin(context)
     await services.pause(context, rollout_id=paused, asked_by="ben")
     await begin(context)
-    with pytest.raises(Refused, match="which is the most"):
+    with pytest.raises(Refused, match="which is the limit"):
         await begin(context)
-    with pytest.raises(Refused, match="which is the most"):
+    with pytest.raises(Refused, match="which is the limit"):
         await services.resume(context, rollout_id=paused, asked_by="ben")
 
 

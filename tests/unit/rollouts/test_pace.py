@@ -58,7 +58,7 @@ def test_canaries_go_first_and_one_failure_halts():
 
 def test_canaries_that_are_all_away_do_not_let_the_others_begin():
     assert step(CANARY, ready=7, waiting=9, canaries_waiting=2) == Pause(WaitsFor.CANARIES)
-    assert step(CANARY, ready=7, waiting=7) == Halt("no-canary", "no canary has done it")
+    assert step(CANARY, ready=7, waiting=7) == Halt("no-canary", "no canary has applied the change")
 
 
 def test_the_others_follow_after_the_soak_time_if_the_canaries_are_still_there():

@@ -78,12 +78,12 @@ def test_as_people_write_it(text, same):
     [
         ("", "write days, hours and a time zone"),
         ("night", "write days, hours and a time zone"),
-        ("Mon 25:00-26:00", "no time of a day"),
-        ("Mon 02:60-03:00", "no time of a day"),
+        ("Mon 25:00-26:00", "not a time of day"),
+        ("Mon 02:60-03:00", "not a time of day"),
         ("Mon 02:00-02:00", "a whole day is 00:00-24:00"),
-        ("Mo 02:00-03:00", "no day"),
-        ("02:00-03:00 Berlin", "no time zone"),
-        ("02:00-03:00 ../../etc/passwd", "no time zone"),
+        ("Mo 02:00-03:00", "not a day"),
+        ("02:00-03:00 Berlin", "not a time zone"),
+        ("02:00-03:00 ../../etc/passwd", "not a time zone"),
     ],
 )
 def test_what_is_no_window(text, why):

@@ -109,10 +109,10 @@ async def test_instances_that_are_not_believed(plane, machine):
         altered = f"{good.rpartition('.')[0]}.{strange.rpartition('.')[2]}"
         await refused(plane, asking(plane, Document(Cloud.GCP, good)), Reason.ATTESTATION, "made for another cert")
     for shown, why in (
-        (stranger, f"no operator expects its account: .* --account {machine.cloud}:999999999999"),
+        (stranger, f"its account is not registered: .* --account {machine.cloud}:999999999999"),
         (Document(machine.cloud, altered), "its document was altered"),
         (replace(machine, signer=signer("other")), "signed by an unknown key"),
-        (replace(machine, started_ms=NOW_MS - HOUR_MS), "good for an hour"),
+        (replace(machine, started_ms=NOW_MS - HOUR_MS), "valid for only an hour"),
     ):
         await refused(plane, asking(plane, shown, node), Reason.ATTESTATION, why)
     relayed, named = asking(plane, machine), asking(plane, machine)

@@ -124,7 +124,7 @@ async def test_a_controller_sends_a_run_a_few_nodes_at_a_time_and_ends_the_rest(
         )
         assert step.released == released
     assert await sendable(context.database) == ["n1", "n2"]
-    with pytest.raises(Refused, match="only its maker leads it on"):
+    with pytest.raises(Refused, match="only its creator can continue"):
         await stop_run(context, batch_id=made.batch_id, stopped_by="rollout/8")
     assert await stop_run(context, batch_id=made.batch_id, stopped_by=ROLLOUT) == 1
     ended = await cancel(context, command_id=ids["n3"], cancelled_by=ROLLOUT)

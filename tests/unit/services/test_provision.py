@@ -58,7 +58,7 @@ async def test_the_same_request_gets_the_same_identity(plane):
 
 async def test_a_node_that_there_is_is_replaced_only_on_demand(plane):
     first = await provision(plane, Node())
-    with pytest.raises(Refused, match="there is a node img-1") as caught:
+    with pytest.raises(Refused, match="node img-1 already exists") as caught:
         await provision(plane, Node())
     assert caught.value.reason == Reason.CONFLICT
     assert len(await certificates.of_node(plane.database, node_id="img-1", page_size=10)) == 1

@@ -209,7 +209,7 @@ async def test_a_command_may_only_name_what_its_nodes_may_have(context, store):
         await running(context, "env://HOME")
     with pytest.raises(Refused, match="may not be used"):
         await running(context, "vault://kv/other#password")
-    with pytest.raises(Refused, match="is no reference to a secret"):
+    with pytest.raises(Refused, match="is not a secret reference"):
         await running(context, "ngc-key")
     with pytest.raises(Refused, match=r"set pki\.command_signing"):
         await running(dataclasses.replace(context, signing=None), REFERENCE)
@@ -251,7 +251,7 @@ async def test_a_process_without_the_key_names_the_file_to_copy(context, store, 
         await elsewhere.put(context, name="b", value=b"2", labels={}, set_by="admin")
     assert elsewhere.keys.keys() == ()
     folder.write_file(FILE, b"password1\n")
-    with pytest.raises(Refused, match=r"secrets\.key, line 1, is no key"):
+    with pytest.raises(Refused, match=r"secrets\.key, line 1, is not a key"):
         await store.value(context.database, name="a")
 
 

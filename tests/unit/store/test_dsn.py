@@ -76,8 +76,8 @@ def test_names_of_libpq_that_change_nothing_are_taken(name):
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("postgresql://app@db/x?channel_binding=require", "channel_binding cannot be kept.*sslmode=verify-full"),
-        ("postgresql://app@db/x?target_session_attrs=standby", "target_session_attrs.*take it out"),
+        ("postgresql://app@db/x?channel_binding=require", "channel_binding is not supported.*sslmode=verify-full"),
+        ("postgresql://app@db/x?target_session_attrs=standby", "target_session_attrs.*remove it"),
         ("host=db hostaddr=10.0.0.1", "write the address as host"),
         ("postgresql://app:hid/den@db/x", "%2F"),
         ("postgresql://app:hid:den@db:port/x", "host:port"),

@@ -94,7 +94,7 @@ async def test_a_newer_schema_is_refused_by_name(empty_dsn, folder):
     (folder / "0003_drop.contract.sql").unlink()
     with pytest.raises(Refused, match=r"has migration 0003_drop\.contract, which this program does not know"):
         await migrations.migrate(empty_dsn, folder=folder)
-    with pytest.raises(Refused, match="a newer better-compute has moved it"):
+    with pytest.raises(Refused, match="a newer better-compute has migrated it"):
         await migrations.require_current(empty_dsn, folder=folder)
 
 

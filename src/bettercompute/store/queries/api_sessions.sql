@@ -2,14 +2,14 @@
 
 -- name: api_sessions.insert
 -- other: somebody signs in
-WITH made AS (
+WITH inserted AS (
   INSERT INTO api_sessions (session_id, token_id, sha256, expires_at)
   SELECT :session_id, token_id, :sha256, least(expires_at, compute_now() + ms(:lifetime_ms))
     FROM api_tokens WHERE token_id = :token_id
   RETURNING session_id, token_id, created_at, expires_at)
-SELECT made.session_id, made.token_id, t.name, to_ms(made.created_at) AS created_at_ms,
-       to_ms(made.expires_at) AS expires_at_ms
-  FROM made JOIN api_tokens t ON t.token_id = made.token_id;
+SELECT inserted.session_id, inserted.token_id, t.name, to_ms(inserted.created_at) AS created_at_ms,
+       to_ms(inserted.expires_at) AS expires_at_ms
+  FROM inserted JOIN api_tokens t ON t.token_id = inserted.token_id;
 
 -- name: api_sessions.find
 -- other: read for each request

@@ -89,9 +89,9 @@ RETURNING c.node_id;
 
 -- name: approvers.not_of_batch
 -- other: read; commands of a step that do not belong to the batch
-SELECT asked.id AS command_id FROM unnest(:command_ids::text[]) AS asked (id)
- WHERE NOT EXISTS (SELECT FROM commands c WHERE c.id = asked.id AND c.batch_id = :batch_id)
- ORDER BY asked.id LIMIT :named_max;
+SELECT input.id AS command_id FROM unnest(:command_ids::text[]) AS input (id)
+ WHERE NOT EXISTS (SELECT FROM commands c WHERE c.id = input.id AND c.batch_id = :batch_id)
+ ORDER BY input.id LIMIT :named_max;
 
 -- name: approvers.held_commands
 -- other: read; unreleased commands, which end when a stepwise batch is stopped

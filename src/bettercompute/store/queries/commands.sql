@@ -142,8 +142,8 @@ SELECT id AS command_id, node_id, state, cancel_requested_at IS NOT NULL AS canc
 -- name: commands.cancel_pending
 -- other: ends commands that were not sent; the rows are locked by commands.lock
 WITH locked AS (
-  SELECT c.id, said.outbox_id
-    FROM commands c JOIN unnest(:command_ids::text[], :outbox_ids::text[]) AS said (id, outbox_id) ON said.id = c.id
+  SELECT c.id, input.outbox_id
+    FROM commands c JOIN unnest(:command_ids::text[], :outbox_ids::text[]) AS input (id, outbox_id) ON input.id = c.id
    WHERE c.state = 1 ORDER BY c.id FOR NO KEY UPDATE OF c),
 cancelled AS (
   UPDATE commands c
@@ -151,7 +151,7 @@ cancelled AS (
          cancel_requested_at = compute_now(), cancel_requested_by = :requested_by, cancel_reason = :cancel_reason
     FROM locked WHERE c.id = locked.id
   RETURNING c.id, c.node_id, c.kind, c.state, c.reason, c.batch_id, locked.outbox_id),
-told AS (
+published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id,
          jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)

@@ -2,7 +2,7 @@
 
 -- name: delivery.store_command_facts
 -- fact
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.*
   FROM unnest(:command_ids::text[], :node_ids::text[], :states::smallint[], :saw_acked::boolean[],
     :saw_running::boolean[], :reasons::text[], :messages::text[], :results::bytea[], :signatures::bytea[],
@@ -10,35 +10,36 @@ WITH said AS MATERIALIZED (
     AS u (id, node_id, state, saw_acked, saw_running, reason, message, result, signature, unauthenticated, progress,
       started_at_ms, outbox_id)
 ), held AS MATERIALIZED (
-  SELECT c.id, c.node_id, c.state FROM commands c JOIN said ON said.id = c.id
-  WHERE c.node_id = said.node_id
+  SELECT c.id, c.node_id, c.state FROM commands c JOIN input ON input.id = c.id
+  WHERE c.node_id = input.node_id
   ORDER BY c.id
   FOR NO KEY UPDATE OF c
 ), moved AS (
   -- A higher state is stored, a lower one is stale, and a terminal one is final (delivery.commands.FACT_MERGE).
   UPDATE commands c
-  SET state = said.state,
-    acked_at = CASE WHEN said.saw_acked OR said.saw_running THEN coalesce(c.acked_at, compute_now()) ELSE c.acked_at END,
-    running_at = CASE WHEN said.saw_running THEN coalesce(c.running_at, compute_now()) ELSE c.running_at END,
-    finished_at = CASE WHEN said.state >= 5 THEN compute_now() END,
-    reason = said.reason, message = said.message, result = said.result, update_signature = said.signature,
-    unauthenticated = said.unauthenticated, progress = coalesce(said.progress, c.progress),
-    started_at = coalesce(at_ms(said.started_at_ms), c.started_at), held_back = false
-  FROM held, said
-  WHERE c.id = held.id AND said.id = held.id AND said.node_id = c.node_id AND held.state < 5
-    AND (said.state > held.state OR (said.state = held.state AND said.progress IS NOT NULL))
-  RETURNING c.id, c.node_id, c.kind, c.state, c.reason, c.batch_id, said.outbox_id
-), told AS (
+  SET state = input.state,
+    acked_at = CASE WHEN input.saw_acked OR input.saw_running THEN coalesce(c.acked_at, compute_now())
+      ELSE c.acked_at END,
+    running_at = CASE WHEN input.saw_running THEN coalesce(c.running_at, compute_now()) ELSE c.running_at END,
+    finished_at = CASE WHEN input.state >= 5 THEN compute_now() END,
+    reason = input.reason, message = input.message, result = input.result, update_signature = input.signature,
+    unauthenticated = input.unauthenticated, progress = coalesce(input.progress, c.progress),
+    started_at = coalesce(at_ms(input.started_at_ms), c.started_at), held_back = false
+  FROM held, input
+  WHERE c.id = held.id AND input.id = held.id AND input.node_id = c.node_id AND held.state < 5
+    AND (input.state > held.state OR (input.state = held.state AND input.progress IS NOT NULL))
+  RETURNING c.id, c.node_id, c.kind, c.state, c.reason, c.batch_id, input.outbox_id
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id,
     jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)
   FROM moved WHERE state >= 5 ORDER BY outbox_id
 )
 SELECT (SELECT count(*) FROM moved) AS moved,
-  (SELECT count(*) FROM said JOIN held USING (id, node_id) WHERE held.state < 5 AND said.state < held.state)
+  (SELECT count(*) FROM input JOIN held USING (id, node_id) WHERE held.state < 5 AND input.state < held.state)
     AS backwards,
-  (SELECT count(*) FROM said LEFT JOIN held USING (id, node_id)
-   WHERE said.state >= 5 AND (held.state IS NULL OR held.state >= 5))
+  (SELECT count(*) FROM input LEFT JOIN held USING (id, node_id)
+   WHERE input.state >= 5 AND (held.state IS NULL OR held.state >= 5))
     AS late;
 
 -- name: delivery.store_events
@@ -86,44 +87,44 @@ FROM batches b LEFT JOIN locked ON locked.node_id = b.node_id;
 
 -- name: delivery.store_statuses
 -- fact
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.*
   FROM unnest(:node_ids::text[], :observed::bigint[], :applied::bigint[], :reports::bytea[], :trust_versions::bigint[],
     :approver_epochs::bigint[], :approver_sha256s::bytea[])
     AS u (node_id, observed, applied, report, trust_version, approver_epoch, approver_sha256)
 ), sessions_locked AS MATERIALIZED (
   SELECT s.node_id FROM node_sessions s
-  WHERE s.node_id IN (SELECT node_id FROM said WHERE trust_version > 0)
+  WHERE s.node_id IN (SELECT node_id FROM input WHERE trust_version > 0)
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), trusted AS (
   -- The trust version only rises, and a stale report never pairs an old approver set with a newer version.
   UPDATE node_sessions s
-  SET trust_version = said.trust_version, approver_set_epoch = said.approver_epoch,
-    approver_set_sha256 = said.approver_sha256
-  FROM sessions_locked, said
-  WHERE s.node_id = sessions_locked.node_id AND said.node_id = s.node_id AND said.trust_version >= s.trust_version
+  SET trust_version = input.trust_version, approver_set_epoch = input.approver_epoch,
+    approver_set_sha256 = input.approver_sha256
+  FROM sessions_locked, input
+  WHERE s.node_id = sessions_locked.node_id AND input.node_id = s.node_id AND input.trust_version >= s.trust_version
 ), nodes_locked AS MATERIALIZED (
   SELECT n.node_id FROM nodes n
-  WHERE n.node_id IN (SELECT node_id FROM said) AND (SELECT count(*) FROM sessions_locked) >= 0
+  WHERE n.node_id IN (SELECT node_id FROM input) AND (SELECT count(*) FROM sessions_locked) >= 0
   ORDER BY n.node_id
   FOR NO KEY UPDATE OF n
 ), raised AS (
   UPDATE nodes n
-  SET observed_generation = greatest(n.observed_generation, said.observed, said.applied),
-    applied_generation = greatest(n.applied_generation, said.applied)
-  FROM nodes_locked, said
-  WHERE n.node_id = nodes_locked.node_id AND said.node_id = n.node_id
-    AND (said.observed > n.observed_generation OR said.applied > n.applied_generation)
+  SET observed_generation = greatest(n.observed_generation, input.observed, input.applied),
+    applied_generation = greatest(n.applied_generation, input.applied)
+  FROM nodes_locked, input
+  WHERE n.node_id = nodes_locked.node_id AND input.node_id = n.node_id
+    AND (input.observed > n.observed_generation OR input.applied > n.applied_generation)
 ), kept AS (
   INSERT INTO node_status (node_id, report)
-  SELECT nodes_locked.node_id, said.report FROM nodes_locked JOIN said USING (node_id)
-  WHERE said.report IS NOT NULL ORDER BY node_id
+  SELECT nodes_locked.node_id, input.report FROM nodes_locked JOIN input USING (node_id)
+  WHERE input.report IS NOT NULL ORDER BY node_id
   ON CONFLICT (node_id) DO UPDATE SET report = excluded.report, received_at = compute_now()
 ), gone AS (
   DELETE FROM node_conditions d
   WHERE d.source = 'daemon'
-    AND d.node_id IN (SELECT node_id FROM nodes_locked JOIN said USING (node_id) WHERE said.report IS NOT NULL)
+    AND d.node_id IN (SELECT node_id FROM nodes_locked JOIN input USING (node_id) WHERE input.report IS NOT NULL)
     AND NOT EXISTS (
       SELECT FROM unnest(:condition_node_ids::text[], :condition_types::text[]) AS u (node_id, type)
       WHERE u.node_id = d.node_id AND u.type = d.type)
@@ -186,7 +187,7 @@ WHERE o.command_id = locked.command_id AND o.output_offset = locked.output_offse
 
 -- name: delivery.dispatch
 -- fenced
-WITH asked AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.*
   FROM unnest(:node_ids::text[], :session_ids::text[], :session_epochs::bigint[], :lanes::smallint[],
     :pending_limits::int[], :kinds::text[], :signed_only::boolean[])
@@ -194,34 +195,34 @@ WITH asked AS MATERIALIZED (
 ), routed AS MATERIALIZED (
   -- A shared lock: either a Hello that takes over the node waits for this dispatch, or this sees its newer epoch.
   SELECT s.node_id, s.session_id, s.session_epoch, s.boot_id FROM node_sessions s
-  WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM asked)
+  WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM input)
     AND s.gateway_id = :gateway_id AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR SHARE OF s
 ), chosen AS MATERIALIZED (
   SELECT pending.id, routed.*
-  FROM routed JOIN asked ON asked.node_id = routed.node_id
+  FROM routed JOIN input ON input.node_id = routed.node_id
   CROSS JOIN LATERAL (
-    SELECT may_go.id FROM (
+    SELECT sendable.id FROM (
       (SELECT c.id, c.seq FROM commands c
-       WHERE c.node_id = routed.node_id AND c.lane = asked.lane AND c.state = 1 AND c.not_before IS NULL
+       WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1 AND c.not_before IS NULL
          AND c.cancel_requested_at IS NULL AND c.not_after > compute_now()
-         AND (asked.kinds IS NULL OR c.kind = ANY (string_to_array(asked.kinds, ',')))
-         AND (NOT asked.signed_only OR c.signature IS NOT NULL)
+         AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
+         AND (NOT input.signed_only OR c.signature IS NOT NULL)
        ORDER BY c.seq
-       LIMIT asked.pending_limit)
+       LIMIT input.pending_limit)
       UNION ALL
       -- Scheduled commands that are due are merged by seq. The always-true bound selects the partial index.
       (SELECT c.id, c.seq FROM commands c
-       WHERE c.node_id = routed.node_id AND c.lane = asked.lane AND c.state = 1
+       WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1
          AND c.not_before <= compute_now() AND c.not_before > '-infinity'
          AND c.cancel_requested_at IS NULL AND c.not_after > compute_now()
-         AND (asked.kinds IS NULL OR c.kind = ANY (string_to_array(asked.kinds, ',')))
-         AND (NOT asked.signed_only OR c.signature IS NOT NULL)
+         AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
+         AND (NOT input.signed_only OR c.signature IS NOT NULL)
        ORDER BY c.seq
-       LIMIT asked.pending_limit)) may_go
-    ORDER BY may_go.seq
-    LIMIT asked.pending_limit) pending
+       LIMIT input.pending_limit)) sendable
+    ORDER BY sendable.seq
+    LIMIT input.pending_limit) pending
   UNION ALL
   SELECT held.id, routed.* FROM routed JOIN unnest(:held_node_ids::text[], :held_ids::text[]) AS held (node_id, id)
     ON held.node_id = routed.node_id
@@ -253,22 +254,22 @@ ORDER BY c.node_id, c.seq;
 
 -- name: delivery.put_back
 -- fenced
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.*
   FROM unnest(:command_ids::text[], :node_ids::text[], :session_ids::text[], :session_epochs::bigint[], :attempts::int[],
     :back_offs_ms::bigint[], :outbox_ids::text[])
     AS u (id, node_id, session_id, session_epoch, attempt, back_off_ms, outbox_id)
 ), routed AS MATERIALIZED (
   SELECT s.node_id FROM node_sessions s
-  WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM said)
+  WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM input)
     AND s.gateway_id = :gateway_id AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR SHARE OF s
 ), locked AS MATERIALIZED (
-  SELECT c.id, c.state, said.back_off_ms, said.outbox_id
-  FROM commands c JOIN said ON said.id = c.id JOIN routed ON routed.node_id = said.node_id
-  WHERE c.node_id = said.node_id AND c.state IN (2, 3, 4) AND c.session_id = said.session_id
-    AND c.session_epoch = said.session_epoch AND c.attempt = said.attempt
+  SELECT c.id, c.state, input.back_off_ms, input.outbox_id
+  FROM commands c JOIN input ON input.id = c.id JOIN routed ON routed.node_id = input.node_id
+  WHERE c.node_id = input.node_id AND c.state IN (2, 3, 4) AND c.session_id = input.session_id
+    AND c.session_epoch = input.session_epoch AND c.attempt = input.attempt
   ORDER BY c.id
   FOR NO KEY UPDATE OF c
 ), back AS (
@@ -290,7 +291,7 @@ WITH said AS MATERIALIZED (
   WHERE c.id = locked.id
   RETURNING c.id, c.node_id, c.kind, c.lane, c.seq, c.signature IS NOT NULL AS signed, c.state, c.reason, c.batch_id,
     locked.outbox_id
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id,
     jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)
@@ -362,7 +363,7 @@ WITH overdue AS MATERIALIZED (
     message = CASE WHEN c.attempt > c.busy_count THEN :message_unsure ELSE :message END
   FROM locked WHERE c.id = locked.id
   RETURNING c.id, c.node_id, c.kind, c.state, c.reason, c.batch_id
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT numbered.outbox_id, :event_type, e.node_id,
     jsonb_build_object('commandId', e.id, 'kind', e.kind, 'state', e.state, 'reason', e.reason, 'batchId', e.batch_id)

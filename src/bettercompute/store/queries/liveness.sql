@@ -25,15 +25,15 @@ LIMIT :page_size;
 
 -- name: liveness.mark_disconnected
 -- other: no gateway writes this; gateway, session, epoch and last_seen must still be as they were read
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.* FROM unnest(:node_ids::text[], :gateway_ids::text[], :session_ids::text[], :session_epochs::bigint[],
     :last_seens_ms::bigint[], :reasons::text[], :outbox_ids::text[], :outbox_payloads::text[])
     AS u (node_id, gateway_id, session_id, session_epoch, last_seen_ms, reason, outbox_id, outbox_payload)
 ), locked AS MATERIALIZED (
   -- Skip nodes that were seen since, or that have another session.
-  SELECT said.* FROM node_sessions s JOIN said ON said.node_id = s.node_id
-  WHERE s.gateway_id = said.gateway_id AND s.session_id = said.session_id AND s.session_epoch = said.session_epoch
-    AND to_ms(s.last_seen) = said.last_seen_ms
+  SELECT input.* FROM node_sessions s JOIN input ON input.node_id = s.node_id
+  WHERE s.gateway_id = input.gateway_id AND s.session_id = input.session_id AND s.session_epoch = input.session_epoch
+    AND to_ms(s.last_seen) = input.last_seen_ms
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), closed AS (
@@ -46,7 +46,7 @@ WITH said AS MATERIALIZED (
 ), disconnected AS (
   UPDATE nodes n SET state = 'disconnected', state_reason = nodes_locked.reason, state_changed_at = compute_now()
   FROM nodes_locked WHERE n.node_id = nodes_locked.node_id
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id, outbox_payload::jsonb FROM locked ORDER BY outbox_id
 )
@@ -54,12 +54,12 @@ SELECT node_id FROM locked;
 
 -- name: liveness.mark_unreachable
 -- other: these nodes have no session; the epoch excludes nodes that have connected since
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.* FROM unnest(:node_ids::text[], :session_epochs::bigint[], :reasons::text[], :outbox_ids::text[],
     :outbox_payloads::text[]) AS u (node_id, session_epoch, reason, outbox_id, outbox_payload)
 ), locked AS MATERIALIZED (
-  SELECT said.* FROM node_sessions s JOIN said ON said.node_id = s.node_id
-  WHERE s.gateway_id IS NULL AND s.session_epoch = said.session_epoch
+  SELECT input.* FROM node_sessions s JOIN input ON input.node_id = s.node_id
+  WHERE s.gateway_id IS NULL AND s.session_epoch = input.session_epoch
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), nodes_locked AS MATERIALIZED (
@@ -71,7 +71,7 @@ WITH said AS MATERIALIZED (
 ), marked AS (
   UPDATE nodes n SET state = 'unreachable', state_reason = nodes_locked.reason, state_changed_at = compute_now()
   FROM nodes_locked WHERE n.node_id = nodes_locked.node_id
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id, outbox_payload::jsonb FROM nodes_locked ORDER BY outbox_id
 )

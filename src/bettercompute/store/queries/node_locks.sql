@@ -60,7 +60,7 @@ WITH waiting AS MATERIALIZED (
          message = CASE WHEN c.state = 1 THEN :pending_message ELSE :in_flight_message END, held_back = false
     FROM waiting WHERE c.id = waiting.id
   RETURNING c.id, c.node_id, c.kind, c.state, c.reason, c.batch_id
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT numbered.outbox_id, :event_type, e.node_id,
     jsonb_build_object('commandId', e.id, 'kind', e.kind, 'state', e.state, 'reason', e.reason, 'batchId', e.batch_id)

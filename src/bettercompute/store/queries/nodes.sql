@@ -90,14 +90,14 @@ SELECT n.node_id, n.role, n.state
 
 -- name: nodes.outside
 -- other: read; the given nodes that lack at least one of the labels
-SELECT asked.node_id FROM unnest(:node_ids::text[]) AS asked (node_id)
+SELECT input.node_id FROM unnest(:node_ids::text[]) AS input (node_id)
  WHERE EXISTS (
          SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
           WHERE NOT EXISTS (
                   SELECT FROM node_labels l
-                   WHERE l.node_id = asked.node_id AND l.source = wanted.source AND l.key = wanted.key
+                   WHERE l.node_id = input.node_id AND l.source = wanted.source AND l.key = wanted.key
                      AND l.value = wanted.value))
- ORDER BY asked.node_id;
+ ORDER BY input.node_id;
 
 -- name: nodes.existing
 -- other: read

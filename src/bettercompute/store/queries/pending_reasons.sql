@@ -52,7 +52,7 @@ abandoned AS (
   SET state = 6, reason = :reason, message = :message, finished_at = compute_now(), held_back = false
   FROM locked WHERE c.id = locked.id
   RETURNING c.id, c.node_id, c.kind, c.state, c.reason, c.batch_id),
-told AS (
+published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT :outbox_id, :event_type, node_id,
     jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)

@@ -12,9 +12,9 @@ VALUES (:rollout_id, :type, :kind, :payload::jsonb, :spec, :sections::text[], :a
 -- name: rollouts.insert_workflows
 -- other: in the same transaction
 INSERT INTO workflows (workflow_id, type, subject, rollout_id, canary, command_id)
-SELECT made.workflow_id, :type, made.subject, :rollout_id, made.canary, made.command_id
+SELECT input.workflow_id, :type, input.subject, :rollout_id, input.canary, input.command_id
   FROM unnest(:workflow_ids::text[], :subjects::text[], :canaries::boolean[], :command_ids::text[])
-       AS made (workflow_id, subject, canary, command_id);
+       AS input (workflow_id, subject, canary, command_id);
 
 -- name: rollouts.count_running
 -- other: read; at most 100

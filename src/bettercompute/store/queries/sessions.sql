@@ -37,10 +37,10 @@ SELECT
     FROM reported r WHERE r.state IN (2, 3, 4) ORDER BY r.seq) AS commands,
   ARRAY (
     SELECT ROW (i.section, i.sha256) FROM inventory_sections i WHERE i.node_id = s.node_id) AS sections
-FROM (SELECT :node_id::text AS node_id) asked
-LEFT JOIN node_sessions s ON s.node_id = asked.node_id
-LEFT JOIN nodes n ON n.node_id = asked.node_id
-LEFT JOIN node_certs c ON c.serial = :cert_serial AND c.node_id = asked.node_id;
+FROM (SELECT :node_id::text AS node_id) input
+LEFT JOIN node_sessions s ON s.node_id = input.node_id
+LEFT JOIN nodes n ON n.node_id = input.node_id
+LEFT JOIN node_certs c ON c.serial = :cert_serial AND c.node_id = input.node_id;
 
 -- name: sessions.apply_hello
 -- other: takes over the row while holding its lock, so no epoch check is needed
@@ -136,16 +136,16 @@ WITH taken AS (
   INSERT INTO node_event_gaps (node_id, journal_id, first_seq, last_seq)
   SELECT taken.node_id, :journal_id, known.first_seq, :gap_last_seq::bigint
   FROM taken CROSS JOIN LATERAL (
-    WITH RECURSIVE told_gaps (next_seq) AS (
+    WITH RECURSIVE recorded_gaps (next_seq) AS (
       SELECT :gap_first_seq::bigint
       UNION ALL
-      SELECT g.last_seq + 1 FROM told_gaps AS t JOIN node_event_gaps g
+      SELECT g.last_seq + 1 FROM recorded_gaps AS t JOIN node_event_gaps g
         ON g.node_id = taken.node_id AND g.journal_id = :journal_id AND g.first_seq = t.next_seq
     )
-    SELECT max(next_seq) AS first_seq FROM told_gaps
+    SELECT max(next_seq) AS first_seq FROM recorded_gaps
   ) AS known
   WHERE known.first_seq <= :gap_last_seq::bigint
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT u.id, u.type, taken.node_id, u.payload::jsonb
   FROM taken, unnest(:outbox_ids::text[], :outbox_types::text[], :outbox_payloads::text[]) AS u (id, type, payload)
@@ -189,7 +189,7 @@ WITH allowed AS MATERIALIZED (
   ON CONFLICT (node_id, type) DO UPDATE
   SET status = excluded.status, reason = excluded.reason, message = excluded.message, updated_at = compute_now(),
     changed_at = CASE WHEN d.status = excluded.status THEN d.changed_at ELSE compute_now() END
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT u.id, u.type, allowed.node_id,
     CASE WHEN u.type = :quarantine_event THEN u.payload::jsonb || jsonb_build_object('serials', serials.list)
@@ -205,13 +205,13 @@ FROM allowed;
 
 -- name: sessions.flush_last_seen
 -- fenced
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.* FROM unnest(:node_ids::text[], :session_ids::text[], :session_epochs::bigint[], :ages_ms::bigint[],
     :loads::bytea[])
     AS u (node_id, session_id, session_epoch, age_ms, load)
 ), locked AS MATERIALIZED (
-  SELECT s.node_id, said.age_ms, said.load FROM node_sessions s JOIN said ON said.node_id = s.node_id
-  WHERE s.session_epoch = said.session_epoch AND s.session_id = said.session_id AND s.gateway_id = :gateway_id
+  SELECT s.node_id, input.age_ms, input.load FROM node_sessions s JOIN input ON input.node_id = s.node_id
+  WHERE s.session_epoch = input.session_epoch AND s.session_id = input.session_id AND s.gateway_id = :gateway_id
     AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
@@ -224,13 +224,13 @@ SELECT (SELECT holds_lease(:gateway_id, :lease_token)) AS lease_held, ARRAY (SEL
 
 -- name: sessions.disconnect
 -- fenced
-WITH said AS MATERIALIZED (
+WITH input AS MATERIALIZED (
   SELECT u.* FROM unnest(:node_ids::text[], :session_ids::text[], :session_epochs::bigint[], :reasons::text[],
     :outbox_ids::text[], :outbox_payloads::text[])
     AS u (node_id, session_id, session_epoch, reason, outbox_id, outbox_payload)
 ), locked AS MATERIALIZED (
-  SELECT said.* FROM node_sessions s JOIN said ON said.node_id = s.node_id
-  WHERE s.session_epoch = said.session_epoch AND s.session_id = said.session_id AND s.gateway_id = :gateway_id
+  SELECT input.* FROM node_sessions s JOIN input ON input.node_id = s.node_id
+  WHERE s.session_epoch = input.session_epoch AND s.session_id = input.session_id AND s.gateway_id = :gateway_id
     AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
@@ -245,7 +245,7 @@ WITH said AS MATERIALIZED (
 ), disconnected AS (
   UPDATE nodes n SET state = 'disconnected', state_reason = nodes_locked.reason, state_changed_at = compute_now()
   FROM nodes_locked WHERE n.node_id = nodes_locked.node_id
-), told AS (
+), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id, outbox_payload::jsonb FROM locked ORDER BY outbox_id
 )
