@@ -142,7 +142,7 @@ def test_data_of_a_version_that_is_not_here_are_refused_by_name(shared_dir):
     kept = version.read_text()
     version.write_text("12\n")
     try:
-        with pytest.raises(Refused, match=r"made by PostgreSQL 12, and the installed package .* brings 16 and 18"):
+        with pytest.raises(Refused, match=r"made by PostgreSQL 12, and the installed package .* provides 16 and 18"):
             embedded.start(shared_dir, settings=CHEAP_SETTINGS)
     finally:
         version.write_text(kept)
