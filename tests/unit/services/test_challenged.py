@@ -147,7 +147,7 @@ async def test_an_answer_is_used_once_on_all_instances_together(plane, make):
     for loser in (one for one in outcomes if isinstance(one, BaseException)):
         assert isinstance(loser, Refused)
         assert (loser.reason, loser.status) == (Reason.BAD_PROOF, Status.UNAUTHENTICATED)
-        assert "each is good for once: ask again" in loser.message
+        assert "can be used only once: request a new one" in loser.message
     with pytest.raises(Refused, match="was answered before"):
         await other_instance(plane).join(answer, source="s")
 
@@ -169,7 +169,7 @@ async def test_a_challenge_expires(plane, make, late_ms, good):
     if good:
         plane.verified(await plane.join.join(answer, source="s"), case.node)
     else:
-        await refused(plane, answer, Reason.BAD_PROOF, "the challenge expired 0 ms ago, it is good for 120000 ms")
+        await refused(plane, answer, Reason.BAD_PROOF, "the challenge expired 0 ms ago .it is valid for 120000 ms")
 
 
 @both
@@ -218,7 +218,7 @@ async def test_the_first_proof_is_no_answer_and_another_secret_neither(plane, ma
     await refused(plane, answer, Reason.TOKEN_MALFORMED, "sealed for another challenge")
     response = await plane.join.join(case.request, source="s")
     other = case.node.answered(case.request, response, bytes(32), plane.keys)
-    await refused(plane, other, Reason.BAD_PROOF, "answered with another secret")
+    await refused(plane, other, Reason.BAD_PROOF, "answered with a different secret")
 
 
 # provisioned
@@ -242,9 +242,7 @@ async def test_a_credential_without_a_machine_is_for_the_one_the_node_joined_on(
 
 async def test_a_credential_for_a_machine_of_which_nothing_is_known(plane):
     case = await provisioned(plane, machine={})
-    await refused(
-        plane, await case.challenged(), Reason.ATTESTATION, "nothing is known of the machine of node n1: make"
-    )
+    await refused(plane, await case.challenged(), Reason.ATTESTATION, "no hardware is recorded for node n1: create")
 
 
 async def test_a_live_node_is_not_replaced_but_waited_for(plane):
@@ -266,7 +264,7 @@ async def test_a_token_is_for_its_attestor(plane, attestor):
     other = {"join-token": "provisioned", "provisioned": "join-token"}[attestor]
     secret = await plane.token(node_id="n1", attestor=other)
     request = Node().join_request(secret, plane.keys, attestor=attestor)
-    await refused(plane, request, Reason.ATTESTATION, f"is for attestor {other}, not {attestor}: join by that one")
+    await refused(plane, request, Reason.ATTESTATION, f"is for attestor {other}, not {attestor}: join with that")
 
 
 async def test_a_credential_is_for_its_node(plane):
@@ -319,7 +317,7 @@ async def test_whoever_relayed_the_assertion_cannot_use_it(plane):
     thief = Node()
     request = thief.join_request(bytes(32), plane.keys, attestor="discovery", role="ramdisk")
     request.evidence = case.request.evidence
-    await refused(plane, request, Reason.BAD_PROOF, "is not that of the script which the assertion is about")
+    await refused(plane, request, Reason.BAD_PROOF, "does not match the boot script")
 
 
 @pytest.mark.parametrize(
@@ -330,8 +328,8 @@ async def test_whoever_relayed_the_assertion_cannot_use_it(plane):
         ({"issued_at_ms": NOW_MS - 3_600_000}, "the limit is 3600000"),
         ({"issued_at_ms": -(2**63)}, "the limit is 3600000"),
         ({"mac_address": "00:00:5E:00:53:01"}, "is not a hardware address"),
-        ({"mac_address": "00:00:5e:00:53:77"}, "which this one is not"),
-        ({"uuid": "U2"}, "about the machine with UUID 'u2', not 'u1'"),
+        ({"mac_address": "00:00:5e:00:53:77"}, "not this one"),
+        ({"uuid": "U2"}, "for the machine with UUID 'u2', not 'u1'"),
         ({"nonce_sha256": b"x"}, "has 1 bytes, a SHA-256 has 32"),
         ({"site": "bergen"}, "site-1 of site oslo signed it"),
         ({"site_node_id": "site-2"}, "it names 'site-2'"),
@@ -395,8 +393,8 @@ async def test_an_assertion_under_another_ca(plane):
 @pytest.mark.parametrize(
     ("change", "reason", "why"),
     [
-        ({"role": messages.AGENT_ROLE_NODE}, Reason.ROLE_MISMATCH, "joins as ramdisk, and it asks for node"),
-        ({"node_id": "n1"}, Reason.NODE_MISMATCH, "is named by JoinService, not n1"),
+        ({"role": messages.AGENT_ROLE_NODE}, Reason.ROLE_MISMATCH, "joins as ramdisk, not as node"),
+        ({"node_id": "n1"}, Reason.NODE_MISMATCH, "cannot request n1"),
     ],
 )
 async def test_what_a_discovered_machine_may_not_ask(plane, change, reason, why):
@@ -409,4 +407,4 @@ async def test_what_a_discovered_machine_may_not_ask(plane, change, reason, why)
 async def test_a_discovered_machine_takes_nobodys_place(plane):
     await plane.joined(Node(), node_id=discovered_node_id(site="oslo", mac_address=MAC))
     case = await discovered(plane)
-    await refused(plane, await case.challenged(), Reason.CONFLICT, "has joined by join-token: forget it first")
+    await refused(plane, await case.challenged(), Reason.CONFLICT, "with attestor join-token: forget it first")

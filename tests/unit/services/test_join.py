@@ -200,7 +200,7 @@ async def test_a_node_joins_anew_as_another_generation(plane):
 async def test_a_used_token(plane):
     secret = await plane.token()
     await plane.join.join(Node().join_request(secret, plane.keys), source="s")
-    await refused(plane, Node().join_request(secret, plane.keys), Reason.TOKEN_USED, "each is good for one machine")
+    await refused(plane, Node().join_request(secret, plane.keys), Reason.TOKEN_USED, "it is valid for only one machine")
 
 
 async def test_an_expired_token(plane):
@@ -236,7 +236,7 @@ async def test_a_token_that_names_no_node_takes_nobody_s_place(plane):
     secret = await plane.token()
     node = Node()
     request = node.join_request(secret, plane.keys, node_id="n1")
-    await refused(plane, request, Reason.TOKEN_NODE, "there is a node n1, and join token .* is not for it")
+    await refused(plane, request, Reason.TOKEN_NODE, "node n1 already exists, and join token .* is not for it")
     answer = await plane.join.join(node.join_request(secret, plane.keys), source="s")
     assert plane.verified(answer, node).node_id != "n1"
 

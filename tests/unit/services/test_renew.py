@@ -74,7 +74,7 @@ async def test_where_tls_shows_no_certificate_the_request_brings_it(plane):
     node, following = Node(), Node()
     body = await plane.joined(node)
     request = node.renew_request(body, next_node=following, client_time_ms=NOW_MS)
-    await refused(plane, request, [], Reason.NO_CERTIFICATE, "needs the node's present certificate")
+    await refused(plane, request, [], Reason.NO_CERTIFICATE, "needs the node's current certificate")
     request.certificate_chain.extend(body.certificate_chain)
     plane.verified(await plane.join.renew(request, peer_chain=[]), following)
 

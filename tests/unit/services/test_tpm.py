@@ -74,7 +74,7 @@ async def test_a_machine_joins_by_its_tpm_renews_and_comes_back(site: Site, tmp_
     with swtpm.running(tmp_path / "tpm") as machine, swtpm.running(tmp_path / "other") as other:
         store = IdentityStore(tmp_path / "state", tpm=machine)
         text = site.token(join_token.NO_SECRET, "tpm")
-        with pytest.raises(Refused, match=r"no operator expects it: run `better-compute token create --attestor tpm"):
+        with pytest.raises(Refused, match=r"it is not registered: run `better-compute token create --attestor tpm"):
             await site.join(store, text)
         await expect(site.plane, swtpm.digest(machine))
         joined = await site.join(store, text)
@@ -210,7 +210,7 @@ async def test_an_answer_is_of_one_tpm_in_time_and_once(plane, machine):
 
     answer = await machine.answered()
     await postgres.freeze_clock(plane.database, now_ms=NOW_MS + 120_000)
-    await refused(plane, answer, Reason.BAD_PROOF, "it is good for 120000 ms")
+    await refused(plane, answer, Reason.BAD_PROOF, "it is valid for 120000 ms")
     answer = await machine.answered()
     plane.verified(await plane.join.join(answer, source="s"), machine.node)
     await refused(plane, answer, Reason.BAD_PROOF, "was answered before")

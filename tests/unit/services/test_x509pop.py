@@ -96,14 +96,14 @@ async def test_how_old_a_certificate_may_be(plane, late_ms, good):
     if good:
         await rejoin(plane, request, following)
     else:
-        await refused(plane, request, Reason.CERTIFICATE_EXPIRED, "72 h are the limit .* join again with a new token")
+        await refused(plane, request, Reason.CERTIFICATE_EXPIRED, "limit .* 72 h: join again with a new token")
 
 
 async def test_one_that_is_still_good_is_renewed_and_not_joined_anew(plane):
     node = Node()
     body = await plane.joined(node, node_id="n1")
     request = node.rejoin_request(body, next_node=Node(), client_time_ms=NOW_MS)
-    refusal = await refused(plane, request, Reason.CONFLICT, "is still good: dial with it, and renew it")
+    refusal = await refused(plane, request, Reason.CONFLICT, "is still valid: connect with it, and renew it")
     assert refusal.status == Status.FAILED_PRECONDITION
 
 
@@ -177,7 +177,7 @@ async def test_an_answer_that_never_arrived_is_given_anew_when_it_has_expired_un
         plane,
         node.rejoin_request(body, next_node=Node(), client_time_ms=late_ms),
         Reason.OLD_GENERATION,
-        "is of an older identity of the node: join again with a new token",
+        "belongs to an older identity of the node: join again with a new token",
     )
 
 
@@ -246,7 +246,7 @@ async def test_what_a_restore_has_forgotten_comes_back_as_what_it_was_and_once(p
     ("newer", "reason", "why"),
     [
         ("first_used_at = compute_now()", Reason.SUPERSEDED_CERTIFICATE, "older than one that the node has used"),
-        ("first_used_at = NULL", Reason.OLD_GENERATION, "older than the node's present identity"),
+        ("first_used_at = NULL", Reason.OLD_GENERATION, "older than the node's current identity"),
     ],
 )
 async def test_what_is_older_than_the_record_was_not_forgotten_by_a_restore(plane, newer, reason, why):
@@ -300,7 +300,7 @@ Change = Callable[[messages.JoinRequest, messages.X509PopEvidence], object]
         (lambda _, e: setattr(e, "client_time_ms", -1), Reason.INVALID_FRAME, "cannot be signed"),
         (lambda _, e: e.ClearField("proof"), Reason.BAD_PROOF, "it has 0 bytes"),
         (lambda _, e: e.ClearField("certificate_chain"), Reason.ATTESTATION, "holds no certificate"),
-        (lambda r, _: setattr(r, "role", messages.AGENT_ROLE_SITE), Reason.ROLE_MISMATCH, "a re-join keeps it"),
+        (lambda r, _: setattr(r, "role", messages.AGENT_ROLE_SITE), Reason.ROLE_MISMATCH, "cannot change the role"),
         (lambda r, _: setattr(r, "node_id", "n2"), Reason.NODE_MISMATCH, "is node n1's, and the request is for n2"),
     ],
 )
