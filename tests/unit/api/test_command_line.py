@@ -131,7 +131,7 @@ async def test_labels_select_who_is_asked(bettercompute, four_nodes) -> None:
         (("run", "inventory.refresh", "--selector", "a=1,,"), "selector, character 5"),
         (("run", "inventory.refresh", "--all", "--max-failures", "1"), "needs --max-concurrency"),
         (("run", "inventory.refresh", "--all", "--max-concurrency", "101%"), "write a number"),
-        (("run", "inventory.refresh", "--all", "--soak", "5m"), "name them by canary"),
+        (("run", "inventory.refresh", "--all", "--soak", "5m"), "needs canaries"),
         (("run", "inventory.refresh", "--all", "--window", "at night"), "write days, hours and a time zone"),
         (("nodes", "label", "n1", "gpu"), "write KEY=VALUE"),
         (("nodes", "label", "n1", "bc.dev/cap.nvml=1"), "reserved for the control plane"),
@@ -295,7 +295,7 @@ async def test_join_tokens_from_the_command_line(bettercompute, monkeypatch) -> 
     wrong = await bettercompute("token", "create", "--label", "rack")
     assert (wrong.exit_code, "write KEY=VALUE" in wrong.stderr) == (2, True)
     named = await bettercompute("token", "create", "--uses", "2", "--node-id", "n1")
-    assert (named.exit_code, "is good for one machine" in named.stderr) == (2, True)
+    assert (named.exit_code, "is valid for one machine" in named.stderr) == (2, True)
 
     monkeypatch.setattr(output, "on_terminal", lambda: True)
     pasted = await bettercompute("token", "create", "--role", "site", "--node-id", "rack7.example.com")

@@ -123,7 +123,7 @@ async def test_a_scoped_token_sees_what_goes_over_its_nodes_only(clients, connec
         ({**REFRESH, "max_concurrency": "half"}, 400, "write a number, such as 10"),
         ({**REFRESH, "max_failures": -1}, 400, "write a number, such as 10"),
         ({**REFRESH, "window": "Sat 02:00-05:00 Europe/Berln"}, 400, "is not a time zone"),
-        ({**REFRESH, "soak": "5m"}, 422, "soak is no field"),
+        ({**REFRESH, "soak": "5m"}, 422, "soak is not a field"),
     ],
 )
 async def test_bad_requests_say_what_is_wrong(clients, connected_nodes, request_json, status, says):
@@ -163,7 +163,7 @@ async def test_the_command_line_shows_and_leads_a_rollout(bettercompute, connect
     assert "n1: broken" in watched.stdout
     halted = (await bettercompute("rollouts", "show", rollout_id)).stdout
     assert "n1: broken" in halted
-    assert "goes on with the 3 other nodes (--retry-failed" in halted
+    assert "continues with the 3 other nodes (--retry-failed" in halted
     listed = await bettercompute("rollouts", "nodes", rollout_id, "--state", "waiting")
     assert "n2\twaiting\thalted: 1 canary failed" in listed.stdout
     resumed = await bettercompute("rollouts", "resume", rollout_id, "--retry-failed", "--max-concurrency", "4")

@@ -143,7 +143,7 @@ async def test_pages_of_large_outputs_are_short_and_lose_nothing(clients, databa
     [
         ({}, "there is nothing to run"),
         ({"argv": [""]}, "there is nothing to run"),
-        ({"argv": ["ls"], "directory": "srv"}, "write the whole path"),
+        ({"argv": ["ls"], "directory": "srv"}, "use an absolute path"),
         ({"argv": ["ls"], "variables": [{"name": "A B", "value": "1"}]}, "letters, digits and _"),
         ({"argv": ["ls"], "variables": [{"name": "A"}, {"name": "A"}]}, "given twice"),
         ({"program": ["ls"]}, "there is no field 'program'"),

@@ -34,7 +34,7 @@ async def test_bad_secrets_are_refused_with_the_limit(clients):
     fits = {"value": base64.b64encode(bytes(64 * 1024)).decode()}
     assert (await clients["admin"].put("/v1/secrets/a", json=fits)).status_code == 200
     assert "not base64" in (await clients["admin"].put("/v1/secrets/a", json={"value": "%"})).text
-    assert "cannot name a secret" in (await clients["admin"].put("/v1/secrets/a b", json=BODY)).text
+    assert "is not a valid secret name" in (await clients["admin"].put("/v1/secrets/a b", json=BODY)).text
 
 
 async def test_a_new_value_keeps_the_labels(clients):

@@ -90,7 +90,7 @@ async def test_of_two_who_set_at_once_one_wins_and_the_other_is_told(clients):
     assert winner["generation"] == 2
     refused = next(answer.json() for answer in answers if answer.status_code == 409)
     assert refused["reason"] == "conflict"
-    assert refused["detail"].startswith("the spec of node n1 is at generation 2, not 1: somebody else has set it")
+    assert refused["detail"].startswith("the spec of node n1 is at generation 2, not 1: someone else has changed it")
     assert (await clients["viewer"].get(PATH)).json()["spec"] == winner["spec"]
 
 

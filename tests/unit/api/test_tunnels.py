@@ -240,7 +240,7 @@ async def test_a_node_that_cannot_open_says_what_to_do(site, database, change, r
         ("end", "ended", "a-operator ended the tunnel"),
         ("lock", "node-locked", "locked by a-operator"),
         ("revoke", "revoked", "the identity of node n1 is revoked"),
-        ("token", "access-revoked", "the token a-admin may not enter node n1 any more"),
+        ("token", "access-revoked", "the token a-admin may no longer access node n1"),
     ],
 )
 async def test_an_order_ends_it_and_names_its_maker(site, clients, order, reason, says) -> None:

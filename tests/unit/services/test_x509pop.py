@@ -319,7 +319,7 @@ async def test_evidence_that_is_none(plane):
         messages.JoinResponseBody(role=messages.AGENT_ROLE_NODE), next_node=Node(), client_time_ms=0
     )
     request.evidence = b"\xff\xff"
-    await refused(plane, request, Reason.INVALID_FRAME, "are no X509PopEvidence")
+    await refused(plane, request, Reason.INVALID_FRAME, "are not a valid X509PopEvidence")
 
 
 @pytest.mark.parametrize(
