@@ -170,9 +170,9 @@ async def test_a_missing_folder_says_so(tmp_path: Path) -> None:
         ),
         ("{" + '"a":' + "[" * 60_000, "malformed: "),
         (b"row=\xff", "malformed: line 1 is not UTF-8: byte 0xff"),
-        ('{"a": "\\ud800"}', "malformed: the value of a is no text"),
-        ('{"a": "x\\u0000y"}', "malformed: the value of a holds a NUL"),
-        ("row=" + "x" * 1025, "too-large: the value of row has 1025 of 1024 bytes"),
+        ('{"a": "\\ud800"}', "malformed: the value of a is not valid Unicode"),
+        ('{"a": "x\\u0000y"}', "malformed: the value of a contains a NUL"),
+        ("row=" + "x" * 1025, "too-large: the value of row has 1025 bytes; the limit is 1024"),
         ("x" * (64 * 1024 + 1), "too-large: more than 65536 bytes"),
         ("\n".join(f"n{number}=1" for number in range(513)), "too-large: with its 513 facts there are more than 512"),
     ],
@@ -189,7 +189,7 @@ async def test_two_files_that_state_one_fact(folder: Path) -> None:
     write(folder / "b", "position=7\nrow=2")
     section = await collect(folder)
     assert values(section) == {"row": "1"}
-    assert gaps(section) == {"b": "malformed: fact row is already stated by a"}
+    assert gaps(section) == {"b": "malformed: fact row is already defined by a"}
 
 
 async def test_files_are_bounded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
