@@ -118,7 +118,7 @@ def test_what_is_refused_is_said_by_sentence_and_exit_code(daemon: Daemon, provi
         (("rejoin", "--token", foreign), 2, "this is not the machine that the credential of node"),
         (("rejoin", "--token", foreign, "--attestor", "join-token"), 2, "is for attestor provisioned, not join-token"),
         (("join", "--token", used), 0, "the token was not used; `bcd rejoin` would give it a new identity"),
-        (("join", "--token", used, "--node-id", "another"), 3, "a new token is handed to it by `bcd rejoin`"),
+        (("join", "--token", used, "--node-id", "another"), 3, "use `bcd rejoin` to give it a new token"),
     ]
     for arguments, code, words in cases:
         done = daemon.run(*arguments)
