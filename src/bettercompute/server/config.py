@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -87,6 +88,19 @@ def _auto_or_bool(value: object) -> object:
         raise ValueError('write true, false or "auto"') from None
 
 
+def _expand_home(path: str) -> str:
+    # The first release took `~` as a folder's name. Keys and data that it stored there must still be found.
+    if not path.startswith("~") or os.path.lexists(path):
+        return path
+    try:
+        return str(Path(path).expanduser())
+    except RuntimeError:
+        raise ValueError("there is no such home folder: write ~/NAME, or an absolute path") from None
+
+
+_Path = Annotated[str, AfterValidator(_expand_home)]
+
+
 class _Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -136,8 +150,8 @@ class WebSocketSection(_Section):
     host: str = ""
     port: Port = 8445
     url: Annotated[str, AfterValidator(_websocket_url)] = ""
-    certificate: str = ""
-    key: str = ""
+    certificate: _Path = ""
+    key: _Path = ""
 
     @model_validator(mode="after")
     def _pair(self) -> WebSocketSection:
@@ -159,7 +173,7 @@ class PkiSection(_Section):
 
     trust_domain: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]{0,253}$")] = "bc.local"
     site: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")] = "default"
-    dir: str = ""
+    dir: _Path = ""
     command_signing: Annotated[Literal["auto"] | bool, BeforeValidator(_auto_or_bool)] = "auto"
     node_certificate_s: Annotated[int, Field(ge=10, le=30 * 86_400)] = 86_400
 
@@ -167,14 +181,14 @@ class PkiSection(_Section):
 class TpmSection(_Section):
     """Machines that join with their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: off."""
 
-    roots: str = ""
+    roots: _Path = ""
 
 
 class CloudSection(_Section):
     """Joining by cloud identity document: the certificate files that verify such documents. Empty: off."""
 
-    aws_certificates: str = ""
-    gcp_certificates: str = ""
+    aws_certificates: _Path = ""
+    gcp_certificates: _Path = ""
 
 
 class IdentitySection(_Section):
@@ -195,10 +209,10 @@ class VaultSection(_Section):
 
     address: Annotated[str, AfterValidator(_web_address)] = ""
     namespace: str = ""
-    ca_file: str = ""
-    token_file: str = ""
-    role_id_file: str = ""
-    secret_id_file: str = ""
+    ca_file: _Path = ""
+    token_file: _Path = ""
+    role_id_file: _Path = ""
+    secret_id_file: _Path = ""
 
     @model_validator(mode="after")
     def _has_login(self) -> VaultSection:
@@ -230,7 +244,7 @@ class WorkerSection(_Section):
 class TunnelsSection(_Section):
     """Tunnels into nodes. `recordings` is the folder for terminal recordings. Empty: nothing is recorded."""
 
-    recordings: str = ""
+    recordings: _Path = ""
 
 
 class ConsoleSection(_Section):
@@ -242,7 +256,7 @@ class ConsoleSection(_Section):
 class ServerConfig(_Section):
     """The whole file."""
 
-    state_dir: str = "/var/lib/better-compute"
+    state_dir: _Path = "/var/lib/better-compute"
     database: DatabaseSection = DatabaseSection()
     api: ApiSection = ApiSection()
     internal: InternalSection = InternalSection()
