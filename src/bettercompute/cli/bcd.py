@@ -169,6 +169,7 @@ def join(options: argparse.Namespace) -> int:
     """Get this machine an identity, or replace the one it has."""
     import asyncio
 
+    from bettercompute.cli import units
     from bettercompute.daemon.identity.machine import lost_at_reboot
     from bettercompute.daemon.logs import set_up
     from bettercompute.daemon.maintenance import JoinedBefore, JoinRequest, join_here
@@ -199,7 +200,8 @@ def join(options: argparse.Namespace) -> int:
             "`bcd rejoin` would give it a new identity"
         )
     else:
-        _note(f"joined as {joined.node_id} (site {joined.site}, role {joined.role}); start `bcd node` if it is not up")
+        start = units.start_command("bcd", options.config) or "bcd node"
+        _note(f"joined as {joined.node_id} (site {joined.site}, role {joined.role}); run `{start}` if it is not up")
     return 0
 
 
@@ -211,6 +213,7 @@ def install_unit(options: argparse.Namespace) -> int:
     config_path = None if options.config == DEFAULT_CONFIG else options.config
     where = units.places("bcd", own=options.user, config=config_path, variables=environment())
     text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
+    existing = units.installed("bcd", where)
     for path in units.install("bcd", where, {"bcd": text}):
         _write(f"{path}\n")
     if not where.own:
@@ -221,7 +224,8 @@ def install_unit(options: argparse.Namespace) -> int:
     units.compile_byte_code()
     option = "" if where.config == launcher.default_config() else f" --config {shlex.quote(str(where.config))}"
     program = shlex.quote(str(units.program("bcd")))
-    _note(f"next:\n  {program} join{option}\n  systemctl {'--user ' * options.user}enable --now bcd")
+    setup = [] if "bcd" in existing else [f"{program} join{option}"]
+    _note("\n  ".join(["next:", *setup, *units.start_steps(where, ["bcd"], existing=existing)]))
     return 0
 
 
@@ -370,6 +374,8 @@ def _token(options: argparse.Namespace) -> str:
 
     token = "".join(options.word) if options.word else options.token
     if token is not None:
+        if os.path.lexists(token):
+            raise refuse(Reason.BAD_REQUEST, f"{token} is a file, not a token: use --token-file {shlex.quote(token)}")
         return str(token).strip()
     if options.token_file is None:
         if sys.stdin.isatty():

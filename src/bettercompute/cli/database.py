@@ -13,7 +13,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.hardware import describe_bytes
-from bettercompute.cli.key_folder import same_options
+from bettercompute.cli.key_folder import serve_command
 from bettercompute.cli.options import Json
 from bettercompute.cli.signals import interrupt_by_signals
 
@@ -50,12 +50,16 @@ def status(config: ConfigFile = None, json: Json = False) -> None:
 
     where, found = output.run(lambda: _with_dsn(config, migrations.status))
     pending = [migration.name for migration in found.pending]
+    version = max((item.version for item in found.applied), default=0)
     if json:
-        output.print_json({"applied": [item.name for item in found.applied], "pending": pending, "database": where})
+        output.print_json(
+            {"applied": [item.name for item in found.applied], "pending": pending, "database": where, "schema": version}
+        )
     else:
         output.print_facts(
             {
                 "database": where,
+                "schema": f"{version:04}" if version else "none",
                 "applied": ", ".join(item.name for item in found.applied) or "none",
                 "pending": ", ".join(pending) or "none",
             }
@@ -146,8 +150,8 @@ def restore(
     if old_keys is not None:
         output.note(f"the previous keys are in {old_keys}")
     output.note(
-        "locks, revocations, labels and tokens since then are gone: set them again. "
-        f"Next: better-compute serve{same_options(config)}"
+        "locks, revocations, labels, specs, tokens and approvers since then are gone: set them again. "
+        f"Next: {serve_command(config)}"
     )
 
 

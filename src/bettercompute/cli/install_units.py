@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from bettercompute.cli import output
+from bettercompute.errors import Refused
 
 NAME = "better-compute"
 ROLES = ("api", "gateway", "worker")
@@ -41,13 +42,26 @@ def _install(config: Path | None, roles: list[str], *, own: bool) -> None:
     texts = {
         name: units.unit(NAME, where, command=[module, *words], unit_name=name) for name, words in commands.items()
     }
+    existing = units.installed(NAME, where)
     for path in units.install(NAME, where, texts, user="" if own else NAME):
         output.console.print(str(path), markup=False)
     units.compile_byte_code()
     program = f"{'' if own else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
     option = f"--config {shlex.quote(str(where.config))}"
-    output.note(
-        f"next, once per installation:\n  {program} pki init {option}\n"
-        f"  {program} pki issue-gateway --san NAME_THAT_NODES_DIAL {option}\n"
-        f"then:\n  systemctl {'--user ' * own}enable --now {' '.join(texts)}"
-    )
+    setup = ["db migrate"] if _has_external_database(where.config) else []
+    if not existing:
+        setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
+    steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(where, texts, existing=existing)
+    output.note("\n  ".join(["next:", *steps]))
+    if "db migrate" not in setup and not existing:
+        output.note(f"if you set database.dsn in {where.config}, run `{NAME} db migrate` first")
+
+
+def _has_external_database(config: Path) -> bool:
+    from bettercompute.server.config import load
+
+    try:
+        return bool(load(config).database.dsn)
+    except Refused as refused:  # the units are written, and valid once the file is corrected
+        output.note(f"warning: {refused.message}")
+        return False

@@ -10,7 +10,7 @@ import typer
 
 from bettercompute.cli import approvers, output, rotation
 from bettercompute.cli.config_file import ConfigFile
-from bettercompute.cli.key_folder import KeyDir, key_folder, same_options
+from bettercompute.cli.key_folder import KeyDir, key_folder, same_options, serve_command
 from bettercompute.cli.lazy_group import CommandGroup
 from bettercompute.cli.options import Json
 
@@ -87,4 +87,4 @@ def issue_gateway(
         output.note(f"copy {bundle.folder} to the gateway's host as its key folder ([pki] dir)")
     elif not json:
         # `serve` uses a folder given by --dir only if [pki] dir in the configuration names it.
-        output.note(f"next: better-compute serve{same_options(config)}")
+        output.note(f"next: {serve_command(config)}")

@@ -12,7 +12,8 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
@@ -44,6 +45,11 @@ class Places:
     config: Path
     state: Path
     own: bool  # run by a user's systemd instance, not the system's
+
+    @property
+    def systemctl(self) -> str:
+        """The command that controls these units."""
+        return "systemctl --user" if self.own else "systemctl"
 
 
 def places(name: str, *, own: bool, config: Path | None, variables: Mapping[str, str]) -> Places:
@@ -79,7 +85,7 @@ def program(name: str) -> Path:
 
 def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "") -> str:
     """Return the unit of a program with the paths of this installation; `command` is a module and its arguments."""
-    edit = f"systemctl {'--user ' * where.own}edit {unit_name or name}"
+    edit = f"{where.systemctl} edit {unit_name or name}"
     lines = [f"# Written for {sys.prefix}. Reinstalling overwrites this file: customize it with `{edit}`."]
     template = shared(f"{name}.service")
     for line in template[template.index("[Unit]") :].splitlines():
@@ -133,6 +139,34 @@ def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "
         path.write_text(text, encoding="utf-8")
         written.append(path)
     return written
+
+
+def installed(name: str, where: Places) -> dict[str, Path]:
+    """Return the unit files of a program by service name, including those of single roles."""
+    return {path.stem: path for path in sorted(where.units.glob(f"{name}*.service"))}
+
+
+def start_steps(where: Places, services: Collection[str], *, existing: Collection[str]) -> list[str]:
+    """Return the commands that put freshly written units into effect. `existing` had a unit before."""
+    steps = []
+    if rewritten := [service for service in services if service in existing]:
+        steps += [f"{where.systemctl} daemon-reload", f"{where.systemctl} restart {' '.join(rewritten)}"]
+    if added := [service for service in services if service not in existing]:
+        steps.append(f"{where.systemctl} enable --now {' '.join(added)}")
+        if where.own:
+            steps.append("loginctl enable-linger  # or the service runs only while you are logged in")
+    return steps
+
+
+def start_command(name: str, config: Path | None) -> str | None:
+    """Return the command that starts the installed services with this configuration, or None if there are none."""
+    for own in (False, True):
+        with suppress(OSError, RuntimeError):  # another user's home, or none at all
+            where = places(name, own=own, config=config, variables=environment())
+            option = os.fsencode(f"--config {_quoted(str(where.config))}\n")
+            if services := [service for service, path in installed(name, where).items() if option in path.read_bytes()]:
+                return f"{where.systemctl} enable --now {' '.join(services)}"
+    return None
 
 
 def install_accounts(name: str, *, root: Path = Path("/")) -> Path:

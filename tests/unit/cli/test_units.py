@@ -6,8 +6,11 @@ import sys
 import tomllib
 
 import pytest
+from typer.testing import CliRunner
 
-from bettercompute.cli import units
+from bettercompute.cli import bcd, units
+from bettercompute.cli.application import app
+from bettercompute.cli.key_folder import serve_command
 from bettercompute.errors import Refused
 
 
@@ -70,3 +73,30 @@ def test_the_unit_of_a_release_starts_its_program(monkeypatch, tmp_path):
     where = own_places(tmp_path)
     text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
     assert f"ExecStart={tmp_path}/bin/bcd node --config {where.config}" in text.splitlines()
+
+
+@pytest.fixture
+def home(monkeypatch, tmp_path):
+    for name in ("HOME", "XDG_CONFIG_HOME", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setattr(units, "compile_byte_code", lambda: None)
+    return tmp_path
+
+
+def test_next_steps_of_a_new_server_and_of_an_upgrade(home):
+    first = CliRunner().invoke(app, ["install-units", "--user"]).stderr
+    assert all(step in first for step in ("pki init", "--user enable --now", "enable-linger"))
+    config = home / "better-compute/config.toml"
+    assert serve_command(config) == "systemctl --user enable --now better-compute"
+    assert serve_command(home / "other.toml").startswith("better-compute serve --config ")
+    config.write_text('database.dsn = "postgresql://127.0.0.1:1/fleet"')
+    second = CliRunner().invoke(app, ["install-units", "--user"]).stderr
+    assert second.index("db migrate") < second.index("daemon-reload") < second.index("restart better-compute")
+    assert "pki init" not in second
+
+
+def test_next_steps_of_a_new_node_and_of_an_upgrade(home, capsys):
+    bcd.run(["install-unit", "--user"])
+    assert "bcd join" in capsys.readouterr().err
+    bcd.run(["install-unit", "--user"])
+    assert capsys.readouterr().err == "next:\n  systemctl --user daemon-reload\n  systemctl --user restart bcd\n"

@@ -281,3 +281,8 @@ def test_the_configuration_of_a_user_counts_where_the_machine_has_none(monkeypat
     assert found("status") == own != found("install-unit")
     machine.touch()
     assert found("status") == machine
+
+
+def test_a_file_in_place_of_the_token_names_the_option(config_file, capsys):
+    assert bcd.run(["join", str(config_file), "--config", str(config_file)]) == 2
+    assert f"--token-file {config_file}" in capsys.readouterr().err
