@@ -74,6 +74,8 @@ def read_section(name: str, value: object) -> messages.NodeSpec:
         ParseDict(dict(value), getattr(spec, name))
     except _FAULTS as error:
         raise _invalid_spec(f"{name} cannot be read: {ascii(str(error)[:200])[1:-1]}") from None
+    if name == "daemon":
+        spec.daemon.log_level = spec.daemon.log_level.strip().lower()
     problems = faults(spec, name)
     if problems:
         sentences = [fault.sentence(shown) for fault in problems[:SENTENCES_MAX]]

@@ -219,7 +219,10 @@ def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
     if answer.status_code >= 500:
         return Unavailable(sentence, reason=reason)
     if answer.status_code == 401:
-        sentence += " (set BETTER_COMPUTE_TOKEN)"
+        sentence += (
+            f" (set BETTER_COMPUTE_TOKEN, or `token` in {profile.file_path(environment())}; "
+            "the administrator's is in the file operator-token in the server's state_dir)"
+        )
     return Refused(sentence, status=_HTTP_STATUS.get(answer.status_code, Status.UNKNOWN), reason=reason)
 
 

@@ -5,7 +5,9 @@ The behaviour follows curl. See docs/install.md, "Proxies and certificates".
 
 from __future__ import annotations
 
+import errno
 import http.client
+import os
 import socket
 import ssl
 from collections.abc import Coroutine, Mapping
@@ -164,7 +166,11 @@ def explained(error: Exception, *, address: str) -> BetterComputeError:
         )
     if why is not None:
         return refuse(Reason.INVALID_CONFIG, f"the API at {address}: {why}")
-    return Unavailable(f"the API at {address} did not answer: {str(error) or type(error).__name__}")
+    cause = str(error) or type(error).__name__
+    # Only text is left of the errors of a name's several addresses.
+    if os.strerror(errno.ECONNREFUSED) in cause and "the proxy " not in cause:
+        cause += "; check that the control plane runs there (`systemctl status better-compute`)"
+    return Unavailable(f"the API at {address} did not answer: {cause}")
 
 
 def _is_gateway(error: Exception, *, address: str) -> bool:

@@ -40,9 +40,9 @@ if [ -d "$path" ]; then
   [ -n "$recursive" ] || fail "$path is a directory: copy it with -r"
 elif [ ! -e "$path" ]; then
   case $path in *[*?]*) cure=': patterns are not expanded; copy their directory with -r' ;; esac
-  fail "there is no $path that $(id -un) can see$cure"
+  fail "there is no $path that user $(id -un) can see$cure"
 fi
-[ -r "$path" ] || fail "$(id -un) may not read $path$cure"
+[ -r "$path" ] || fail "user $(id -un) may not read $path$cure"
 exec 3>&1
 {
   {

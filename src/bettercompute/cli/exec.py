@@ -101,7 +101,9 @@ async def _in_terminal(tunnel: Tunnel) -> Closed:
         loop.add_signal_handler(signal.SIGCONT, go_on)
         # The window may have changed since the request was made.
         fit()
-        return await attach(tunnel, LocalStreams(edit_input=EscapeKeys().filter, watch_output=terminal.modes.watch))
+        closed = await attach(tunnel, LocalStreams(edit_input=EscapeKeys().filter, watch_output=terminal.modes.watch))
+        terminal.cut_off = bool(closed.reason)
+        return closed
 
 
 def _variables(assignments: list[str]) -> dict[str, str]:

@@ -9,6 +9,7 @@ import re
 import socket
 import struct
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -115,6 +116,7 @@ async def _forward_connection(
 ) -> None:
     """Forward one connection. On failure, print a line and reset the client's connection."""
     tunnel: Tunnel | Closed | None = None
+    prefix = f"{authority_of(request.host, request.port)}: "  # the node's own messages begin with it too
     try:
         tunnel = await open_tunnel(api, node, request)
         if isinstance(tunnel, Tunnel):
@@ -124,9 +126,9 @@ async def _forward_connection(
         if not closed.reason:
             writer.close()
             return
-        say(f"{authority_of(request.host, request.port)}: {sentence_of(closed, node=node)}")
+        say(prefix + sentence_of(closed, node=node).removeprefix(prefix))
     except BetterComputeError as error:
-        say(f"{authority_of(request.host, request.port)}: {error.message}")
+        say(prefix + error.message.removeprefix(prefix))
     except OSError:
         pass  # the local client has gone
     finally:
@@ -163,6 +165,12 @@ async def _to_local(tunnel: Tunnel, writer: asyncio.StreamWriter) -> Closed:
                 writer.write_eof()
 
 
+def _suggest(words: Sequence[str]) -> str:
+    """Return the arguments that `NODE:PORT` stands for."""
+    node, _, port = "".join(words).partition(":")
+    return f"{node} {port}" if port and not node.isdigit() else ""
+
+
 COMMAND = LightCommand(
     name="forward",
     description="Forward local ports to a node.",
@@ -172,4 +180,5 @@ COMMAND = LightCommand(
     ),
     add_options=add_options,
     run=run,
+    suggest=_suggest,
 )

@@ -59,6 +59,8 @@ class LightCommand:
     rest: Rest = Rest.OURS
     failed_exit_code: int | None = None
     """The exit code for all failures of the CLI itself. None: the usual codes."""
+    suggest: Callable[[Sequence[str]], str] | None = None
+    """Takes too few arguments, and returns what the user probably meant, or an empty string."""
 
     def parser(self) -> PlainParser:
         """Return the parser of its options."""
@@ -109,6 +111,8 @@ class LightCommand:
             parser.error(parser.unknown(unknown[0]))
         missing = [argument.name for argument in self.arguments if argument.required][len(options.words) :]
         if missing and not options.help:
+            if meant := self.suggest and self.suggest(options.words):
+                parser.error(f"{missing[0]} is missing; did you mean `{self.name} {meant}`?")
             parser.error(f"{missing[0]} is missing; `{parser.prog} --help` describes it")
         return options
 

@@ -50,7 +50,7 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     Raises `Refused` if there is no address. An unknown key in the file is an error only if the address or the token is
     missing.
     """
-    path = _path(variables)
+    path = file_path(variables)
     values, problem = _read(path)
     # `docker run --env-file` keeps the quotes around a value.
     address = (api or variables.get("BETTER_COMPUTE_API") or values.get("api", "")).strip(_AROUND)
@@ -71,7 +71,8 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     return Access(address=address, token=token, ca_file=ca_file)
 
 
-def _path(variables: Mapping[str, str]) -> Path:
+def file_path(variables: Mapping[str, str]) -> Path:
+    """Return the path of the profile file, which need not exist."""
     folder = variables.get("XDG_CONFIG_HOME") or str(Path(variables.get("HOME", "/")) / ".config")
     return Path(folder) / "better-compute" / "profile.toml"
 

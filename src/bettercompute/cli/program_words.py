@@ -23,7 +23,18 @@ class ProgramCommand(TyperCommand):
         """Parse the arguments before `--`."""
         place = args.index("--") if "--" in args else len(args)
         ctx.meta[_KEY] = args[place + 1 :]
-        return super().parse_args(ctx, args[:place])
+        own = args[:place]
+        if self._has_program_option(ctx, own):
+            ctx.fail(f"-h follows other words: {dashes_hint(ctx.command_path)}; --help shows the help")
+        return super().parse_args(ctx, own)
+
+    def _has_program_option(self, ctx: Any, args: list[str]) -> bool:
+        """Return whether `-h` seems to be a program's, as in `web-7 df -h`. Help and exit code 0 would hide that."""
+        if "-h" not in args[2:] or ctx.resilient_parsing:
+            return False
+        values, _, _ = self.make_parser(ctx).parse_args(list(args))
+        words = [values.get(param.name or "") for param in self.params if param.param_type_name == "argument"]
+        return "help" in values and any(words)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the usage with the program at its end."""
@@ -34,3 +45,8 @@ def words_of(context: Any) -> Sequence[str]:
     """Return the words after `--`."""
     words: Sequence[str] = context.meta.get(_KEY, ())
     return words
+
+
+def dashes_hint(command_path: str) -> str:
+    """Return the cure for a program that was written without `--`."""
+    return f"a program and its options go after --, as in `{command_path} web-7 -- df -h`"

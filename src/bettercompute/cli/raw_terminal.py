@@ -113,6 +113,8 @@ class RawTerminal:
     def __init__(self, keyboard: int, window: int | None) -> None:
         self._keyboard, self._window = keyboard, window
         self.modes = WindowModes()
+        self.cut_off = True
+        """Whether the program did not end by itself. The cursor may then be in mid-line, as after a prompt."""
         self._saved: list[Any] = []
         self._handlers: dict[signal.Signals, Any] = {}
 
@@ -138,7 +140,8 @@ class RawTerminal:
         before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
         try:
             termios.tcsetattr(self._keyboard, termios.TCSANOW, self._saved)
-            if self._window is not None and (restoring := self.modes.restoring()):
+            restoring = self.modes.restoring() + (b"\n" if self.cut_off else b"")
+            if self._window is not None and restoring:
                 os.write(self._window, restoring)
         except (OSError, termios.error):
             pass  # the terminal has gone

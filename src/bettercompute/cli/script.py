@@ -51,7 +51,8 @@ STRAGGLERS_AFTER_S: Final = 30.0
 # After Ctrl-C, nodes have this long to report how their programs ended.
 STOPS_WITHIN_S: Final = 15.0
 NEWS_WAIT_MS: Final = 2_000
-EXPLAINED_MAX: Final = 10
+EXPLAINED_MAX: Final = 50
+NOT_CONNECTED: Final = "its node is not connected"
 STOPPING: Final = "stopping the programs; press Ctrl-C again to stop waiting"
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
@@ -321,19 +322,16 @@ class _RunFollower:
         }
         if not unacked:
             return
-        connected = [
-            command_id
-            for command_id, command_state in unacked.items()
-            if command_state == "pending" and state.waiting[command_id] not in state.away
-        ]
-        reasons = {command_id: self._pending_reason(command_id) for command_id in connected[:EXPLAINED_MAX]}
+        pending = [command_id for command_id, command_state in unacked.items() if command_state == "pending"]
+        pending.sort(key=lambda command_id: state.waiting[command_id] in state.away)
+        reasons = {command_id: self._pending_reason(command_id) for command_id in pending[:EXPLAINED_MAX]}
         path = path_of("batches", batch_id, "cancel")
         answer = self._client.post(path, {"reason": "its node did not begin in time", "only_unacked": True})
         for command_id in [*answer["cancelled"], *answer["requested"]]:
             node_id = state.waiting.pop(command_id, None)
             if node_id is not None:
                 is_away = node_id in state.away and unacked.get(command_id) == "pending"
-                default_reason = "its node is not connected" if is_away else "its node does not answer"
+                default_reason = NOT_CONNECTED if is_away else "its node does not answer"
                 self._left_out[command_id] = reasons.get(command_id, default_reason)
                 state.failed += 1
 
@@ -341,7 +339,11 @@ class _RunFollower:
         try:
             reasons = self._client.get(path_of("commands", command_id, "why"))["reasons"]
         except BetterComputeError:
-            return "its node did not accept it"
+            reasons = []
+        if self._state.waiting[command_id] in self._state.away:
+            # Without the node's name, so that the report folds these nodes into one line.
+            barred = {"node-locked": "its node is locked", "node-revoked": "its node is revoked"}
+            return next((barred[reason["code"]] for reason in reasons if reason["code"] in barred), NOT_CONNECTED)
         return str(reasons[0]["sentence"]) if reasons else "its node did not accept it"
 
 

@@ -11,6 +11,8 @@ from bettercompute.text.spelling import hint, nearest
 
 # A few hundred nodes nearly always cover all labels in the fleet.
 NODES_SEEN: Final = 500
+# Stricter than for commands: any word can be a label, so a loose likeness is chance.
+NEAR: Final = 0.65
 
 
 def post(client: ApiClient, path: str, body: dict[str, Any], *, idempotency_key: str | None = None) -> Any:
@@ -48,6 +50,6 @@ def likely_label(client: ApiClient, selector: str) -> str:
         if not fleet_values:
             name, known, what = requirement.key, sorted(values), "labels"
         # A sample of the fleet cannot prove that a label does not exist.
-        if page["next"] is None or nearest(name, known):
-            return hint(name, known, what=what)
+        if page["next"] is None or nearest(name, known, near=NEAR):
+            return hint(name, known, what=what, near=NEAR)
     return ""

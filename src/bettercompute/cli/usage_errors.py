@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import typer
 
-from bettercompute.cli.program_words import ProgramCommand
+from bettercompute.cli.program_words import ProgramCommand, dashes_hint
 from bettercompute.text import spelling
 from bettercompute.text.redaction import redacted
 
@@ -21,6 +21,7 @@ EXIT_USAGE: Final = 2
 
 # Any: typer brings its own click, whose classes have no public name.
 _UsageError: type[Exception] = typer.BadParameter.__bases__[0]
+_TYPO: Final = 0.85
 _EXTRA = re.compile(r"Got unexpected extra arguments?(?:\(s\))? \((.*)\)", re.DOTALL)
 _REWORDED: Final = (
     (re.compile(r"^Invalid value for '([^']+)': "), r"\1: "),
@@ -65,7 +66,18 @@ def unknown_command(name: str, command: Any) -> str:
     """Return the error message for an unknown subcommand."""
     if name.startswith("-"):
         return f"{name} must come after the command"
+    # A slip such as `node` for `nodes` is likelier than a forgotten group, and needs no import of every group.
+    if not spelling.nearest(name, command.commands, near=_TYPO) and (paths := _paths_to(name, command)):
+        return f"there is no command {name}; did you mean {' or '.join(paths)}?"
     return f"there is no command {name}; {spelling.hint(name, command.commands, what='commands')}"
+
+
+def _paths_to(name: str, group: Any) -> list[str]:
+    """Return the commands called `name` at any depth of a group, such as `db backup`."""
+    paths = []
+    for word, command in getattr(group, "commands", {}).items():
+        paths += [word] if word == name else [f"{word} {path}" for path in _paths_to(name, command)]
+    return paths
 
 
 def sentence(error: Any) -> str:
@@ -100,7 +112,7 @@ def _suggest_option(option: str, command: Any, path: str) -> str:
     options = [name for param in command.params for name in (*param.opts, *param.secondary_opts) if name[:1] == "-"]
     near = spelling.nearest(option, [*options, "--help"])
     if isinstance(command, ProgramCommand) and not (near and option.startswith("--")):
-        return f"a program and its options go after --, as in `{path} web-7 -- df -h`"
+        return dashes_hint(path)
     if near:
         return f"did you mean {near}?"
     if hasattr(command, "commands"):

@@ -27,7 +27,7 @@ def not_started(error: OSError) -> tuple[TunnelReason, str]:
             cure = f"no shell splits it: pass each argument separately, or use sh -c {shlex.quote(name)}"
             return TunnelReason.NO_PROGRAM, f"there is no such program: {shlex.quote(name)} is one word, and {cure}"
         case FileNotFoundError():
-            return TunnelReason.NO_PROGRAM, f"there is no such program: {sentence}"
+            return TunnelReason.NO_PROGRAM, f"there is no such program on the node: {sentence}"
         case _:
             return TunnelReason.NOT_EXECUTABLE, f"the program cannot be executed: {sentence}"
 

@@ -15,11 +15,11 @@ def nearest(name: str, known: Iterable[str], *, near: float = NEAR) -> str | Non
     return plain[found[0]] if found else None
 
 
-def hint(name: str, known: Iterable[str], *, what: str = "keys") -> str:
+def hint(name: str, known: Iterable[str], *, what: str = "keys", near: float = NEAR) -> str:
     """Return a question with the most similar name, or a list of all names. `what` describes them."""
     names = list(known)
-    near = nearest(name, names)
-    return f"did you mean {near}?" if near else f"the {what} are {', '.join(names)}"
+    similar = nearest(name, names, near=near)
+    return f"did you mean {similar}?" if similar else f"the {what} are {', '.join(names)}"
 
 
 def _plain(name: str) -> str:

@@ -386,6 +386,7 @@ async def test_a_misspelt_node_or_label_is_answered_with_the_likely_one(betterco
         (("run", "inventory.refresh", "--selector", "gpuu=h100"), "did you mean gpu?"),
         (("run", "inventory.refresh", "--selector", "gpu=h10"), "did you mean h100?"),
         (("run", "inventory.refresh", "--selector", "gpu=a"), "the values of gpu are h100"),
+        (("nodes", "list", "--selector", "after"), "the labels are"),
         (("nodes", "list", "--site", "defalt"), "no nodes match: did you mean default?"),
         (("nodes", "list", "--state", "unreachable"), "no nodes match: `nodes list` without options shows all"),
         (("nodes", "list", "--selector", "gpu,!gpu"), "no nodes match: `nodes list` without"),

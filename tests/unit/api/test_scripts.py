@@ -218,7 +218,7 @@ async def test_what_was_cut_short_shows_what_it_had_written(bettercompute, asked
 
 
 async def test_a_node_that_is_away_is_left_out_and_runs_nothing_later(
-    bettercompute, asked, database, four_nodes, monkeypatch
+    bettercompute, asked, clients, database, four_nodes, monkeypatch
 ) -> None:
     monkeypatch.setattr(cli_script, "BEGINS_WITHIN_S", 0.1)
     monkeypatch.setattr(cli_script, "NEWS_WAIT_MS", 100)
@@ -234,6 +234,9 @@ async def test_a_node_that_is_away_is_left_out_and_runs_nothing_later(
     nobody = await asyncio.wait_for(bettercompute("script", "--all", "--", "uname"), 30)
     assert nobody.exit_code == 3
     assert "n[1-4]: did not begin: its node is not connected" in nobody.stderr
+    await clients["operator"].post("/v1/nodes/n4/lock", json={})
+    locked = await asyncio.wait_for(bettercompute("script", "--all", "--", "uname"), 30)
+    assert "n4: did not begin: its node is locked" in locked.stderr
 
 
 async def test_ctrl_c_ends_the_programs_and_shows_what_there_is(

@@ -31,7 +31,7 @@ async def stored(database) -> Any:
 async def test_a_spec_is_set_changed_and_shown(clients, database):
     empty = (await clients["viewer"].get(PATH)).json()
     assert (empty["generation"], empty["state"], empty["spec"]) == (0, "none", {})
-    made = (await put(clients, {"daemon": {"log_level": "debug"}}, expected_generation=0, why="to see")).json()
+    made = (await put(clients, {"daemon": {"log_level": "DEBUG"}}, expected_generation=0, why="to see")).json()
     assert (made["generation"], made["before_generation"], made["changed"]) == (1, 0, ["daemon"])
     made = (await patch(clients, {"host": HOST})).json()
     assert (made["generation"], made["changed"]) == (2, ["host"])

@@ -78,7 +78,7 @@ def test_a_missing_token_names_the_variable() -> None:
     client = client_of(
         lambda _: httpx.Response(401, json={"title": "Unauthorized", "detail": "a bearer token is needed"})
     )
-    with pytest.raises(Refused, match="set BETTER_COMPUTE_TOKEN"):
+    with pytest.raises(Refused, match=r"set BETTER_COMPUTE_TOKEN.*profile\.toml.*operator-token"):
         client.get("/v1/nodes")
 
 

@@ -212,7 +212,7 @@ def test_the_keys_that_leave(window: Callable[..., Window]) -> None:
     away.wait_for("~.\n~.")
     away.type("~.")
     assert away.ended() == 255
-    assert "disconnected with `~.`" in away.text
+    assert "~.\n\nerror: disconnected with `~.`" in away.text
     assert away.as_before()
 
 

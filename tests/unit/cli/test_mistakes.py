@@ -23,6 +23,7 @@ NOBODY = ("--api", "http://127.0.0.1:1")
         (("pki", "init", "--dir", "{file}"), "{file}"),
         (("nodes", "list", "--api", "http://[::1"), "is not a URL"),
         (("nodes", "list", *NOBODY), "did not answer"),
+        (("nodes", "list", *NOBODY), "systemctl status better-compute"),
         (("nodes", "show", "..", *NOBODY), "is not an id"),
         (("run", "inventory.refresh", *NOBODY), "name the nodes"),
         (("run", "inventory.refresh", "--all", "--payload", "[]", *NOBODY), "a JSON object"),
@@ -107,6 +108,11 @@ def test_an_interrupt_while_commands_are_imported_is_silent_and_nothing_else_is(
     ("typed", "says"),
     [
         ("nods list", "better-compute: there is no command nods; did you mean nodes?"),
+        ("backup", "there is no command backup; did you mean db backup?"),
+        ("propose", "did you mean pki approvers propose?"),
+        ("script web-1 df -h /", "a program and its options go after --"),
+        ("script --all df -h", "a program and its options go after --"),
+        ("forward web-1:27420", "did you mean `forward web-1 27420`?"),
         ("nodes lst", "better-compute nodes: there is no command lst; did you mean list?"),
         ("gateway pause", "better-compute gateway: there is no command pause; the commands are list, drain"),
         ("nodes list --jsn", "better-compute nodes list has no option --jsn: did you mean --json?"),
@@ -163,6 +169,8 @@ def test_bcd_answers_a_mistyped_command_line_likewise(
     ("typed", "meant"),
     [
         ("help", ""),
+        ("script web-1 -h", "script"),
+        ("script --selector a=b -h", "script"),
         ("help nodes", "nodes"),
         ("nodes help", "nodes"),
         ("help pki approvers sign", "pki approvers sign"),

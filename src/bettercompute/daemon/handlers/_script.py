@@ -64,7 +64,10 @@ class Script:
                     secrets=secrets,
                 )
             except OSError as error:
-                raise HandlerFailed(*not_started(error)) from None
+                reason, sentence = not_started(error)
+                if script is None and isinstance(error, FileNotFoundError):
+                    sentence += "; to send a script from your machine, use `script --file`"
+                raise HandlerFailed(reason, sentence) from None
         return self._encode_outcome(outcome, user)
 
     async def _user(self, context: HandlerContext) -> HostUser:
