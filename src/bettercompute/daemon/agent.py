@@ -92,6 +92,7 @@ class Agent:
             logs.set_up(config.value.log)
             log.info("the configuration was reloaded", file=str(self._config_path))
         if self.node is not None:
+            self.node.spec.daemon.set_up_log()
             self.node.configure_drivers()
             self.node.dial_now()
         self._parts.notifier.ready()

@@ -26,16 +26,20 @@ class DaemonSection:
         self._log_level = ""
 
     def converge(self, spec: messages.NodeSpec) -> str:
-        """Apply the values. The log is set up only when its level changes: a reload may have changed the rest."""
+        """Apply the values."""
         require_sound(spec, "daemon")
         section = spec.daemon
         if section.log_level != self._log_level:
-            configured = self._configured_log()
-            logs.set_up(LogSettings(level=section.log_level or configured.level, format=configured.format))
             self._log_level = section.log_level
+            self.set_up_log()
         self.inventory_interval_s = section.inventory_interval_ms / 1000 or None
         self.status_interval_s = section.status_interval_ms / 1000 or None
         self.pinned_version = section.pinned_version
         if not self.pinned_version:
             return ""
         return f"pinned to version {self.pinned_version}; this is {__version__}"
+
+    def set_up_log(self) -> None:
+        """Configure the log from the host's configuration. A level in the spec overrides the host's."""
+        configured = self._configured_log()
+        logs.set_up(LogSettings(level=self._log_level or configured.level, format=configured.format))

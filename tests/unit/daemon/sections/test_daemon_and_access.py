@@ -32,6 +32,9 @@ def test_the_log_level_and_back_to_the_hosts_own(capsys: pytest.CaptureFixture[s
     assert not is_logged(capsys, "info")
     section.converge(messages.NodeSpec(daemon=messages.DaemonSection(log_level="debug")))
     assert is_logged(capsys, "debug")
+    logs.set_up(configured)  # as a reload does
+    section.set_up_log()
+    assert is_logged(capsys, "debug")
     section.converge(messages.NodeSpec())
     assert not is_logged(capsys, "info")
 
