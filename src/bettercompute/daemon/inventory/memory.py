@@ -78,7 +78,7 @@ def _numa_node(findings: Findings, number: int, block_bytes: int | None) -> mess
     node.distances.extend(int(distance) for distance in distances if distance.isdecimal() and len(distance) <= 3)
     node.huge_pages.extend(_huge_pages(findings, f"{folder}/hugepages"))
     # Prefer the block count: MemTotal keeps growing on a kernel that initializes memory late.
-    blocks = sum(name.startswith("memory") for name in findings.entries(folder))
+    blocks = sum(name.removeprefix("memory").isdecimal() for name in findings.entries(folder))
     if block_bytes and blocks > 0:
         node.memory_bytes = blocks * block_bytes
     else:

@@ -183,6 +183,15 @@ def test_an_arm_processor_without_topology(tmp_path: Path) -> None:
     assert set(section.flags) == {"asimd", "fp"}
 
 
+def test_only_numbered_entries_of_a_numa_node_are_memory_blocks(tmp_path: Path) -> None:
+    system = tmp_path / "sys/devices/system"
+    for name in ("memory0", "memory1", "memory_failure", "memory_side_cache"):
+        (system / "node/node0" / name).mkdir(parents=True)
+    (system / "memory").mkdir()
+    (system / "memory/block_size_bytes").write_text(f"{GIB:x}\n")
+    assert [node.memory_bytes for node in memory.collect(host_at(tmp_path)).numa_nodes] == [2 * GIB]
+
+
 def test_memory_of_the_server(server: HostRoot) -> None:
     section = memory.collect(server)
     assert section.total_bytes == 2_113_459_212 << 10
