@@ -312,6 +312,7 @@ async def test_files_are_followed_through_a_rotation_until_a_cancel(
     place.rotate("a.log")
     place.write("a.log", b"keep 4\n")
     await place.printed(b"keep 4\n")
+    assert [name for name in open_files() if str(place.folder) in name] == [file]
     place.bench.executor.stop("c1", "enough")
     assert (await place.bench.ending()).state is CommandState.CANCELLED
     assert str(place.folder) not in " ".join(open_files())

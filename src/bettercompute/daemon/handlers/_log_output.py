@@ -123,6 +123,7 @@ def _read_new_data(tail: _FollowedFile, folders: Sequence[str], stack: contextli
             if log_sources.same_file(found, tail.file):
                 found.close()
             else:
+                tail.file.close()  # a deleted log takes up disk space for as long as it is open
                 tail.file = stack.enter_context(found)
                 data = tail.file.read(MAX_OUTPUT_BYTES)
     return data
