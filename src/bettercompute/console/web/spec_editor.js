@@ -33,9 +33,7 @@ export function specEditor(id) {
     draw();
   };
   return [
-    generation
-      ? standing(current)
-      : quiet('This node has no spec yet. An example: {"daemon": {"log_level": "debug"}}'),
+    generation ? standing(current) : quiet('This node has no spec yet. An example: {"daemon": {"log_level": "debug"}}'),
     draft.generation < generation &&
     h(
       "p",

@@ -120,9 +120,11 @@ class Tunnels:
         """Use up the ticket, open the call, and run the tunnel to its end."""
         parts, ticket = self._parts, tunnel.ticket
         key = parts.world.ids.random_bytes(KEY_BYTES)
+        timeout_reason, timeout_cause = "journal-full", "the journal had no room for it"
         try:
             async with asyncio.timeout(OPEN_S):  # the gateway stops waiting after this time
                 await parts.used.use(ticket)
+                timeout_reason, timeout_cause = TunnelReason.OPEN_TIMEOUT, "the gateway accepted no call for it"
                 call = await connection.call(service.TUNNEL)
             opened = offer_key(
                 key,
@@ -136,9 +138,7 @@ class Tunnels:
             self._record_refusal(ticket.tunnel_id, refusal.fault, refusal.message)
             return
         except TimeoutError:
-            self._record_refusal(
-                ticket.tunnel_id, "journal-full", f"the journal had no room for it within {OPEN_S:.0f} s"
-            )
+            self._record_refusal(ticket.tunnel_id, timeout_reason, f"{timeout_cause} within {OPEN_S:.0f} s")
             return
         except BetterComputeError as error:
             self._record_refusal(ticket.tunnel_id, error.reason, error.message)
