@@ -661,5 +661,6 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         request.not_after_in_ms,
         request.unbatched,
         request.version,
+        *sorted(request.parts),
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

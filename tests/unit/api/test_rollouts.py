@@ -85,6 +85,16 @@ async def test_a_repeated_request_begins_no_second_one(clients, connected_nodes)
     assert ids[0] == ids[1]
 
 
+async def test_a_key_is_not_taken_for_a_whole_section_after_one_of_its_units(clients, connected_nodes):
+    telemetry = {"otlp_endpoint": "https://collector.example"}
+    statuses = []
+    for sections in ({"host.telemetry": telemetry}, {"host": {"telemetry": telemetry}}):
+        request = {**REFRESH, "kind": None, "sections": sections}
+        answer = await clients["operator"].post("/v1/rollouts", json=request, headers={"idempotency-key": "k"})
+        statuses.append(answer.status_code)
+    assert statuses == [201, 409]
+
+
 async def test_only_operators_begin_and_lead(clients, connected_nodes):
     rollout_id = (await begun(clients))["rollout_id"]
     for path in ("", f"/{rollout_id}/pause", f"/{rollout_id}/resume", f"/{rollout_id}/cancel"):
