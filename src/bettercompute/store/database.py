@@ -215,7 +215,8 @@ class Database(Queries):
         if self._primary_check is not None:
             self._primary_check.cancel()
         try:
-            await asyncio.wait_for(self._pool.close(), CLIENT_GRACE_MS / 1000)
+            async with asyncio.timeout(CLIENT_GRACE_MS / 1000):
+                await self._pool.close()
         except (TimeoutError, asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
             self._pool.terminate()
 
