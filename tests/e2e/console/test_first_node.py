@@ -21,7 +21,7 @@ EMPTY = {
     "approvals": "Nothing waits for approval",
     "events?node=web-7": "No event is about web-7",
     "health": "Gateways",
-    "audit?actor=nobody": "No act is found",
+    "audit?actor=nobody": "No entry matches",
     "settings?tab=join-tokens": "There is no join token",
     "constructor": "There is no such page",
     "": "No node has joined yet",
@@ -81,7 +81,7 @@ def refuse_run(page, stack, folder):
     button(page, "Reboot…").click()
     expect(page.get_by_text("2 approvers must agree.")).to_be_visible()
     expect(button(page, "Run")).to_be_disabled()
-    submit(page, "Run", {"reason": "<img src=x>", "Type 1 to go on": "1"})
+    submit(page, "Run", {"reason": "<img src=x>", "Type 1 to confirm": "1"})
     link(page, "2 approvers must agree").click()
     expect(page.get_by_text('"reason": "<img src=x>"')).to_be_visible()
     assert_accessible(page)

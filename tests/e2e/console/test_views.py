@@ -299,7 +299,7 @@ def test_the_rarer_acts(stack, signed_in):
     for verb in ("Revoke", "Forget"):
         button(page, "More").click()
         button(page, f"{verb}…").click()
-        submit(page, verb, {"Type spare-14 to go on": "spare-14"})
+        submit(page, verb, {"Type spare-14 to confirm": "spare-14"})
     expect(link(page, "spare-14")).to_have_count(0)
 
     show(page, "settings?tab=secrets")

@@ -48,7 +48,7 @@ export function auditPage() {
     ),
     pages(
       query("/v1/audit", filters),
-      "No act is found. A filter takes the whole name, as node.lock or node/web-7.",
+      "No entry matches. A filter takes the whole name, as node.lock or node/web-7.",
       (entries) =>
         table(entries, "id", {
           time: ({ at }) => time(at),

@@ -84,7 +84,7 @@ function finalDialog(button, id, effect, submit) {
   formDialog(`${button} ${id}`, {
     button,
     content:
-      () => [h("p", null, effect), field("Reason", values, "reason"), field(`Type ${id} to go on`, values, "typed")],
+      () => [h("p", null, effect), field("Reason", values, "reason"), field(`Type ${id} to confirm`, values, "typed")],
     isReady: () => values.typed.trim().toLowerCase() === id,
     submit: () => submit(values.reason),
   });

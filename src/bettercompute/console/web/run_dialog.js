@@ -138,7 +138,7 @@ class RunForm {
       this.#notes(),
       this.#approvers[values.what] > 0 &&
       checkbox("Skip approval, if the hourly allowance covers it", values, "unbatched"),
-      this.#needsCount && field(`Type ${ids.length} to go on`, values, "count", { inputmode: "numeric" }),
+      this.#needsCount && field(`Type ${ids.length} to confirm`, values, "count", { inputmode: "numeric" }),
       this.#showsCommand && this.#command(),
     ];
   }

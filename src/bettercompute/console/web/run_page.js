@@ -53,7 +53,7 @@ function rolloutView(rollout) {
       run.state === "running"
         ? act("Pause", { needs: "operator" }, pause)
         : (isOpen || run.state === "failed" && !command) && act("Resume…", right, () => resumeDialog(rollout)),
-      isOpen && cancelButton(path, "No further node is asked, for good. What is at work goes on."),
+      isOpen && cancelButton(path, "No more nodes start, and it cannot be resumed. Running commands continue."),
       againButton(run, command, () => failedNodes(path)),
     ),
     progress(run, run.state === "running" ? ["next step: ", nextStep(rollout, nodes)] : withCode(rollout.message)),
@@ -85,7 +85,7 @@ function batchView(id) {
     top(
       headline(run, null),
       OPEN.has(run.state) &&
-        cancelButton(`/v1/batches/${run.id}`, "Waiting commands end, and nodes at work are asked to stop."),
+        cancelButton(`/v1/batches/${run.id}`, "Waiting commands end, and running ones are asked to stop."),
       againButton(run, command, () => states.get("failed") ?? []),
     ),
     progress(run, ""),
@@ -171,7 +171,7 @@ function reasons({ counts }, nodes) {
 const results = ({ id }) =>
   section(
     "Results",
-    pages(`/v1/commands?batch_id=${id}`, "No node has been asked yet.", (commands) => [
+    pages(`/v1/commands?batch_id=${id}`, "No node has started yet.", (commands) => [
       h(
         "div",
         { class: "part" },

@@ -10,7 +10,7 @@ export const OPEN = new Set(["running", "paused", "halted"]);
 export const STATES = {
   succeeded: "succeeded",
   skipped: "skipped",
-  running: "at work",
+  running: "running",
   failed: "failed",
   cancelled: "cancelled",
   waiting: "to come",

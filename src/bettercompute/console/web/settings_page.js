@@ -207,7 +207,7 @@ const releases = () => [
         removal("Remove", ADMIN, {
           name: version,
           path: `/v1/releases/${encodeURIComponent(version)}`,
-          effect: "It goes for every platform, and its rollouts halt.",
+          effect: "It is removed for every platform, and its rollouts halt.",
         }),
     })),
 ];
