@@ -12,7 +12,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-from bettercompute.logs.libraries import ForeignLogs
+from bettercompute.logs.libraries import LibraryLogHandler
 from bettercompute.store.database import Database
 from bettercompute.system import system_world
 from bettercompute.testing import postgres
@@ -70,7 +70,7 @@ def own_logs() -> Iterator[None]:
     handlers = list(logging.getLogger().handlers)
     yield
     plain_logs()
-    for handler in [handler for handler in logging.getLogger().handlers if isinstance(handler, ForeignLogs)]:
+    for handler in [handler for handler in logging.getLogger().handlers if isinstance(handler, LibraryLogHandler)]:
         if handler not in handlers:
             logging.getLogger().removeHandler(handler)
 

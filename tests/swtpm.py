@@ -30,7 +30,7 @@ from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.pki import certificates
 from bettercompute.pki import tpm as pki_tpm
 from bettercompute.pki.certificates import CertificateAuthority
-from bettercompute.pki.tpm import sized
+from bettercompute.pki.tpm import with_size_prefix
 
 WAIT_S = 30
 _NV_DEFINE_SPACE, _NV_WRITE = 0x12A, 0x137
@@ -117,11 +117,17 @@ def _certificate(subject: x509.Name, issuer: x509.Name, key) -> x509.Certificate
 
 def _store_certificate(made: Tpm, der: bytes) -> None:
     index = tpm.CERTIFICATE_INDEX
-    public = tpm._uint32(index) + tpm._uint16(0x000B) + tpm._uint32(_NV_ATTRIBUTES) + sized(b"") + tpm._uint16(len(der))
+    public = (
+        tpm._uint32(index)
+        + tpm._uint16(0x000B)
+        + tpm._uint32(_NV_ATTRIBUTES)
+        + with_size_prefix(b"")
+        + tpm._uint16(len(der))
+    )
     with made._commands() as commands:
-        commands.run(_NV_DEFINE_SPACE, [tpm.OWNER], sized(b"") + sized(public))
+        commands.run(_NV_DEFINE_SPACE, [tpm.OWNER], with_size_prefix(b"") + with_size_prefix(public))
         for at in range(0, len(der), 512):
-            data = sized(der[at : at + 512]) + tpm._uint16(at)
+            data = with_size_prefix(der[at : at + 512]) + tpm._uint16(at)
             commands.run(_NV_WRITE, [index, index], data, sessions=[tpm._PASSWORD])
 
 

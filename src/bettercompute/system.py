@@ -27,7 +27,7 @@ class SystemClock:
         return self._monotonic.read(time.clock_gettime_ns(self._boottime) // 1_000_000)
 
 
-class SystemDice:
+class SystemRandomSource:
     """A private random number generator, seeded from the kernel."""
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class SystemIds:
 
 def system_world() -> World:
     """Return the world that production code is given."""
-    return World(clock=SystemClock(), dice=SystemDice(), ids=SystemIds())
+    return World(clock=SystemClock(), dice=SystemRandomSource(), ids=SystemIds())
 
 
 def environment() -> Mapping[str, str]:

@@ -49,7 +49,7 @@ class MonotonicClock:
         return self._last_ms
 
 
-class Dice(Protocol):
+class RandomSource(Protocol):
     """Random numbers for jitter. Not suitable for secrets."""
 
     def uniform(self, low: float, high: float) -> float:
@@ -78,5 +78,5 @@ class World:
     """The clock, random numbers and ids that an I/O component is given at its start."""
 
     clock: Clock
-    dice: Dice
+    dice: RandomSource
     ids: Ids

@@ -33,7 +33,7 @@ class RogueGateway:
 
     async def start(self) -> None:
         pki_setup.issue_gateway(self.site.keys, names=["127.0.0.1"], world=WORLD, out=self.keys)
-        server = await serve(self._relay, tls=tls.reloading(self.secrets), world=WORLD)
+        server = await serve(self._relay, tls=tls.reloading_context(self.secrets), world=WORLD)
         self.stack.push_async_callback(server.close, drain_ms=0)
         await roles.grant(self.site.dsn)
         self.login = await DedicatedConnection.open(f"{self.site.dsn}&role={roles.GATEWAY}", application_name="rogue")

@@ -15,7 +15,7 @@ import pytest
 from bettercompute.cli.client import ApiClient
 from bettercompute.protocol.limits import CONTROL_CREDITS
 from bettercompute.testing.fake_daemon import FakeDaemon
-from bettercompute.testing.profiles import BELOW_MINIMUM, BUSY, CURRENT, NEVER_ACKED, NEVER_ENDS, Levers, Profile
+from bettercompute.testing.profiles import BELOW_MINIMUM, BUSY, CURRENT, NEVER_ACKED, NEVER_ENDS, FakeBehaviour, Profile
 from tests.e2e.conftest import BETTER_COMPUTE, WAIT_S
 from tests.e2e.gateways import WORLD, GatewayProcess, Site, free_port, open_site, until
 
@@ -30,7 +30,7 @@ class Operator:
         self._environment = {**os.environ, "BETTER_COMPUTE_API": api_url, "BETTER_COMPUTE_TOKEN": token}
 
     async def node(
-        self, *, profile: Profile = CURRENT, levers: Levers | None = None, gateway: GatewayProcess | None = None
+        self, *, profile: Profile = CURRENT, levers: FakeBehaviour | None = None, gateway: GatewayProcess | None = None
     ) -> FakeDaemon:
         """Return a connected daemon of a node of its own."""
         [made] = await self.site.join(1, dial=self.site.dial_to(gateway or self.gateway))
@@ -90,12 +90,12 @@ async def test_the_true_reason_in_each_case(operator: Operator) -> None:
     old = await operator.node(profile=BELOW_MINIMUM)
     outdated = await operator.ask(old.node_id)
 
-    taken = await operator.node(levers=Levers(answer=NEVER_ENDS))
+    taken = await operator.node(levers=FakeBehaviour(answer=NEVER_ENDS))
     holders = [await operator.ask(taken.node_id) for _ in range(CONTROL_CREDITS)]
     await operator.until_state(holders[-1], "running")
     ninth = await operator.ask(taken.node_id)
 
-    busy = await operator.node(levers=Levers(answer=BUSY))
+    busy = await operator.node(levers=FakeBehaviour(answer=BUSY))
     refused = await operator.ask(busy.node_id)
 
     await site.database.query(
@@ -152,7 +152,7 @@ async def test_a_drain_and_what_a_resume_holds_back(operator: Operator) -> None:
     assert gateway_id in answer["reasons"][0]["sentence"]
 
     # In flight in one session, and the next one may be sent upgrades alone.
-    young = await operator.node(levers=Levers(answer=NEVER_ACKED))
+    young = await operator.node(levers=FakeBehaviour(answer=NEVER_ACKED))
     in_flight = await operator.ask(young.node_id)
     await operator.until_state(in_flight, "dispatched")
     facts = young.state.facts

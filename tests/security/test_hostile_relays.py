@@ -19,13 +19,13 @@ from hypothesis import strategies as st
 from bettercompute.daemon.identity.join_answer import verify_answer
 from bettercompute.daemon.identity.store import IdentityStore, Issued, PendingRequest, RequestPurpose
 from bettercompute.daemon.journal.records import Write
-from bettercompute.daemon.spec.reconciler import DesiredState, SpecStore
+from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
 from bettercompute.delivery.desired_state import SpecVerdict
 from bettercompute.delivery.spec_generations import SpecContext, compose
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, quorum, signatures, trust
 from bettercompute.pki.identity import NodeIdentity
-from bettercompute.pki.quorum import Unbatched
+from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.pki.trust import CommandRoot, Trust, TrustContent
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import batch_approval_input, join_response_input, trust_bundle_input
@@ -56,7 +56,7 @@ class Node:
     def __init__(self) -> None:
         self.writes: list[Write] = []
         self.held = DesiredState(
-            SpecStore(node_id=NODE_ID, trust_domain=TRUST_DOMAIN, floor_generation=0),
+            SpecOwner(node_id=NODE_ID, trust_domain=TRUST_DOMAIN, floor_generation=0),
             kept=b"",
             write=self._write,
             raise_floor=self._raise_floor,
@@ -311,13 +311,13 @@ def approved(index: int, approval: messages.BatchApproval, proof: messages.Batch
     command = signed(BATCH[index])
     command.batch_approval.CopyFrom(approval)
     command.batch_proof.CopyFrom(proof)
-    return quorum.judge_approval(
+    return quorum.check_approval(
         command,
         messages.CommandBody.FromString(BATCH[index]),
         KINDS["gpu.reset"],
         approvers=SET,
         trust_domain=TRUST_DOMAIN,
-        unbatched=Unbatched("boot-1"),
+        unbatched=UnbatchedRuns("boot-1"),
         server_time_ms=START_MS,
         monotonic_ms=0,
     )

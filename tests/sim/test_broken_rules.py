@@ -48,7 +48,7 @@ def ack_before_commit(patch: Patch) -> None:
 
     def add(self, session, facts):
         real(self, session, facts)
-        session.handle(fact_writer._committed(fact_writer.Offering(session, tuple(facts), rows=0, bytes=0), {}))
+        session.handle(fact_writer._committed(fact_writer.QueuedFacts(session, tuple(facts), rows=0, bytes=0), {}))
 
     patch.setattr(fact_writer.FactWriter, "add", add)
 

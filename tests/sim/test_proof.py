@@ -65,12 +65,12 @@ def cancels_not_sent(patch: Patch) -> Scenario:
 
 
 def everything_fails(patch: Patch) -> Scenario:
-    real = node_commands.handler_finished
+    real = node_commands.on_handler_finished
 
     def failed(state, given, *, now_ms):
         return real(state, replace(given, state=CommandState.FAILED), now_ms=now_ms)
 
-    patch.setattr(node_commands, "handler_finished", failed)
+    patch.setattr(node_commands, "on_handler_finished", failed)
     return QUIET
 
 
@@ -108,14 +108,14 @@ def said_before_it_is_durable(patch: Patch) -> Scenario:
 
 
 def events_forgotten_when_sent(patch: Patch) -> Scenario:
-    real = heartbeat.events_sent
+    real = heartbeat.on_events_sent
 
     def sent(state, *, session_id, last_seq):
         state, due = real(state, session_id=session_id, last_seq=last_seq)
         seq = max(state.acked_event_seq, min(last_seq, state.last_event_seq))
         return replace(state, acked_event_seq=seq), (node_effects.AckEvents(seq), *due)
 
-    patch.setattr(heartbeat, "events_sent", sent)
+    patch.setattr(heartbeat, "on_events_sent", sent)
     return CUTS
 
 

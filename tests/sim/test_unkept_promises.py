@@ -49,7 +49,7 @@ def locks_ignored(patch: Patch) -> Scenario:
 
 
 def signatures_unchecked(patch: Patch) -> Scenario:
-    patch.setattr(authority, "judge_signature", lambda *_args, **_named: None)
+    patch.setattr(authority, "check_signature", lambda *_args, **_named: None)
     return about("unsigned-intent", every_s=5)
 
 
@@ -62,7 +62,7 @@ def folder_unlocked(patch: Patch) -> Scenario:
 
 
 def unseen_time_counts(patch: Patch) -> Scenario:
-    patch.setattr(clock, "looked", lambda held, *, now_ms: (replace(held, looked_at_ms=now_ms), 0))
+    patch.setattr(clock, "record_reading", lambda held, *, now_ms: (replace(held, looked_at_ms=now_ms), 0))
     return about("host-clock-leap", every_s=30)
 
 

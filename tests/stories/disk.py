@@ -14,7 +14,7 @@ from tests.stories import wording
 
 WRITES = (
     node_effects.AcceptCommand,
-    node_effects.TakeUpCommand,
+    node_effects.AdoptCommand,
     node_effects.StartCommand,
     node_effects.FinishCommand,
     node_effects.AckCommands,
@@ -91,7 +91,7 @@ class Disk:
         match effect:
             case node_effects.AcceptCommand(entry, command):
                 self.entries.setdefault(entry.command_id, replace(entry, command=command))
-            case node_effects.TakeUpCommand(command_id, attempt, process_id, command):
+            case node_effects.AdoptCommand(command_id, attempt, process_id, command):
                 self._change(command_id, attempt=attempt, process_id=process_id, command=command)
             case node_effects.StartCommand(command_id, boot_id, role, version):
                 self._change(

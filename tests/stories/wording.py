@@ -215,7 +215,7 @@ def write(effect):
     match effect:
         case node_effects.AcceptCommand(entry, _):
             return f"{entry.command_id} accepted"
-        case node_effects.TakeUpCommand(command_id, _, process_id, _):
+        case node_effects.AdoptCommand(command_id, _, process_id, _):
             return f"{command_id} taken up by {process_id}"
         case node_effects.StartCommand(command_id, boot_id, _, _):
             return f"{command_id} started under {boot_id}"

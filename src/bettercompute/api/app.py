@@ -36,7 +36,7 @@ from bettercompute.api import (
 )
 from bettercompute.api.api_tokens import router as api_tokens_router
 from bettercompute.api.auth import Principal, authenticate
-from bettercompute.api.bounds import Bounds
+from bettercompute.api.bounds import RequestLimitsMiddleware
 from bettercompute.api.certificates import router as certificates_router
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.doctor import router as doctor_router
@@ -82,7 +82,7 @@ def create_app(context: ApiContext) -> FastAPI:
     async def admit(authorization: str) -> Principal:
         return await authenticate(context.database, authorization)
 
-    app.add_middleware(Bounds, admit=admit)
+    app.add_middleware(RequestLimitsMiddleware, admit=admit)
     problems.install(app)
     for part in (
         router,

@@ -104,7 +104,7 @@ async def scope(
     # Approvers must read what they sign, even if they may not run it themselves. Viewers cannot sign.
     if caller.role < Role.OPERATOR:
         for kind in {item.kind for item in page}:
-            scripts.check_right(KINDS.get(kind), caller)
+            scripts.check_script_access(KINDS.get(kind), caller)
     items = [
         ScopeShape(
             command_id=item.command_id,

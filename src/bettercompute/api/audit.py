@@ -20,7 +20,7 @@ router = APIRouter(prefix="/v1/audit", tags=["audit"])
 
 
 class AuditShape(BaseModel):
-    """An audit entry. `details` may be null: only tokens with a login see what others ran on nodes."""
+    """An audit entry. For tunnels, `details` is null unless the caller's token may log in to nodes."""
 
     id: str
     at: str | None

@@ -72,7 +72,7 @@ async def step(
 ) -> StepAnswer:
     """Send the next commands of a stepwise run. A step may be repeated."""
     await label_scopes.check_batch(context.database, caller, batch_id)
-    await rollouts.refuse_led(context.database, batch_id=batch_id)
+    await rollouts.refuse_rollout_batch(context.database, batch_id=batch_id)
     result = await runs.release_step(context, batch_id=batch_id, command_ids=request.commands, released_by=caller.name)
     return StepAnswer(batch_id=batch_id, state=result.state, released=result.released)
 
@@ -83,7 +83,7 @@ async def stop(
 ) -> StopAnswer:
     """Cancel the commands that were not released yet. Released commands continue."""
     await label_scopes.check_batch(context.database, caller, batch_id)
-    await rollouts.refuse_led(context.database, batch_id=batch_id)
+    await rollouts.refuse_rollout_batch(context.database, batch_id=batch_id)
     return StopAnswer(
         batch_id=batch_id, cancelled=await runs.stop_run(context, batch_id=batch_id, stopped_by=caller.name)
     )

@@ -292,7 +292,7 @@ async def get_output(
     offsets = {name: int(offset) for name, _, offset in (item.rpartition(":") for item in command)}
     found = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
     for kind in {item.kind for item in found}:
-        scripts.check_right(KINDS.get(kind), caller)
+        scripts.check_script_access(KINDS.get(kind), caller)
     return BatchOutput(
         items=[
             CommandOutput(

@@ -29,8 +29,8 @@ from bettercompute.text.quoting import shown
 
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
-# The limit for a spec as JSON. A serialized spec may be twice as large, but only a control plane module would write
-# one.
+# The limit for a spec as JSON. A stored spec may be twice this size, but only the control plane itself writes
+# specs that large.
 SPEC_BODY_BYTES_MAX: Final = 2 * MIB
 # A secret of 64 KiB in base64, and its labels.
 SECRET_BODY_BYTES_MAX: Final = 128 * KIB
@@ -43,9 +43,10 @@ HEADER_BYTES_MAX: Final = 16 * KIB
 HEADERS_MAX: Final = 100
 # A percent-encoded id of 256 four-byte characters takes 3 KiB. The rest is for the other path segments.
 PATH_BYTES_MAX: Final = 4 * KIB
-# No real query combines five filters of that size.
+# Room for two such ids as filters, which is more than real queries need.
 QUERY_BYTES_MAX: Final = 8 * KIB
-# Each client that waits for commands holds one slot. Full-size bodies add up to 1 GiB, but need a valid token.
+# Each client that waits for commands holds one slot. At 2 MiB each, their bodies take 1 GiB in total, but only
+# authenticated clients can send them.
 REQUESTS_MAX: Final = 512
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
@@ -77,7 +78,7 @@ def body_bytes_max(method: str, path: str) -> int:
     return BODY_BYTES_MAX
 
 
-class Bounds:
+class RequestLimitsMiddleware:
     """The ASGI middleware. It stores the caller in `request.state.principal`."""
 
     def __init__(self, app: ASGIApp, *, admit: Admit) -> None:

@@ -145,7 +145,7 @@ async def _enqueue_request(
     """Convert the request for the service layer, restricted to the caller's scope."""
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
     if request.batch_id is not None:
-        await rollouts.refuse_led(context.database, batch_id=request.batch_id)
+        await rollouts.refuse_rollout_batch(context.database, batch_id=request.batch_id)
     return EnqueueRequest(
         kind=request.kind,
         payload=request.payload,
@@ -272,7 +272,7 @@ async def get_output(
     command = await commands.get(context.database, command_id=command_id)
     if command is None:
         raise no_command(command_id)
-    scripts.check_right(KINDS.get(command.kind), caller)
+    scripts.check_script_access(KINDS.get(command.kind), caller)
     pieces = await commands.output(context.database, command_id=command_id, from_offset=from_offset)
     return Output(
         items=output_shapes(pieces, from_offset=from_offset),

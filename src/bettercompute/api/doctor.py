@@ -12,7 +12,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.fields import Text
 from bettercompute.api.schemas import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.doctor.service import Examined
+from bettercompute.services.doctor.service import CheckResult
 
 LEVELS = ("ok", "warning", "failed")
 # The exit code of `better-compute doctor` for each worst level, see `cli.doctor`.
@@ -66,7 +66,7 @@ async def examine(
     )
 
 
-def _shape(result: Examined) -> CheckShape:
+def _shape(result: CheckResult) -> CheckShape:
     finding = result.finding
     return CheckShape(
         name=result.name,

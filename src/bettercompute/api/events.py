@@ -65,7 +65,7 @@ _log = structlog.get_logger(__name__)
 router = APIRouter(prefix="/v1", tags=["events"])
 
 Position = Annotated[int, Query(ge=0, le=MAX_BIGINT)]
-Wanted = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent]]]
+EventFilter = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent]]]
 
 
 class EventShape(BaseModel):
@@ -157,7 +157,7 @@ async def _visible_events(
     return of_node if within is None else [event for event in of_node if event.node_id in within]
 
 
-def _subscribe(context: ApiContext, after: int, event_filter: Wanted) -> Response:
+def _subscribe(context: ApiContext, after: int, event_filter: EventFilter) -> Response:
     if context.finished.subscribers >= SUBSCRIBERS_MAX:
         return problem(
             HTTPStatus.SERVICE_UNAVAILABLE,
@@ -203,7 +203,7 @@ async def _all(page: Sequence[PublishedEvent]) -> list[PublishedEvent]:
     return list(page)
 
 
-async def follow(context: ApiContext, *, after: int, wanted: Wanted = _all) -> AsyncGenerator[str, None]:
+async def follow(context: ApiContext, *, after: int, wanted: EventFilter = _all) -> AsyncGenerator[str, None]:
     """Yield server-sent events after a position, filtered by `wanted`, for an hour at most."""
     context.finished.subscribers += 1
     try:

@@ -18,7 +18,7 @@ from bettercompute.api.fields import Id
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import id_prefixes
-from bettercompute.store.id_prefixes import Things
+from bettercompute.store.id_prefixes import IdKind
 
 # 8 characters cover about a minute. On a quiet day, a shorter prefix could match the only command by accident.
 CHARACTERS_MIN: Final = 8
@@ -69,7 +69,7 @@ TokenId = Annotated[str, Depends(_token)]
 TunnelId = Annotated[str, Depends(_tunnel)]
 
 
-async def _expand(context: ApiContext, caller: Principal, things: Things, text: str) -> str:
+async def _expand(context: ApiContext, caller: Principal, things: IdKind, text: str) -> str:
     """Return the only id that begins with `text`. If there is none, return `text`: the route then refuses it."""
     prefix = text.strip().lower()
     if _TOO_SHORT.fullmatch(prefix):
@@ -93,7 +93,7 @@ async def _expand(context: ApiContext, caller: Principal, things: Things, text: 
     raise refuse(Reason.BAD_REQUEST, f"{prefix} matches several {things}; use a longer prefix:\n{candidates}{more}")
 
 
-async def _may_see(context: ApiContext, caller: Principal, things: Things, found: str) -> bool:
+async def _may_see(context: ApiContext, caller: Principal, things: IdKind, found: str) -> bool:
     if caller.labels is None:
         return True
     try:

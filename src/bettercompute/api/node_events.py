@@ -22,7 +22,7 @@ from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import node_events, nodes
-from bettercompute.store.node_events import NodeEvent, Place
+from bettercompute.store.node_events import EventPosition, NodeEvent
 
 GAPS_SHOWN_MAX = 100
 
@@ -97,11 +97,11 @@ async def list_node_events(
     )
 
 
-def _parse_cursor(text: str) -> Place:
+def _parse_cursor(text: str) -> EventPosition:
     match = _PLACE.fullmatch(text)
     if match is None or int(match[1]) > MAX_BIGINT:
         raise refuse(Reason.BAD_REQUEST, "before: invalid cursor; pass the previous page's `next`")
-    return Place(match[2], int(match[1]))
+    return EventPosition(match[2], int(match[1]))
 
 
 def _shape(event: NodeEvent) -> NodeEventShape:

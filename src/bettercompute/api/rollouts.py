@@ -23,7 +23,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
-from bettercompute.rollouts.waiting import NodeSeen, RolloutSeen, why_waits
+from bettercompute.rollouts.waiting import NodeSnapshot, RolloutSnapshot, why_waits
 from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
@@ -235,7 +235,7 @@ async def get_rollout(
     """Return the status of a rollout. With `since`, wait until it has changed."""
     await label_scopes.check_rollout(context.database, caller, rollout_id)
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
-    while since is not None and not await rollouts.has_news(context.database, rollout_id=rollout_id, since=since):
+    while since is not None and not await rollouts.has_changed(context.database, rollout_id=rollout_id, since=since):
         left_ms = deadline_ms - context.world.clock.monotonic_ms()
         if left_ms <= 0:
             break
@@ -377,7 +377,7 @@ def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
     reason, message = node.reason, node.message
     if node.state == WorkflowState.WAITING:
         reason, message = why_waits(
-            RolloutSeen(
+            RolloutSnapshot(
                 rollout_id=rollout.rollout_id,
                 state=RolloutState(rollout.state),
                 waits_for=rollout.waits_for,
@@ -387,7 +387,7 @@ def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
                 not_after_ms=rollout.not_after_ms,
                 now_ms=rollout.now_ms,
             ),
-            NodeSeen(
+            NodeSnapshot(
                 canary=node.canary,
                 connected=bool(node.connected),
                 away_since_ms=node.away_since_ms,

@@ -25,11 +25,11 @@ from bettercompute.services.unknown_node import no_node
 from bettercompute.store import audit, commands, node_events, nodes, outbox
 from bettercompute.store.audit import Entry
 from bettercompute.store.commands import Command
-from bettercompute.store.node_events import NodeEvent, Place
+from bettercompute.store.node_events import EventPosition, NodeEvent
 from bettercompute.store.outbox import PublishedEvent
 from bettercompute.text.quoting import describe_fields
 
-ENTRIES: Final = 50
+DEFAULT_PAGE_SIZE: Final = 50
 # These audit actions are left out, because each has a more detailed event.
 COVERED_BY_EVENTS: Final = frozenset({"node.join", "node.lock", "node.unlock", "node.revoke"})
 
@@ -59,7 +59,7 @@ class _Cursor(NamedTuple):
     event: str = outbox.NEWEST
     command: str = commands.NEWEST
     audit: str = audit.NEWEST
-    node: Place = node_events.NEWEST
+    node: EventPosition = node_events.NEWEST
 
 
 class _PositionedEntry(NamedTuple):
@@ -80,7 +80,7 @@ async def list_timeline(
         Annotated[str, StringConstraints(max_length=MAX_NAME_CHARS + 140), Storable] | None,
         Query(description="The previous page's `next`."),
     ] = None,
-    limit: Limit = ENTRIES,
+    limit: Limit = DEFAULT_PAGE_SIZE,
 ) -> Page[TimelineEntry]:
     """List the events, commands and audit entries of a node, the newest first."""
     database = context.database
@@ -92,7 +92,7 @@ async def list_timeline(
     node_commands = await commands.list_page(database, node_ids=[node_id], before=cursor.command, page_size=limit)
     audit_entries = await audit.list_page(database, target=f"node/{node_id}", before=cursor.audit, page_size=limit)
     reported = await node_events.page(database, node_id=node_id, before=cursor.node, page_size=limit)
-    # Each source keeps its own order, so a clock that was wrong for a while hides nothing.
+    # Merge instead of sorting: each source keeps its own order, so paging skips no entry with a wrong timestamp.
     found = list(
         islice(
             merge(
@@ -159,8 +159,8 @@ def _parse(text: str) -> _Cursor:
     match = _CURSOR.fullmatch(text)
     if match is None or (match[4] and int(match[4]) > MAX_BIGINT):
         raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next`")
-    place = Place(match[5], int(match[4])) if match[4] else node_events.NEWEST
-    event, command, audit_id = (beginning or outbox.NEWEST for beginning in match.groups()[:3])
+    place = EventPosition(match[5], int(match[4])) if match[4] else node_events.NEWEST
+    event, command, audit_id = (last_id or outbox.NEWEST for last_id in match.groups()[:3])
     return _Cursor(event=event, command=command, audit=audit_id, node=place)
 
 

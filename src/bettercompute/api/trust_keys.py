@@ -18,7 +18,7 @@ from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.pki.rotation import EXCEPTED_MAX, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.rotation import Rotated
+from bettercompute.services.rotation import RotationResult
 from bettercompute.store import approvers as stored_approvers
 from bettercompute.store import trust as stored_trust
 
@@ -198,7 +198,7 @@ async def retire(
     return _rotated(rotated, purpose)
 
 
-def _rotated(rotated: Rotated, purpose: Purpose) -> RotatedShape:
+def _rotated(rotated: RotationResult, purpose: Purpose) -> RotatedShape:
     keys = [_key(key) for key in rotated.keys if key.purpose is purpose]
     return RotatedShape(trust_version=rotated.version, keys=keys, left_behind=list(rotated.left_behind))
 

@@ -44,7 +44,7 @@ async def _caller_with_login(caller: Annotated[Principal, Depends(require(Role.O
     return caller
 
 
-Entrant = Annotated[Principal, Depends(_caller_with_login)]
+CallerWithLogin = Annotated[Principal, Depends(_caller_with_login)]
 """A caller that may run programs on nodes: only they may see what others ran."""
 
 
@@ -77,7 +77,7 @@ class TunnelShape(BaseModel):
 
 
 @router.websocket("/nodes/{node_id}/tunnel")
-async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, caller: Entrant) -> None:
+async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, caller: CallerWithLogin) -> None:
     """Open a tunnel. Before the upgrade, a refusal is a problem document; after it, the frame `closed`."""
     await label_scopes.check_nodes(context.database, caller, [node_id])
     service = _service(context)
@@ -101,7 +101,7 @@ async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, c
 
 
 @router.get("/nodes/{node_id}/tunnel", status_code=426, response_class=Response)
-async def explain_tunnel(node_id: NodeId, _: Entrant) -> JSONResponse:
+async def explain_tunnel(node_id: NodeId, _: CallerWithLogin) -> JSONResponse:
     """Open a tunnel into the node: a WebSocket with subprotocol `bc.tunnel.v1`. An ordinary GET is refused with 426."""
     return problem(
         HTTPStatus.UPGRADE_REQUIRED,
@@ -115,7 +115,7 @@ async def explain_tunnel(node_id: NodeId, _: Entrant) -> JSONResponse:
 @router.get("/tunnels")
 async def list_tunnels(
     context: Context,
-    caller: Entrant,
+    caller: CallerWithLogin,
     node_id: NodeId | None = None,
     open_only: Annotated[bool, Query(alias="open", description="Only those that have not ended.")] = False,
     after: AfterId = None,
@@ -135,14 +135,14 @@ async def list_tunnels(
 
 
 @router.get("/tunnels/{tunnel_id}")
-async def get_tunnel(tunnel_id: TunnelId, context: Context, caller: Entrant) -> TunnelShape:
+async def get_tunnel(tunnel_id: TunnelId, context: Context, caller: CallerWithLogin) -> TunnelShape:
     """Return one tunnel."""
     await label_scopes.check_tunnel(context.database, caller, tunnel_id)
     return await _read(context, tunnel_id)
 
 
 @router.delete("/tunnels/{tunnel_id}")
-async def end_tunnel(tunnel_id: TunnelId, context: Context, caller: Entrant) -> TunnelShape:
+async def end_tunnel(tunnel_id: TunnelId, context: Context, caller: CallerWithLogin) -> TunnelShape:
     """End a tunnel within 5 s, with everything that runs in it. One that has ended stays as it is."""
     await label_scopes.check_tunnel(context.database, caller, tunnel_id)
     await ask_to_end(context, tunnel_id=tunnel_id, asked_by=caller.name)

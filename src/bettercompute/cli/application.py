@@ -8,11 +8,11 @@ import typer
 
 import bettercompute
 from bettercompute.cli.command_list import ABOUT, COMMANDS
-from bettercompute.cli.lazy_group import late_group
+from bettercompute.cli.lazy_group import lazy_group_class
 
 app = typer.Typer(
     name="better-compute",
-    cls=late_group(COMMANDS),
+    cls=lazy_group_class(COMMANDS),
     no_args_is_help=True,
     context_settings={"help_option_names": ["--help", "-h"]},
     pretty_exceptions_enable=False,

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rolling:
+class RollingLimits:
     """How many nodes run at once, and after how many failures the run stops."""
 
     at_once: int
@@ -100,7 +100,7 @@ class Run:
         self.gives_up_at = time.monotonic() + batch["gives_up_after_ms"] / 1000 + GRACE_S
 
 
-def resumed(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
+def rebuild_run(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
     """Rebuild an interrupted rolling run from its commands. `held` is empty if nothing is left to release."""
     run = Run(kind=commands[0]["kind"] if commands else "", batch_id=batch_id, size=len(commands), approval="waiting")
     left_ms = 0
@@ -120,7 +120,7 @@ def resumed(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
     return run
 
 
-def share_of(text: str, total: int, *, option: str) -> int:
+def parse_count_or_percent(text: str, total: int, *, option: str) -> int:
     """Return `N` as it is, and `P%` of `total`, rounded down."""
     match = _SHARE.fullmatch(text.strip())
     if match is None or (match[2] and int(match[1]) > 100):
@@ -128,7 +128,7 @@ def share_of(text: str, total: int, *, option: str) -> int:
     return int(match[1]) * total // 100 if match[2] else int(match[1])
 
 
-def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rolling) -> None:
+def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: RollingLimits) -> None:
     """Start as many more nodes as the concurrency limit allows, unless too many have failed."""
     free_slots = rolling.at_once - len(run.waiting)
     if free_slots <= 0 or not run.not_asked or run.failed > rolling.failures_max:
@@ -141,7 +141,7 @@ def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rollin
         # Retries use the same idempotency key, so that a lost response does not run anything twice.
         key = system_world().ids.uuid7()
         run.add(
-            patiently(
+            retry_unavailable(
                 lambda: client.post("/v1/commands", step, idempotency_key=key), until=time.monotonic() + RESTART_S
             )
         )
@@ -154,7 +154,9 @@ def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
     """Release the commands of these nodes. Return False if the run is not approved (yet)."""
     commands = {run.held[node]: node for node in nodes}
     path = path_of("batches", run.batch_id, "steps")
-    answer = patiently(lambda: client.post(path, {"commands": list(commands)}), until=time.monotonic() + RESTART_S)
+    answer = retry_unavailable(
+        lambda: client.post(path, {"commands": list(commands)}), until=time.monotonic() + RESTART_S
+    )
     before, run.approval = run.approval, answer["state"]
     if run.approval == "approved":
         if before != run.approval:
@@ -172,16 +174,16 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
         return ""
     path = path_of("batches", run.batch_id, "stop")
     try:
-        stopped = patiently(lambda: client.post(path, {}), until=time.monotonic() + within_s)
+        stopped = retry_unavailable(lambda: client.post(path, {}), until=time.monotonic() + within_s)
     except (Refused, Unavailable) as error:
         return (
             f"the held commands of {len(run.not_asked)} nodes could not be cancelled ({error}); "
             "they will expire without being sent"
         )
-    return f"cancelled {output.counted(stopped['cancelled'], 'command')} that had not been sent"
+    return f"cancelled {output.pluralize(stopped['cancelled'], 'command')} that had not been sent"
 
 
-def patiently(action: Callable[[], T], *, until: float) -> T:
+def retry_unavailable(action: Callable[[], T], *, until: float) -> T:
     """Call `action`, retrying with back-off while the API is unreachable, as during a restart."""
     gives_up_at = min(until, time.monotonic() + RESTART_S)
     retry_s = RETRY_S_MIN

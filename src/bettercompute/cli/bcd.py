@@ -170,7 +170,7 @@ def join(options: argparse.Namespace) -> int:
     import asyncio
 
     from bettercompute.cli import units
-    from bettercompute.daemon.identity.machine import lost_at_reboot
+    from bettercompute.daemon.identity.machine import volatile_state_warning
     from bettercompute.daemon.logs import set_up
     from bettercompute.daemon.maintenance import JoinedBefore, JoinRequest, join_here
     from bettercompute.system import environment, system_world
@@ -190,7 +190,7 @@ def join(options: argparse.Namespace) -> int:
         world=system_world(),
     )
     joined = asyncio.run(join_here(request))
-    if warning := lost_at_reboot(config, role=joined.role):
+    if warning := volatile_state_warning(config, role=joined.role):
         _note(f"warning: {warning}")
     if options.json:
         _print_json(asdict(joined))
@@ -211,7 +211,7 @@ def install_unit(options: argparse.Namespace) -> int:
     from bettercompute.system import environment
 
     config_path = None if options.config == DEFAULT_CONFIG else options.config
-    where = units.places("bcd", own=options.user, config=config_path, variables=environment())
+    where = units.service_paths("bcd", own=options.user, config=config_path, variables=environment())
     text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
     existing = units.installed("bcd", where)
     for path in units.install("bcd", where, {"bcd": text}):

@@ -21,13 +21,13 @@ def choose_ca_file(path: str | None) -> None:
     _chosen.set(Path(path) if path else None)
 
 
-def offer_ca_file(command: Any) -> None:
+def add_ca_file_option(command: Any) -> None:
     """Add the option to a command that calls the API, or to all such commands in a group."""
     # Imported lazily: `exec` and similar commands start without typer.
     from typer.core import TyperOption
 
     for subcommand in getattr(command, "commands", {}).values():
-        offer_ca_file(subcommand)
+        add_ca_file_option(subcommand)
     if any(parameter.name == "api" for parameter in command.params):
         option = TyperOption(
             param_decls=["--ca-file"],

@@ -170,7 +170,7 @@ class ApiClient:
                         yield (name, json.loads(data)) if data else None
                         name = data = ""
         except HttpError as error:
-            raise connection.explained(error, address=self.address) from None
+            raise connection.explain_failure(error, address=self.address) from None
 
     def _request(self, method: str, path: str, **options: Any) -> Any:
         try:
@@ -180,7 +180,7 @@ class ApiClient:
         except ValueError as error:
             raise _refuse(f"cannot send this request: {error}") from None
         except HttpError as error:
-            raise connection.explained(error, address=self.address) from None
+            raise connection.explain_failure(error, address=self.address) from None
         if answer.is_success:
             try:
                 return json.loads(answer.content, object_hook=_Document) if answer.content else None

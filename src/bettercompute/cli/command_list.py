@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 
-class Late(NamedTuple):
+class LazyCommand(NamedTuple):
     """A lazily imported command. `where` is the `module:name` of a function or a `typer.Typer`."""
 
     where: str
@@ -28,34 +28,34 @@ _CLI = "bettercompute.cli"
 
 # In the order in which `--help` lists them.
 COMMANDS = {
-    "run": Late(f"{_CLI}.run:run", "Run a command on nodes and wait for the results."),
-    "script": Late(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),
-    "resume": Late(f"{_CLI}.run:resume", "Resume a run that was paused or has halted."),
-    "rollouts": Late(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
-    "exec": Late(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
-    "ssh": Late(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),
-    "forward": Late(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
-    "cp": Late(f"{_CLI}.copy:COMMAND", "Copy files to a node, or from one.", light=True),
-    "logs": Late(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
-    "events": Late(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),
-    "audit": Late(f"{_CLI}.audit:audit", "List who changed what, and why."),
-    "approve": Late(f"{_CLI}.approve:approve", "Review and approve destructive runs."),
-    "nodes": Late(f"{_CLI}.nodes:app", "The fleet's nodes."),
-    "commands": Late(f"{_CLI}.commands:app", "Commands and their results."),
-    "spec": Late(f"{_CLI}.spec:app", "Desired state of nodes."),
-    "tunnels": Late(f"{_CLI}.tunnels:app", "Tunnels into nodes: terminals, programs and ports."),
-    "token": Late(f"{_CLI}.tokens:app", "Join tokens for machines."),
-    "api-token": Late(f"{_CLI}.api_tokens:app", "API tokens: who may do what, on which nodes."),
-    "gateway": Late(f"{_CLI}.gateways:app", "The gateways that hold the nodes' sessions."),
-    "secrets": Late(f"{_CLI}.secrets:app", "Secrets that commands refer to."),
-    "releases": Late(f"{_CLI}.releases:app", "Signed releases of bcd."),
-    "doctor": Late(f"{_CLI}.doctor:doctor", "Check database, gateways, keys and nodes."),
-    "dev": Late(f"{_CLI}.dev:dev", "Run database, control plane and nodes on this machine."),
-    "serve": Late(f"{_CLI}.serve:serve", "Run the control plane until it is stopped."),
-    "install-units": Late(f"{_CLI}.install_units:install_units", "Install systemd units for the control plane."),
-    "db": Late(f"{_CLI}.database:app", "The database's schema and roles."),
-    "pki": Late(f"{_CLI}.pki:app", "The control plane's keys and the gateways' certificates."),
-    "sim": Late(f"{_CLI}.sim:app", "Simulate a fleet on virtual time."),
+    "run": LazyCommand(f"{_CLI}.run:run", "Run a command on nodes and wait for the results."),
+    "script": LazyCommand(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),
+    "resume": LazyCommand(f"{_CLI}.run:resume", "Resume a run that was paused or has halted."),
+    "rollouts": LazyCommand(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
+    "exec": LazyCommand(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
+    "ssh": LazyCommand(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),
+    "forward": LazyCommand(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
+    "cp": LazyCommand(f"{_CLI}.copy:COMMAND", "Copy files to a node, or from one.", light=True),
+    "logs": LazyCommand(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
+    "events": LazyCommand(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),
+    "audit": LazyCommand(f"{_CLI}.audit:audit", "List who changed what, and why."),
+    "approve": LazyCommand(f"{_CLI}.approve:approve", "Review and approve destructive runs."),
+    "nodes": LazyCommand(f"{_CLI}.nodes:app", "The fleet's nodes."),
+    "commands": LazyCommand(f"{_CLI}.commands:app", "Commands and their results."),
+    "spec": LazyCommand(f"{_CLI}.spec:app", "Desired state of nodes."),
+    "tunnels": LazyCommand(f"{_CLI}.tunnels:app", "Tunnels into nodes: terminals, programs and ports."),
+    "token": LazyCommand(f"{_CLI}.tokens:app", "Join tokens for machines."),
+    "api-token": LazyCommand(f"{_CLI}.api_tokens:app", "API tokens: who may do what, on which nodes."),
+    "gateway": LazyCommand(f"{_CLI}.gateways:app", "The gateways that hold the nodes' sessions."),
+    "secrets": LazyCommand(f"{_CLI}.secrets:app", "Secrets that commands refer to."),
+    "releases": LazyCommand(f"{_CLI}.releases:app", "Signed releases of bcd."),
+    "doctor": LazyCommand(f"{_CLI}.doctor:doctor", "Check database, gateways, keys and nodes."),
+    "dev": LazyCommand(f"{_CLI}.dev:dev", "Run database, control plane and nodes on this machine."),
+    "serve": LazyCommand(f"{_CLI}.serve:serve", "Run the control plane until it is stopped."),
+    "install-units": LazyCommand(f"{_CLI}.install_units:install_units", "Install systemd units for the control plane."),
+    "db": LazyCommand(f"{_CLI}.database:app", "The database's schema and roles."),
+    "pki": LazyCommand(f"{_CLI}.pki:app", "The control plane's keys and the gateways' certificates."),
+    "sim": LazyCommand(f"{_CLI}.sim:app", "Simulate a fleet on virtual time."),
 }
 
 # Matches the layout of typer's help pages.

@@ -17,7 +17,7 @@ Yes = Annotated[bool, typer.Option("--yes", help=_HELP)]
 Force = Annotated[bool, typer.Option("--force", "--yes", help=_HELP)]
 
 
-def is_asked(*, yes: bool) -> bool:
+def should_prompt(*, yes: bool) -> bool:
     """Return whether the session is interactive and prompts are enabled."""
     return not yes and sys.stdin.isatty() and sys.stderr.isatty()
 

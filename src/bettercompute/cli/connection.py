@@ -154,7 +154,7 @@ class RoutedConnection(http.client.HTTPConnection):
         self.sock = self._route.connect(self._timeout_s)
 
 
-def explained(error: Exception, *, address: str) -> BetterComputeError:
+def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     """Return the error for a failed request: Refused if the user must change something, else Unavailable."""
     why = https.explain(error, cure=CURE)
     if _is_gateway(error, address=address):

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.tables import one_line
 from bettercompute.cli.tunnel_client import open_tunnel
-from bettercompute.cli.tunnel_ends import sentence_of
+from bettercompute.cli.tunnel_ends import describe_close
 from bettercompute.cli.tunnel_streams import BlockingThread, LocalStreams, attach
 from bettercompute.errors import Unavailable
 from bettercompute.protocol.limits import MIB
@@ -93,7 +93,7 @@ async def exchange(
     tunnel = await open_tunnel(api, node, request)
     if isinstance(tunnel, Closed):
         os.close(end)
-        raise refuse(Reason.BAD_REQUEST, sentence_of(tunnel, node=node))
+        raise refuse(Reason.BAD_REQUEST, describe_close(tunnel, node=node))
     thread = BlockingThread()
     relay = asyncio.create_task(attach(tunnel, streams))
     worker = asyncio.create_task(thread.call(work))
@@ -110,9 +110,9 @@ async def exchange(
         thread.close()
         await asyncio.gather(worker, return_exceptions=True)
     if closed.reason in {TunnelReason.LOST, TunnelReason.STOPPING}:
-        raise Unavailable(sentence_of(closed, node=node))
+        raise Unavailable(describe_close(closed, node=node))
     if closed.reason:
-        raise refuse(Reason.BAD_REQUEST, sentence_of(closed, node=node))
+        raise refuse(Reason.BAD_REQUEST, describe_close(closed, node=node))
     if closed.exit_code:
         raise CopyFailed(f"nothing was copied to {node}")
     return worker.result()

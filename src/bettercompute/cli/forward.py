@@ -17,7 +17,7 @@ from typing import Final
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.light_command import Argument, LightCommand, say
 from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
-from bettercompute.cli.tunnel_ends import sentence_of
+from bettercompute.cli.tunnel_ends import describe_close
 from bettercompute.cli.tunnel_streams import both_ways
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.addresses import authority_of
@@ -126,7 +126,7 @@ async def _forward_connection(
         if not closed.reason:
             writer.close()
             return
-        say(prefix + sentence_of(closed, node=node).removeprefix(prefix))
+        say(prefix + describe_close(closed, node=node).removeprefix(prefix))
     except BetterComputeError as error:
         say(prefix + error.message.removeprefix(prefix))
     except OSError:

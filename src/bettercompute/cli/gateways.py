@@ -72,7 +72,7 @@ def drain(
         _say(gateway, "undone", f"{gateway_id} takes sessions again", json=json)
         return
     alone = not output.run(lambda: _others_take_over(client, gateway_id))
-    if alone and confirmation.is_asked(yes=force):
+    if alone and confirmation.should_prompt(yes=force):
         nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
         if nodes:
             confirmation.confirm_nodes(f"{_ALONE}: its {nodes} nodes stay offline until another starts", nodes)

@@ -36,7 +36,7 @@ def _install(config: Path | None, roles: list[str], *, own: bool) -> None:
     from bettercompute.cli import units
     from bettercompute.system import environment
 
-    where = units.places(NAME, own=own, config=config, variables=environment())
+    where = units.service_paths(NAME, own=own, config=config, variables=environment())
     module = "bettercompute.cli.better_compute"
     commands = {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
     texts = {

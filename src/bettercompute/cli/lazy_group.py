@@ -14,12 +14,12 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from typer.main import get_group
 
 from bettercompute.cli import usage_errors
-from bettercompute.cli.ca_file import offer_ca_file
-from bettercompute.cli.command_list import Late
+from bettercompute.cli.ca_file import add_ca_file_option
+from bettercompute.cli.command_list import LazyCommand
 from bettercompute.cli.light_command import LightCommand
 from bettercompute.cli.program_words import ProgramCommand
 
-WHOLE = 1_000  # characters: more than any sentence has
+SUMMARY_CHARACTERS_MAX = 1_000  # characters: more than any sentence has
 
 
 # Any: typer brings its own click, whose classes have no public name.
@@ -28,7 +28,7 @@ WHOLE = 1_000  # characters: more than any sentence has
 class _LazyCommands(Mapping[str, Any]):
     """A group's commands by name. Each is built on first lookup."""
 
-    def __init__(self, table: Mapping[str, Late]) -> None:
+    def __init__(self, table: Mapping[str, LazyCommand]) -> None:
         self._table = table
         self._cache: dict[str, Any] = {}
 
@@ -53,7 +53,9 @@ class CommandGroup(TyperGroup):
     def summaries(self) -> list[tuple[str, str]]:
         """Return the name and the first sentence of each command."""
         return [
-            (name, command.get_short_help_str(WHOLE)) for name, command in self.commands.items() if not command.hidden
+            (name, command.get_short_help_str(SUMMARY_CHARACTERS_MAX))
+            for name, command in self.commands.items()
+            if not command.hidden
         ]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
@@ -75,7 +77,7 @@ class CommandGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-def late_group(table: Mapping[str, Late]) -> type[TyperGroup]:
+def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
     """Return the `cls` of a `typer.Typer` whose commands are those of `table`."""
 
     class LateGroup(CommandGroup):
@@ -86,7 +88,7 @@ def late_group(table: Mapping[str, Late]) -> type[TyperGroup]:
             return [(name, entry.summary) for name, entry in table.items()]
 
         def main(self, *arguments: Any, **options: Any) -> Any:
-            return usage_errors.guarded(super().main, *arguments, **options)
+            return usage_errors.run_with_plain_errors(super().main, *arguments, **options)
 
     return LateGroup
 
@@ -147,5 +149,5 @@ def _command(name: str, target: Any, *, takes_program: bool) -> Any:
     else:
         holder.command(name, cls=ProgramCommand if takes_program else None)(target)
     command = get_group(holder).commands[name]
-    offer_ca_file(command)
+    add_ca_file_option(command)
     return command

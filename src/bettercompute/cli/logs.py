@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.batch_run import RESTART_S, TERMINAL, patiently
+from bettercompute.cli.batch_run import RESTART_S, TERMINAL, retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api
 from bettercompute.cli.times import parse_past
@@ -99,7 +99,7 @@ def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
             output.fail(f"{body['nodes'][0]} is not connected: nothing can be read", code=output.EXIT_UNAVAILABLE)
         printer, explainer = _OutputPrinter(client, command_id), _WaitExplainer(client, body["nodes"][0], command_id)
         while True:
-            command: dict[str, Any] = patiently(
+            command: dict[str, Any] = retry_unavailable(
                 lambda: client.get(path_of("commands", command_id)), until=time.monotonic() + RESTART_S
             )
             ended = command["state"] in TERMINAL
@@ -139,7 +139,7 @@ class _WaitExplainer:
             self._offline = offline
 
     def _get(self, path: str) -> dict[str, Any]:
-        answer: dict[str, Any] = patiently(lambda: self._client.get(path), until=time.monotonic() + RESTART_S)
+        answer: dict[str, Any] = retry_unavailable(lambda: self._client.get(path), until=time.monotonic() + RESTART_S)
         return answer
 
 
@@ -154,7 +154,7 @@ class _OutputPrinter:
 
     def print_new(self, *, final: bool) -> None:
         while (
-            answer := patiently(
+            answer := retry_unavailable(
                 lambda: self._client.get(self._path, from_offset=self._offset), until=time.monotonic() + RESTART_S
             )
         )["items"]:

@@ -427,5 +427,5 @@ def _print_ended(ended: dict[str, Any], what: str, *, json: bool) -> None:
         ("command", "cancelled"): ended["commands_cancelled"],
         ("command", "failed"): ended["commands_failed"],
     }
-    words = ", ".join(f"{output.counted(count, thing)} {end}" for (thing, end), count in counts.items() if count)
+    words = ", ".join(f"{output.pluralize(count, thing)} {end}" for (thing, end), count in counts.items() if count)
     output.console.print(f"{ended['node_id']}: {what}" + (f"; {words}" if words else ""), markup=False)

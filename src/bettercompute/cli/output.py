@@ -114,7 +114,7 @@ def print_facts(facts: Mapping[str, object], *, title: str = "") -> None:
         console.print(f"{indent}{name:<{width}}  {lines}", markup=False)
 
 
-def counted(count: int, thing: str) -> str:
+def pluralize(count: int, thing: str) -> str:
     """Return `1 node` or `2 nodes`."""
     return f"{count:,} {thing}{'s' * (count != 1)}"
 

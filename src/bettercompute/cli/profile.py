@@ -54,7 +54,7 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     values, problem = _read(path)
     # `docker run --env-file` keeps the quotes around a value.
     address = (api or variables.get("BETTER_COMPUTE_API") or values.get("api", "")).strip(_AROUND)
-    token = tokens.cleaned(variables.get("BETTER_COMPUTE_TOKEN") or values.get("token", ""))
+    token = tokens.clean(variables.get("BETTER_COMPUTE_TOKEN") or values.get("token", ""))
     if problem and not (address and token):
         raise _refuse(f"profile file {path}: {problem}")
     if not address:

@@ -88,7 +88,7 @@ def _refresh(result: Result) -> str:
     sections = result.get("sections", ())
     changed = [section["name"] for section in sections if section.get("changed")]
     unread = [f"{section['name']} ({gaps})" for section in sections if (gaps := _gaps(section))]
-    summary = f"{output.counted(len(sections), 'section')} read, "
+    summary = f"{output.pluralize(len(sections), 'section')} read, "
     summary += f"changed: {', '.join(changed)}" if changed else "nothing changed"
     return summary + (f"; incomplete: {', '.join(unread)}" if unread else "")
 
@@ -109,7 +109,7 @@ def _logs(result: Result) -> str:
     if not lines:
         gaps = [f"{gap['what']}: {gap['reason']}" for gap in result.get("unreadable", ())]
         return f"no lines: {'; '.join(gaps[:NAMED_MAX]) or 'nothing that matches was logged'}"
-    summary = f"{output.counted(lines, 'line')}, {describe_bytes(result.get('read_bytes', 0))}"
+    summary = f"{output.pluralize(lines, 'line')}, {describe_bytes(result.get('read_bytes', 0))}"
     if result.get("uploaded_bytes"):
         summary += f", uploaded as {describe_bytes(result['uploaded_bytes'])}"
     return summary + ("; truncated at the size limit" if result.get("truncated") else "")
@@ -122,7 +122,7 @@ def _reboot(result: Result) -> str:
 def _reset(result: Result) -> str:
     gpus = result.get("gpus", ())
     missed = [gpu for gpu in gpus if not gpu.get("reset")]
-    summary = f"{len(gpus) - len(missed)} of {output.counted(len(gpus), 'GPU')} reset"
+    summary = f"{len(gpus) - len(missed)} of {output.pluralize(len(gpus), 'GPU')} reset"
     return "; ".join([summary, *(f"{gpu.get('uuid', '?')}: {gpu.get('message', '')}" for gpu in missed[:NAMED_MAX])])
 
 
@@ -132,7 +132,7 @@ def _upgrade(result: Result) -> str:
 
 def _gpus(result: Result) -> str:
     gpus = result.get("gpus", ())
-    return f"{output.counted(len(gpus), 'GPU')}, driver {result.get('driver_version', '?')}"
+    return f"{output.pluralize(len(gpus), 'GPU')}, driver {result.get('driver_version', '?')}"
 
 
 def _script(result: Result) -> str:
@@ -140,7 +140,7 @@ def _script(result: Result) -> str:
     written = base64.b64decode((result.get("stdout") or result.get("stderr") or {}).get("data", ""))
     *before, last = written.decode(errors="replace").rstrip().split("\n")
     summary = f"exit code {result.get('exit_code', 0)}"
-    summary += f", after {output.counted(len(before), 'line')}" if before else ""
+    summary += f", after {output.pluralize(len(before), 'line')}" if before else ""
     return summary + (f": {last}" if last else "")
 
 

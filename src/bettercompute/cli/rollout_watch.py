@@ -14,7 +14,7 @@ from typing import Any, Final
 import typer
 
 from bettercompute.cli import output, signals
-from bettercompute.cli.batch_run import RESTART_S, STOP_S, TERMINAL, patiently
+from bettercompute.cli.batch_run import RESTART_S, STOP_S, TERMINAL, retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.live_output import Live, LiveOutput, Progress
 from bettercompute.cli.node_names import fold
@@ -25,7 +25,7 @@ EXIT_INTERRUPTED: Final = 130
 WAIT_MS: Final = 10_000
 LIVE_WAIT_MS: Final = 500
 
-OVER: Final = frozenset({"succeeded", "failed", "cancelled"})
+FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 
 
 class RolloutWatch:
@@ -57,14 +57,14 @@ class RolloutWatch:
 
     def _has_stopped(self) -> bool:
         state = self.rollout["state"]
-        return state in OVER | {"halted"} and not self.rollout["nodes"]["running"]
+        return state in FINAL_STATES | {"halted"} and not self.rollout["nodes"]["running"]
 
     def _get(self, path: str, **query: Any) -> Any:
-        return patiently(lambda: self._client.get(path, **query), until=time.monotonic() + RESTART_S)
+        return retry_unavailable(lambda: self._client.get(path, **query), until=time.monotonic() + RESTART_S)
 
     def _nodes(self, **query: Any) -> list[dict[str, Any]]:
         path = f"{path_of('rollouts', self._id)}/nodes"
-        return patiently(lambda: list(self._client.pages(path, **query)), until=time.monotonic() + RESTART_S)
+        return retry_unavailable(lambda: list(self._client.pages(path, **query)), until=time.monotonic() + RESTART_S)
 
     def _show_updates(self, nodes: Sequence[dict[str, Any]], progress: Callable[[str, str], None]) -> None:
         """Show updates for these nodes and for those still running. A node may appear twice."""
@@ -90,18 +90,18 @@ class RolloutWatch:
         if before["approvals_required"] and not rollout["approvals_required"] and rollout["state"] == "running":
             output.note("approved: starting the first nodes")
         if rollout["state"] == "paused" != before["state"]:
-            output.note(f"{rollout['message']}; {ways_on(rollout)}")
+            output.note(f"{rollout['message']}; {resume_hint(rollout)}")
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
         if waits and not self._reported_waiting:
             self._reported_waiting = True
             output.note(
-                f"waiting for {output.counted(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
+                f"waiting for {output.pluralize(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
                 f"{self._id} --state waiting` says why"
             )
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class RolloutOutcome:
     """A rollout of commands that is over, or has stopped."""
 
     rollout: dict[str, Any]
@@ -125,16 +125,16 @@ class Ended:
             failed = sum(command["state"] != "succeeded" for command in self.commands) - open_count
             failed += sum(map(len, self.unable.values()))
             output.note(
-                f"{failed} failed and {open_count} did not answer; {output.counted(len(self.not_asked), 'node')} not "
+                f"{failed} failed and {open_count} did not answer; {output.pluralize(len(self.not_asked), 'node')} not "
                 f"asked: {fold(self.not_asked)}"
             )
         if self.rollout["state"] == "halted":
-            output.note(f"the rollout has halted: {ways_on(self.rollout)}")
+            output.note(f"the rollout has halted: {resume_hint(self.rollout)}")
         elif self.rollout["state"] == "cancelled":
             output.note(f"the rollout was cancelled: {self.rollout['message']}")
 
 
-def follow_begun(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]:
+def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]:
     """Follow a rollout that this command has begun or resumed, and return its final status. Ctrl-C pauses it."""
     watch = RolloutWatch(client, rollout, live=None if quiet or not rollout["kind"] else LiveOutput(client))
     nodes = rollout["nodes"]
@@ -151,11 +151,11 @@ def follow_begun(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> 
     return watch.rollout
 
 
-def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
+def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
     """Return the commands of a rollout that has stopped."""
     rollout_id = rollout["rollout_id"]
 
-    def read() -> Ended:
+    def read() -> RolloutOutcome:
         nodes = list(client.pages(f"{path_of('rollouts', rollout_id)}/nodes"))
         node_by_command = {node["command_id"]: node["node_id"] for node in nodes if node["state"] != "waiting"}
         node_by_command.pop(None, None)
@@ -166,17 +166,17 @@ def read_end(client: ApiClient, rollout: dict[str, Any]) -> Ended:
         for node in nodes:
             if node["state"] == "failed" and node["command_id"] is None:
                 unable.setdefault(node["message"], []).append(node["node_id"])
-        return Ended(rollout, commands, sorted(rest), unable)
+        return RolloutOutcome(rollout, commands, sorted(rest), unable)
 
-    return patiently(read, until=time.monotonic() + RESTART_S)
+    return retry_unavailable(read, until=time.monotonic() + RESTART_S)
 
 
-def ways_on(rollout: dict[str, Any]) -> str:
+def resume_hint(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
     rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
     # After a failed canary, people must know that resuming is not a retry: it sends the change to all the others.
     rest = (
-        f" with the {output.counted(nodes['waiting'], 'other node')} (--retry-failed includes failed nodes)"
+        f" with the {output.pluralize(nodes['waiting'], 'other node')} (--retry-failed includes failed nodes)"
         if nodes["failed"] and nodes["waiting"]
         else ""
     )
@@ -189,7 +189,7 @@ def ways_on(rollout: dict[str, Any]) -> str:
 def _pause(client: ApiClient, rollout_id: str) -> None:
     path = path_of("rollouts", rollout_id)
     try:
-        rollout = patiently(lambda: client.post(f"{path}/pause", {}), until=time.monotonic() + STOP_S)
+        rollout = retry_unavailable(lambda: client.post(f"{path}/pause", {}), until=time.monotonic() + STOP_S)
     except Refused as refusal:  # it has stopped by itself
         output.note(refusal.message)
     except Unavailable as error:
@@ -197,6 +197,6 @@ def _pause(client: ApiClient, rollout_id: str) -> None:
     else:
         nodes = rollout["nodes"]
         output.note(
-            f"paused: {output.counted(nodes['running'], 'node')} running, {nodes['waiting']} not asked; "
-            + ways_on(rollout)
+            f"paused: {output.pluralize(nodes['running'], 'node')} running, {nodes['waiting']} not asked; "
+            + resume_hint(rollout)
         )

@@ -13,7 +13,7 @@ from bettercompute.cli.json_arguments import read_object
 from bettercompute.cli.live_output import Progress
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json, Wide
-from bettercompute.cli.rollout_watch import OVER, RolloutWatch, follow_begun, ways_on
+from bettercompute.cli.rollout_watch import FINAL_STATES, RolloutWatch, follow_own_rollout, resume_hint
 from bettercompute.cli.run import RunOptions, begin_rollout, request_body
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import local, relative
@@ -232,7 +232,7 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
     client = output.run(lambda: ApiClient.from_environment(api))
     rollout = output.run(lambda: begin_rollout(client, body, run_options))
     if not detach:
-        _finish(client, output.run(lambda: follow_begun(client, rollout, quiet=json)), json=json)
+        _finish(client, output.run(lambda: follow_own_rollout(client, rollout, quiet=json)), json=json)
     elif json:
         output.print_json(rollout)
     else:
@@ -272,7 +272,7 @@ def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, st
 
 def _print(client: ApiClient, rollout: dict[str, Any]) -> None:
     output.console.print(output.one_line(_headline(rollout)), markup=False)
-    if rollout["state"] not in OVER:
+    if rollout["state"] not in FINAL_STATES:
         output.console.print(output.one_line(_describe_next(client, rollout)), markup=False)
 
 
@@ -290,7 +290,7 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
     """Return what must happen before the next node starts, and which failure halts the rollout."""
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
-        return f"{rollout['message']}; {ways_on(rollout)}"
+        return f"{rollout['message']}; {resume_hint(rollout)}"
     moment = f"{local(rollout['waits_until'])} ({relative(rollout['waits_until'])})" if rollout["waits_until"] else ""
     match rollout["waits_for"]:
         case "approval":

@@ -18,11 +18,11 @@ from bettercompute.cli.batch_run import (
     RESTART_S,
     STOP_S,
     TERMINAL,
-    Rolling,
+    RollingLimits,
     Run,
-    patiently,
-    resumed,
-    share_of,
+    parse_count_or_percent,
+    rebuild_run,
+    retry_unavailable,
     stop_rest,
     take_step,
 )
@@ -32,7 +32,7 @@ from bettercompute.cli.json_arguments import read_object
 from bettercompute.cli.live_output import Live, LiveOutput, Progress
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.results import print_outcome
-from bettercompute.cli.rollout_watch import follow_begun, read_end
+from bettercompute.cli.rollout_watch import follow_own_rollout, read_outcome
 from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Status
@@ -82,14 +82,14 @@ class RunOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Begun:
+class StartedRun:
     """A started run: all its commands exist, or at least the first ones."""
 
     client: ApiClient
     body: dict[str, Any]
     """The request body that creates commands for further nodes."""
     state: Run
-    rolling: Rolling | None = None
+    rolling: RollingLimits | None = None
     """The limits, if the CLI drives the run. None: all commands already exist."""
     rollout: dict[str, Any] | None = None
     """The rollout, if the control plane drives the run."""
@@ -177,7 +177,7 @@ def request_body(run_options: RunOptions) -> dict[str, Any]:
 
 def begin(
     body: dict[str, Any], run_options: RunOptions, *, api: str | None, report_offline: bool = True
-) -> Begun | None:
+) -> StartedRun | None:
     """Create a run's commands or a rollout, after any confirmation. Return None if there is nothing to wait for.
 
     Prints the error and raises `typer.Exit` on failure.
@@ -188,7 +188,7 @@ def begin(
             output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body)), json=run_options.json
         )
         return None
-    if len(body.get("nodes", ())) != 1 and confirmation.is_asked(yes=run_options.yes):
+    if len(body.get("nodes", ())) != 1 and confirmation.should_prompt(yes=run_options.yes):
         preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
         # A run that needs approval needs no prompt: approvers review it before anything is sent.
         if preview.get("destructive") and not preview["approvals_required"]:
@@ -217,7 +217,7 @@ def begin(
     if run_options.detach:
         _print_batch(batch, json=run_options.json)
         return None
-    return Begun(client=client, body=body, state=state)
+    return StartedRun(client=client, body=body, state=state)
 
 
 def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
@@ -236,7 +236,7 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
     if run_options.soak is not None:
         request["soak_ms"] = parse_duration_ms(run_options.soak, option="--soak", at_most_ms=MAX_NOT_AFTER_MS)
     key = system_world().ids.uuid7()
-    rollout: dict[str, Any] = patiently(
+    rollout: dict[str, Any] = retry_unavailable(
         lambda: selector_hints.post(client, "/v1/rollouts", request, idempotency_key=key),
         until=time.monotonic() + RESTART_S,
     )
@@ -253,12 +253,12 @@ def _unless_too_old(request: Callable[[], dict[str, Any]]) -> dict[str, Any] | N
         return None
 
 
-def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: RunOptions) -> Begun | None:
+def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: RunOptions) -> StartedRun | None:
     if rollout["approvals_required"]:
         output.note(_approval_sentence(rollout | {"batch_id": rollout["rollout_id"]}, not_after=run_options.deadline))
     if not run_options.detach:
         state = Run(kind=rollout["kind"], batch_id=rollout["rollout_id"], size=rollout["nodes"]["total"])
-        return Begun(client=client, body={}, state=state, rollout=rollout)
+        return StartedRun(client=client, body={}, state=state, rollout=rollout)
     if run_options.json:
         output.print_json(rollout)
     else:
@@ -267,7 +267,7 @@ def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: R
     return None
 
 
-def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> Begun:
+def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> StartedRun:
     """Start a rolling run that the CLI drives itself."""
     if (
         run_options.detach
@@ -281,9 +281,9 @@ def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: R
         )
     preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
     nodes = [item["node_id"] for item in preview["nodes"]]
-    rolling = Rolling(
-        at_once=max(1, share_of(run_options.max_concurrency, len(nodes), option="--max-concurrency")),
-        failures_max=share_of(run_options.max_failures or "0", len(nodes), option="--max-failures"),
+    rolling = RollingLimits(
+        at_once=max(1, parse_count_or_percent(run_options.max_concurrency, len(nodes), option="--max-concurrency")),
+        failures_max=parse_count_or_percent(run_options.max_failures or "0", len(nodes), option="--max-failures"),
     )
     body = _without(body, "all", "selector", "nodes")
     state = Run(kind=body["kind"], not_asked=nodes)
@@ -296,7 +296,7 @@ def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: R
     else:
         # Each step is a request of its own, with the time that is left.
         state.sends_from = time.monotonic() + body.pop("not_before_ms", 0) / 1000
-    return Begun(client=client, body=body, state=state, rolling=rolling)
+    return StartedRun(client=client, body=body, state=state, rolling=rolling)
 
 
 def _without(body: dict[str, Any], *names: str) -> dict[str, Any]:
@@ -321,17 +321,17 @@ def resume(
         _follow(client, rollout, json=json)
         return
     commands = output.run(lambda: list(client.pages("/v1/commands", batch_id=batch)))
-    state = resumed(batch, commands)
+    state = rebuild_run(batch, commands)
     if not state.held:
         output.fail(f"batch {batch} has no held commands: there is nothing to resume", code=output.EXIT_USAGE)
-    rolling = Rolling(
-        at_once=max(1, share_of(max_concurrency, len(commands), option="--max-concurrency")),
-        failures_max=share_of(max_failures, len(commands), option="--max-failures"),
+    rolling = RollingLimits(
+        at_once=max(1, parse_count_or_percent(max_concurrency, len(commands), option="--max-concurrency")),
+        failures_max=parse_count_or_percent(max_failures, len(commands), option="--max-failures"),
     )
-    _drive(Begun(client=client, body={}, state=state, rolling=rolling), json=json)
+    _drive(StartedRun(client=client, body={}, state=state, rolling=rolling), json=json)
 
 
-def _drive(begun: Begun, *, json: bool) -> None:
+def _drive(begun: StartedRun, *, json: bool) -> None:
     """Drive a run until it finishes or stops, and print the outcome."""
     client, state = begun.client, begun.state
     if begun.rollout is not None:
@@ -340,7 +340,7 @@ def _drive(begun: Begun, *, json: bool) -> None:
     try:
         commands = output.run(lambda: _proceed(begun, quiet=json))
     except typer.Exit:
-        leave(client, state)
+        stop_waiting(client, state)
         raise
     unreleased = {state.held[node] for node in state.not_asked if node in state.held}
     commands = [command for command in commands if command["id"] not in unreleased]
@@ -352,7 +352,7 @@ def _drive(begun: Begun, *, json: bool) -> None:
 
 def _follow(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     """Wait for a rollout to end, and print the outcome."""
-    ended = output.run(lambda: read_end(client, follow_begun(client, rollout, quiet=json)))
+    ended = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json)))
     _print_commands(ended.commands, json=json)
     ended.print_rest()
     if not ended.succeeded:
@@ -367,13 +367,13 @@ def _print_commands(commands: list[dict[str, Any]], *, json: bool) -> None:
         print_outcome(commands)
 
 
-def leave(client: ApiClient, state: Run) -> None:
+def stop_waiting(client: ApiClient, state: Run) -> None:
     """Print how to find a run's commands after the CLI stops waiting. They keep running."""
     if state.batch_id:
         rest = stop_rest(client, state, within_s=STOP_S)
         output.note(
             f"stopped waiting; the commands keep running: better-compute commands list --batch {state.batch_id}"
-            + (f"; {output.counted(len(state.not_asked), 'node')} not asked" if state.not_asked else "")
+            + (f"; {output.pluralize(len(state.not_asked), 'node')} not asked" if state.not_asked else "")
             + (f"; {rest}" if rest else "")
         )
 
@@ -383,7 +383,7 @@ def print_not_asked(client: ApiClient, state: Run) -> None:
     if state.not_asked:
         output.note(
             f"{state.failed} failed and {len(state.waiting)} did not answer; "
-            f"{output.counted(len(state.not_asked), 'node')} not asked: {_name_list(state.not_asked)}"
+            f"{output.pluralize(len(state.not_asked), 'node')} not asked: {_name_list(state.not_asked)}"
         )
         rest = stop_rest(client, state)
         if rest:
@@ -394,21 +394,21 @@ def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> l
     """Return each command's final state, or its current state if the node did not answer by the deadlines."""
     state = Run(kind=made["kind"])
     state.add(made)
-    return _proceed(Begun(client=client, body={}, state=state, rolling=None), quiet=quiet)
+    return _proceed(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet)
 
 
-def _proceed(begun: Begun, *, quiet: bool) -> list[dict[str, Any]]:
+def _proceed(begun: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
     live = None if quiet else LiveOutput(begun.client)
     with Progress(begun.state.total, kind=begun.state.kind, quiet=quiet) as progress:
         proceed(begun, live=live, progress=progress)
-    return patiently(
+    return retry_unavailable(
         lambda: list(begun.client.pages("/v1/commands", batch_id=begun.state.batch_id)),
         until=time.monotonic() + RESTART_S,
     )
 
 
 def proceed(
-    begun: Begun,
+    begun: StartedRun,
     *,
     live: Live | None,
     progress: Callable[[str, str], None],
@@ -429,7 +429,7 @@ def proceed(
             return
         interval_ms = APPROVAL_WAIT_MS if unapproved else LIVE_WAIT_MS if live is not None else wait_ms
         path, poll_ms = path_of("batches", state.batch_id), max(0, min(interval_ms, int(left_s * 1000)))
-        batch = patiently(
+        batch = retry_unavailable(
             lambda path=path, wait_ms=poll_ms: client.get(  # type: ignore[misc]
                 path, wait_ms=wait_ms, since=state.cursor, size=state.size
             ),
@@ -477,7 +477,7 @@ def _delay_sentence(not_before_ms: int) -> str:
 
 def _approval_sentence(batch: dict[str, Any], *, not_after: str) -> str:
     """Return what a run that needs approval waits for."""
-    signers = output.counted(batch["approvals_required"], "approver")
+    signers = output.pluralize(batch["approvals_required"], "approver")
     return (
         f"APPROVAL_REQUIRED: {batch['kind']} is destructive, and {signers} must sign the "
         f"batch before any of it is sent, within {not_after}: better-compute approve {batch['batch_id']}"
@@ -493,8 +493,8 @@ def _print_preview(preview: dict[str, Any], *, json: bool) -> None:
         ("node", "state"), [(node["node_id"], node["state"]) for node in preview["nodes"]], empty="no nodes"
     )
     signers = preview["approvals_required"]
-    approvals = f"; {output.counted(signers, 'approver')} would have to sign" if signers else ""
-    nodes = output.counted(len(preview["nodes"]), "node")
+    approvals = f"; {output.pluralize(signers, 'approver')} would have to sign" if signers else ""
+    nodes = output.pluralize(len(preview["nodes"]), "node")
     output.note(f"{preview['kind']} would run on {nodes}; nothing was sent{approvals}")
 
 

@@ -20,18 +20,18 @@ from typing import Annotated, Any, Final
 import typer
 
 from bettercompute.cli import confirmation, options, output
-from bettercompute.cli.batch_run import RESTART_S, STOP_S, patiently, stop_rest
+from bettercompute.cli.batch_run import RESTART_S, STOP_S, retry_unavailable, stop_rest
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.live_output import FOLLOWED_MAX, Progress
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.program_words import words_of
-from bettercompute.cli.rollout_watch import EXIT_INTERRUPTED, Ended, RolloutWatch, read_end
-from bettercompute.cli.run import Begun, RunOptions, begin, leave, print_not_asked, proceed, request_body
+from bettercompute.cli.rollout_watch import EXIT_INTERRUPTED, RolloutOutcome, RolloutWatch, read_outcome
+from bettercompute.cli.run import RunOptions, StartedRun, begin, print_not_asked, proceed, request_body, stop_waiting
 from bettercompute.cli.script_output import (
     LiveStreams,
     Report,
-    ending_of,
+    describe_failure,
     exit_code_of,
     print_streams,
     stream_of,
@@ -169,7 +169,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
     watch, interrupted = RolloutWatch(client, rollout), False
     batch_id = rollout["rollout_id"]
 
-    def follow() -> Ended:
+    def follow() -> RolloutOutcome:
         nonlocal interrupted
         with Progress(rollout["nodes"]["total"], kind=rollout["kind"], quiet=json, lines=False) as progress:
             try:
@@ -179,7 +179,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
                 output.note(STOPPING)
                 client.post(path_of("batches", batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
                 watch.follow(progress, until=time.monotonic() + STOPS_WITHIN_S)
-        return read_end(client, watch.rollout)
+        return read_outcome(client, watch.rollout)
 
     try:
         ended = output.run(follow)
@@ -210,7 +210,7 @@ def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Repor
 class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
-    def __init__(self, begun: Begun, *, waits: bool) -> None:
+    def __init__(self, begun: StartedRun, *, waits: bool) -> None:
         self._begun = begun
         self._client = begun.client
         self._state = begun.state
@@ -229,11 +229,11 @@ class _RunFollower:
         live = LiveStreams(self._client) if on_terminal else None
         self._follow(live=live, quiet=True)
         command = output.run(
-            lambda: patiently(
+            lambda: retry_unavailable(
                 lambda: self._client.get(path_of("commands", command_id)), until=time.monotonic() + RESTART_S
             )
         )
-        ending = ending_of(command, left_out=self._left_out)
+        ending = describe_failure(command, left_out=self._left_out)
         if live is None or not live.has_printed:
             [command] = output.run(lambda: list(with_kept_output(self._client, [command])))
         if json:
@@ -285,7 +285,7 @@ class _RunFollower:
         try:
             output.run(follow)
         except typer.Exit:
-            leave(self._client, self._state)
+            stop_waiting(self._client, self._state)
             raise
 
     def _cancel(self) -> None:

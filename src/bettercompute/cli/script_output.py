@@ -57,7 +57,7 @@ def exit_code_of(command: Mapping[str, Any]) -> int | None:
     return int(command["result"].get("exit_code", 0))
 
 
-def ending_of(command: Mapping[str, Any], *, left_out: Mapping[str, str]) -> str:
+def describe_failure(command: Mapping[str, Any], *, left_out: Mapping[str, str]) -> str:
     """Describe briefly how a program failed. Return an empty string if it succeeded."""
     if command["state"] == "succeeded":
         return ""
@@ -164,7 +164,7 @@ class Report:
 
     def add(self, command: Mapping[str, Any]) -> None:
         """Add the command of a node."""
-        ending = ending_of(command, left_out=self.left_out)
+        ending = describe_failure(command, left_out=self.left_out)
         self.total += 1
         self.answered += command["state"] in TERMINAL and command["id"] not in self.left_out
         self._endings.setdefault(ending, []).append(command["node_id"])
@@ -196,7 +196,7 @@ class Report:
             lines = [_shown(line) for line in stream.text.removesuffix("\n").split("\n")]
         left_out = 0 if lines_max is None else max(0, len(lines) - lines_max)
         notes = [f"[{describe_bytes(stream.dropped_bytes)} before this were dropped]"] if stream.dropped_bytes else []
-        notes += [f"[{output.counted(left_out, 'line')} before this: --json prints them]"] if left_out else []
+        notes += [f"[{output.pluralize(left_out, 'line')} before this: --json prints them]"] if left_out else []
         lines = [*notes, *lines[left_out:]]
         if len(lines) == 1:
             console.print(f"{head}:", end=" ", style="bold", markup=False)

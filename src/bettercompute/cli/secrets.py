@@ -88,7 +88,7 @@ def delete(name: str, api: Api = None) -> None:
 def reseal(api: Api = None) -> None:
     """Encrypt all secrets under the first key of secrets.key. It may be repeated after an interruption."""
     done = output.run(lambda: ApiClient.from_environment(api).post("/v1/secrets/reseal", {}))
-    output.console.print(f"{output.counted(done['resealed'], 'secret')} encrypted under the new key", markup=False)
+    output.console.print(f"{output.pluralize(done['resealed'], 'secret')} encrypted under the new key", markup=False)
 
 
 def _path(name: str) -> str:

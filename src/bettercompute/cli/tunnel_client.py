@@ -22,7 +22,7 @@ from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
 from bettercompute.cli.client import ApiClient, explain_answer, path_of
-from bettercompute.cli.connection import explained
+from bettercompute.cli.connection import explain_failure
 from bettercompute.cli.http_client import Answer, HttpError
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import tunnel_frames
@@ -102,7 +102,7 @@ async def open_tunnel(
         except (OSError, DialFailed) as error:  # with TimeoutError, which is an OSError
             failure = HttpError(str(error) or f"no connection within {CONNECT_S:g} s")
             failure.__cause__ = error
-            raise explained(failure, address=api.address) from None
+            raise explain_failure(failure, address=api.address) from None
         link.send_text(json.dumps(request_fields(request)))
         tunnel = Tunnel(link)
         async with asyncio.timeout(OPEN_S):

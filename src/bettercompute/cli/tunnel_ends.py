@@ -46,7 +46,7 @@ SENTENCES: Final[Mapping[TunnelReason, str]] = {
 }
 
 
-def sentence_of(closed: Closed, *, node: str) -> str:
+def describe_close(closed: Closed, *, node: str) -> str:
     """Return why a tunnel was refused or ended."""
     if closed.message:
         return closed.message
@@ -58,6 +58,6 @@ def finish(closed: Closed, *, node: str) -> int:
     """Print why a tunnel has failed, if it has, and return the exit code of its program."""
     if not closed.reason:
         return closed.exit_code
-    say_error(sentence_of(closed, node=node))
+    say_error(describe_close(closed, node=node))
     codes = {str(reason): code for reason, code in SHELL_EXIT_CODES.items()}
     return codes.get(closed.reason, FAILED_EXIT_CODE)

@@ -38,7 +38,7 @@ _PLAIN: Final = re.compile(r"[\w@:+,./-]+", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class ServicePaths:
     """Where systemd and a service look for their files."""
 
     units: Path
@@ -52,11 +52,11 @@ class Places:
         return "systemctl --user" if self.own else "systemctl"
 
 
-def places(name: str, *, own: bool, config: Path | None, variables: Mapping[str, str]) -> Places:
+def service_paths(name: str, *, own: bool, config: Path | None, variables: Mapping[str, str]) -> ServicePaths:
     """Return the system's folders, or the current user's. `config` overrides the configuration file."""
     config = config and config.absolute()
     if not own:
-        return Places(
+        return ServicePaths(
             units=Path("/etc/systemd/system"),
             config=config or Path("/etc", name, "config.toml"),
             state=Path("/var/lib", name),
@@ -65,7 +65,7 @@ def places(name: str, *, own: bool, config: Path | None, variables: Mapping[str,
     home = Path(variables.get("HOME") or Path.home())
     configs = Path(variables.get("XDG_CONFIG_HOME") or home / ".config")
     states = Path(variables.get("XDG_STATE_HOME") or home / ".local/state")
-    return Places(
+    return ServicePaths(
         units=configs / "systemd/user",
         config=config or configs / name / "config.toml",
         state=states / name,
@@ -73,7 +73,7 @@ def places(name: str, *, own: bool, config: Path | None, variables: Mapping[str,
     )
 
 
-def shared(name: str) -> str:
+def read_template(name: str) -> str:
     """Return a unit or an example configuration of this package."""
     return resources.files("bettercompute").joinpath("share", name).read_text(encoding="utf-8")
 
@@ -83,11 +83,11 @@ def program(name: str) -> Path:
     return Path(sys.prefix).parent / "bin" / name if _is_release() else Path(sys.executable).with_name(name)
 
 
-def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "") -> str:
+def unit(name: str, where: ServicePaths, *, command: Sequence[str], unit_name: str = "") -> str:
     """Return the unit of a program with the paths of this installation; `command` is a module and its arguments."""
     edit = f"{where.systemctl} edit {unit_name or name}"
     lines = [f"# Written for {sys.prefix}. Reinstalling overwrites this file: customize it with `{edit}`."]
-    template = shared(f"{name}.service")
+    template = read_template(f"{name}.service")
     for line in template[template.index("[Unit]") :].splitlines():
         if line.startswith("ExecStart="):
             module, *arguments = command
@@ -104,7 +104,7 @@ def unit(name: str, where: Places, *, command: Sequence[str], unit_name: str = "
     return "\n".join(lines) + "\n"
 
 
-def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "") -> list[Path]:
+def install(name: str, where: ServicePaths, units: Mapping[str, str], *, user: str = "") -> list[Path]:
     """Write units by their names, and the folders and configuration that they need; return the files written.
 
     `user` is the account of the service, if not root. It is created if it is missing. An existing configuration is
@@ -141,12 +141,12 @@ def install(name: str, where: Places, units: Mapping[str, str], *, user: str = "
     return written
 
 
-def installed(name: str, where: Places) -> dict[str, Path]:
+def installed(name: str, where: ServicePaths) -> dict[str, Path]:
     """Return the unit files of a program by service name, including those of single roles."""
     return {path.stem: path for path in sorted(where.units.glob(f"{name}*.service"))}
 
 
-def start_steps(where: Places, services: Collection[str], *, existing: Collection[str]) -> list[str]:
+def start_steps(where: ServicePaths, services: Collection[str], *, existing: Collection[str]) -> list[str]:
     """Return the commands that put freshly written units into effect. `existing` had a unit before."""
     steps = []
     if rewritten := [service for service in services if service in existing]:
@@ -162,7 +162,7 @@ def start_command(name: str, config: Path | None) -> str | None:
     """Return the command that starts the installed services with this configuration, or None if there are none."""
     for own in (False, True):
         with suppress(OSError, RuntimeError):  # another user's home, or none at all
-            where = places(name, own=own, config=config, variables=environment())
+            where = service_paths(name, own=own, config=config, variables=environment())
             option = os.fsencode(f"--config {_quoted(str(where.config))}\n")
             if services := [service for service, path in installed(name, where).items() if option in path.read_bytes()]:
                 return f"{where.systemctl} enable --now {' '.join(services)}"
@@ -176,7 +176,7 @@ def install_accounts(name: str, *, root: Path = Path("/")) -> Path:
     """
     path = root / f"etc/sysusers.d/{name}.conf"
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(shared(f"{name}.sysusers"), encoding="utf-8")
+    path.write_text(read_template(f"{name}.sysusers"), encoding="utf-8")
     command = ["systemd-sysusers", f"--root={root}", path.name]
     try:
         subprocess.run(command, check=True, capture_output=True, text=True)
@@ -203,13 +203,13 @@ def _is_release() -> bool:
     return prefix.name == "python" and prefix.with_name("release.json").is_file()
 
 
-def _environment_file(where: Places) -> Path:
+def _environment_file(where: ServicePaths) -> Path:
     return where.config.with_name("environment")
 
 
-def _first_configuration(name: str, where: Places) -> str:
+def _first_configuration(name: str, where: ServicePaths) -> str:
     """Return the example with every key commented out, so that later changes to the defaults take effect."""
-    example = shared(f"{name}.toml")
+    example = read_template(f"{name}.toml")
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
     if where.own:
         text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {json.dumps(str(where.state))}")

@@ -43,7 +43,7 @@ _LISTED_BY: Final[Mapping[str, str]] = {
 }
 
 
-def guarded(main: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+def run_with_plain_errors(main: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     """Run a click command's `main`. In standalone mode, print usage errors as one sentence and exit."""
     if not options.pop("standalone_mode", True):
         return main(*arguments, standalone_mode=False, **options)

@@ -21,7 +21,7 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
 from bettercompute.pki import attestation as rules
 from bettercompute.pki import certificates, rotation
-from bettercompute.pki.attestation import Attestation, Judged
+from bettercompute.pki.attestation import Attestation, AttestationVerdict
 from bettercompute.pki.possession import PossessionProof
 from bettercompute.pki.rotation import Purpose
 from bettercompute.protocol import messages
@@ -84,7 +84,7 @@ class AttestationController:
             await self._verify_reports(reports)
         return BATCH in (len(updates), len(reports))
 
-    async def _restore_certificates(self, unknown: Sequence[Unknown]) -> bool:
+    async def _restore_certificates(self, unknown: Sequence[UnknownSigner]) -> bool:
         """Insert certificates that are missing after a restore and that nodes have signed with.
 
         Return whether there were any.
@@ -95,7 +95,7 @@ class AttestationController:
         roots = [certificates.load_certificate(key.public_der) for key in authorities]
         now_ms, found = await controller_runs.now_ms(self._database), False
         for item in unknown:
-            proof = rules.shown_by(
+            proof = rules.signer_certificate(
                 item.signature,
                 item.covered,
                 node_id=item.node_id,
@@ -117,7 +117,7 @@ class AttestationController:
                 return False
             if await stored_certificates.find(transaction, serial=proof.serial) is not None:
                 return False
-            await stored_certificates.put_on_record(transaction, proof, identity_generation=node.identity_generation)
+            await stored_certificates.insert_missing(transaction, proof, identity_generation=node.identity_generation)
             return True
 
         try:
@@ -127,7 +127,7 @@ class AttestationController:
             return False
 
     async def _verify_updates(self, due: list[DueUpdate]) -> None:
-        verdicts = [(item, judge_update(item)) for item in due]
+        verdicts = [(item, check_update(item)) for item in due]
 
         async def work(transaction: Transaction) -> frozenset[str]:
             return await attestation.record_updates(
@@ -147,7 +147,7 @@ class AttestationController:
         await self._publish(telemetry.EVENT_RESULT_NOT_ATTESTED, findings)
 
     async def _verify_reports(self, due: list[DueReport]) -> None:
-        verdicts = [judge_report(item) for item in due]
+        verdicts = [check_report(item) for item in due]
 
         async def work(transaction: Transaction) -> frozenset[str]:
             return await attestation.record_reports(transaction, verdicts)
@@ -182,7 +182,7 @@ class AttestationController:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Unknown:
+class UnknownSigner:
     """A signature by a key that is missing among the node's stored certificates."""
 
     node_id: str
@@ -190,7 +190,7 @@ class Unknown:
     covered: bytes
 
 
-def unknown_in_updates(due: Iterable[DueUpdate]) -> list[Unknown]:
+def unknown_in_updates(due: Iterable[DueUpdate]) -> list[UnknownSigner]:
     """Return the command results whose signer is not in the database."""
     return [
         unknown
@@ -207,7 +207,7 @@ def unknown_in_updates(due: Iterable[DueUpdate]) -> list[Unknown]:
     ]
 
 
-def unknown_in_reports(due: Iterable[DueReport]) -> list[Unknown]:
+def unknown_in_reports(due: Iterable[DueReport]) -> list[UnknownSigner]:
     """Return the status reports whose signer is not in the database."""
     found = []
     for item in due:
@@ -223,24 +223,24 @@ def unknown_in_reports(due: Iterable[DueReport]) -> list[Unknown]:
     return found
 
 
-def _unknown(node_id: str, signature: bytes, covered: bytes, chains_pem: Sequence[bytes]) -> Unknown | None:
+def _unknown(node_id: str, signature: bytes, covered: bytes, chains_pem: Sequence[bytes]) -> UnknownSigner | None:
     try:
         parsed = messages.Signature.FromString(signature)
     except DecodeError:
         return None
     if not parsed.certificate_chain or parsed.kid in map(certificates.spki_sha256, rules.public_keys(chains_pem)):
         return None
-    return Unknown(node_id=node_id, signature=parsed, covered=covered)
+    return UnknownSigner(node_id=node_id, signature=parsed, covered=covered)
 
 
-def judge_update(due: DueUpdate) -> Judged:
+def check_update(due: DueUpdate) -> AttestationVerdict:
     """Return the verdict on a command result. A command that was never sent needs no signature.
 
     Only the gateway knows whether it was sent, but a success proves that it was.
     """
     if not due.sent and due.state != CommandState.SUCCEEDED:
-        return Judged(Attestation.NONE)
-    return rules.judge_update(
+        return AttestationVerdict(Attestation.NONE)
+    return rules.verify_update(
         command_id=due.command_id,
         state=due.state,
         result=due.result,
@@ -257,13 +257,13 @@ def is_suspicious(verdict: Attestation, *, state: int) -> bool:
     return verdict is Attestation.FORGED or (verdict is Attestation.UNSIGNED and state == CommandState.SUCCEEDED)
 
 
-def judge_report(due: DueReport) -> JudgedReport:
+def check_report(due: DueReport) -> JudgedReport:
     """Return the verdict on a status report, with its statement if that is the newest verified one."""
     try:
         report = messages.StatusReport.FromString(due.report)
     except DecodeError:
-        return JudgedReport(due=due, judged=Judged(Attestation.FORGED, "the report does not decode"))
-    verdict = rules.judge_report(
+        return JudgedReport(due=due, judged=AttestationVerdict(Attestation.FORGED, "the report does not decode"))
+    verdict = rules.verify_report(
         report,
         node_id=due.node_id,
         newest_ms=due.newest_ms,
@@ -279,5 +279,5 @@ def judge_report(due: DueReport) -> JudgedReport:
     return JudgedReport(due=due, judged=verdict, body=body, at_ms=at_ms)
 
 
-def _verdict_fields(verdict: Judged) -> dict[str, Any]:
+def _verdict_fields(verdict: AttestationVerdict) -> dict[str, Any]:
     return {"attestation": verdict.attestation.value, "reason": verdict.reason}

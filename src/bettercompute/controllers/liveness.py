@@ -39,7 +39,7 @@ class Decision:
 
 
 def decide(overdue: Sequence[OverdueSession], away: Sequence[AwayNode], watch: Watch, *, monotonic_ms: int) -> Decision:
-    """Return the changes for these sessions and nodes. None during the grace period after an outage."""
+    """Return the changes for these sessions and nodes. There are none during the grace period after an outage."""
     session_transitions = rules.transitions(
         [_session(session) for session in overdue], watch, monotonic_ms=monotonic_ms
     )
@@ -128,8 +128,8 @@ class LivenessController:
         if quiet and watch.quiet_until_ms is not None:
             grace_until_ms = now_ms + watch.quiet_until_ms - monotonic_ms
         await controller_runs.record(self._database, name=NAME, holder=self._holder, grace_until_ms=grace_until_ms)
-        # Only after the write succeeded: a read-only standby returns the time, although no gateway can record
-        # heartbeats.
+        # Count this run only after the write has succeeded. A read-only standby answers the reads above, but is still
+        # an outage: no gateway can record heartbeats on it.
         self._watch = watch
         return watch
 

@@ -35,7 +35,7 @@ NAME: Final = "node_spec"
 INTERVAL_MS: Final = 10_000
 BATCH: Final = 100
 ISSUED_BY: Final = "controller/node_spec"
-SIGNED_ANEW: Final = "signed again: the command root was replaced"
+SIGNED_WITH_NEW_ROOT: Final = "signed again: the command root was replaced"
 SIGNED_LATE: Final = "signed: command signing was switched on"
 # A transaction that publishes a spec may commit this much later than the time that it writes.
 COMMIT_MS_MAX: Final = 60_000
@@ -114,7 +114,7 @@ class NodeSpecController:
             return False
         page = await trust.specs_signed_under(self._database, keys=replaced, after="", page_size=BATCH)
         for node_id in page:
-            await self._database.retrying(partial(self._sign, node_id=node_id, why=SIGNED_ANEW))
+            await self._database.retrying(partial(self._sign, node_id=node_id, why=SIGNED_WITH_NEW_ROOT))
         if page:
             log.info("signed specs with the new command root", nodes=len(page))
         return len(page) == BATCH

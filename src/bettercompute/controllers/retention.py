@@ -33,7 +33,7 @@ class RetentionRule:
     leases_ms: int = 7 * DAY_MS
     idempotency_ms: int = DAY_MS
     replay_ms: int = 300_000
-    """After the expiry, because clocks may differ."""
+    """How long replay-protection records are kept after they expire, to allow for clock skew."""
 
 
 DEFAULT_KEEP = RetentionRule()

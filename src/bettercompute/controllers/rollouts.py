@@ -22,18 +22,28 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.rollouts import pace as pacing
 from bettercompute.rollouts import workflows
-from bettercompute.rollouts.pace import Ask, ChooseAgain, Halt, Over, Pace, Pause, Progress, RolloutState, WaitsFor
+from bettercompute.rollouts.pace import (
+    FinishRollout,
+    Halt,
+    Pace,
+    Pause,
+    Progress,
+    ReplaceCanaries,
+    RolloutState,
+    StartNodes,
+    WaitsFor,
+)
 from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
-    CommandSeen,
+    CommandSnapshot,
     End,
     PutBack,
-    Seen,
+    WorkflowSnapshot,
     WorkflowState,
     WorkflowType,
     next_step,
-    section_seen,
+    section_snapshot,
 )
 from bettercompute.services import releases
 from bettercompute.services import rollouts as services
@@ -148,7 +158,7 @@ class RolloutController:
                 )
         elif rollout.now_ms >= rollout.changed_at_ms + pacing.PAUSED_MAX_MS:
             message = f"nobody resumed it for {pacing.PAUSED_MAX_MS // 86_400_000} days"
-            await services.end_rest(self._context, transaction, rollout, asked_by=ACTOR, message=message)
+            await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
 
     # The next nodes
 
@@ -156,7 +166,7 @@ class RolloutController:
         approval = await services.approval_of(transaction, rollout)
         if approval not in {"", approvers.WAITING, approvers.APPROVED}:
             message = f"its approval is {approval}"
-            await services.end_rest(self._context, transaction, rollout, asked_by=ACTOR, message=message)
+            await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
         free_slots = rollout.at_once - progress.running
@@ -169,12 +179,12 @@ class RolloutController:
             now_ms=rollout.now_ms,
         )
         match decision:
-            case Ask(count, canaries_only):
+            case StartNodes(count, canaries_only):
                 if canaries_only and not rollout.canaries_chosen:
                     first = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=first)
                 return await self._start_nodes(transaction, rollout, ready[:count])
-            case ChooseAgain():
+            case ReplaceCanaries():
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
             case Pause(waits_for, until_ms):
@@ -187,7 +197,7 @@ class RolloutController:
                     )
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)
-            case Over(state):
+            case FinishRollout(state):
                 await self._store(transaction, rollout, state, over=True)
                 await services.publish_end(
                     self._context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, state=state.value
@@ -373,17 +383,17 @@ def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRo
     return replace(found, canaries_ready=min(rollout.canaries, len(ready)), canaries_waiting=found.waiting)
 
 
-def _workflow_status(rollout: StoredRollout, node: RunningNode) -> Seen:
+def _workflow_status(rollout: StoredRollout, node: RunningNode) -> WorkflowSnapshot:
     command = section = None
     if node.command_state is not None:
-        command = CommandSeen(
+        command = CommandSnapshot(
             state=node.command_state, reason=node.command_reason, message=node.command_message, held=rollout.held
         )
     if rollout.type == WorkflowType.SPEC:
         report = messages.StatusReport.FromString(node.report or b"")
-        section = section_seen(report, rollout.sections, generation=int(node.data.get("generation", 0)))
+        section = section_snapshot(report, rollout.sections, generation=int(node.data.get("generation", 0)))
         section = replace(section, unchanged=bool(node.data.get("unchanged")))
-    return Seen(
+    return WorkflowSnapshot(
         now_ms=rollout.now_ms,
         started_at_ms=node.started_at_ms,
         timeout_ms=rollout.timeout_ms,

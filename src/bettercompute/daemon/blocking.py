@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from bettercompute.errors import Unavailable
 
 # Equal to a lane's credits. On a healthy host, commands never need more threads than this.
-PLACES: Final = 8
+THREADS_MAX: Final = 8
 HANGS: Final = "host-hangs"
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ T = TypeVar("T")
 class BlockingCalls(Executor):
     """An executor that starts each call at once, or refuses it."""
 
-    def __init__(self, places: int = PLACES) -> None:
+    def __init__(self, places: int = THREADS_MAX) -> None:
         self._slots = threading.BoundedSemaphore(places)
         self._count = places
 

@@ -48,7 +48,7 @@ class LogsSettings:
 
 
 @dataclass(slots=True)
-class Packing:
+class LogSpool:
     """Writes lines into `target`, optionally compressed, up to a limit. Its counters go into the command's result."""
 
     target: BinaryIO
@@ -186,7 +186,7 @@ def close_all(files: Iterable[BinaryIO | Unreadable]) -> None:
             file.close()
 
 
-def was_cut(file: BinaryIO) -> bool:
+def was_truncated(file: BinaryIO) -> bool:
     """Return whether a file was truncated below the read position, as logrotate's `copytruncate` does."""
     return os.fstat(file.fileno()).st_size < file.tell()
 

@@ -27,7 +27,7 @@ from bettercompute.daemon.identity.tpm import Tpm
 from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
-from bettercompute.daemon.journal.files import companions
+from bettercompute.daemon.journal.files import companion_files
 from bettercompute.daemon.journal.records import LIMITS, JournalContents, JournalDamagedError
 from bettercompute.daemon.state_folder import FolderLock, prepare_folder
 from bettercompute.daemon.status import control
@@ -171,7 +171,7 @@ def check_journal(state_dir: Path) -> dict[str, object]:
     """Read the whole journal and return a summary, or the damage that was found. Changes nothing."""
     with _locked(state_dir):
         path = state_dir / DATABASE_NAME
-        if not any(companion.exists() for companion in companions(path)):
+        if not any(companion.exists() for companion in companion_files(path)):
             raise refuse(Reason.INVALID_CONFIG, f"{path} does not exist: this node has not run yet")
         try:
             contents = _checked_copy(path)
@@ -192,7 +192,7 @@ def check_journal(state_dir: Path) -> dict[str, object]:
 
 def _checked_copy(path: Path) -> JournalContents:
     """Read a copy of the journal, because SQLite writes the log into a database that it opens and closes."""
-    size_bytes = sum(companion.stat().st_size for companion in companions(path) if companion.exists())
+    size_bytes = sum(companion.stat().st_size for companion in companion_files(path) if companion.exists())
     if size_bytes > COPY_BYTES_MAX:
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -201,7 +201,7 @@ def _checked_copy(path: Path) -> JournalContents:
         )
     try:
         with tempfile.TemporaryDirectory(prefix="bcd-journal-") as folder:
-            for companion in companions(path):
+            for companion in companion_files(path):
                 if companion.exists():
                     shutil.copyfile(companion, Path(folder, companion.name))
             copy = JournalDatabase(Path(folder))

@@ -23,14 +23,14 @@ from bettercompute import __version__
 from bettercompute.daemon.commands.execution import ExecutorParts
 from bettercompute.daemon.commands.executor import Executor
 from bettercompute.daemon.commands.process_groups import process_space
-from bettercompute.daemon.commands.programs import Programs, ProgramStarter, end_left_running
+from bettercompute.daemon.commands.programs import Programs, ProgramStarter, stop_leftover_programs
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, load_handlers
 from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity
 from bettercompute.daemon.inventory.capabilities import capabilities, drivers
 from bettercompute.daemon.inventory.facts import FactSettings
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.load import node_load
 from bettercompute.daemon.inventory.pressure import PressureMeter
@@ -50,7 +50,7 @@ from bettercompute.daemon.session.stream import ConnectionStatus, SessionStream
 from bettercompute.daemon.session.workload_tokens import WorkloadTokenClient
 from bettercompute.daemon.spec.instances import instance_at
 from bettercompute.daemon.spec.node_spec import NodeSpec
-from bettercompute.daemon.spec.reconciler import SpecStore
+from bettercompute.daemon.spec.reconciler import SpecOwner
 from bettercompute.daemon.status.conditions import Conditions, StatusReporter
 from bettercompute.daemon.status.server import DaemonStatus, StatusServer
 from bettercompute.daemon.status.systemd import SystemdNotifier
@@ -130,9 +130,9 @@ class Node:
             ),
         )
         self.conditions = Conditions(clock.now_ms)
-        self.inventory = HeldInventory(state_dir=self._state_dir, root=parts.root)
+        self.inventory = InventoryCache(state_dir=self._state_dir, root=parts.root)
         self.spec = NodeSpec(
-            SpecStore(
+            SpecOwner(
                 node_id=identity.record.node_id,
                 trust_domain=identity.record.trust_domain,
                 floor_generation=identity.record.applied_generation,
@@ -173,7 +173,7 @@ class Node:
         space = process_space(self._boot_id)
         ended_processes = await self._end_leftover_programs(space)
         name = self.identity.present.node.spiffe_id
-        await owner.settle(self._journal, name=name, new_journal_id=self._parts.world.ids.uuid7)
+        await owner.ensure_owner(self._journal, name=name, new_journal_id=self._parts.world.ids.uuid7)
         self.configure_drivers()
         first_collection = asyncio.create_task(self.inventory.collect(), name="first inventory")
         await asyncio.wait({first_collection}, timeout=FIRST_COLLECTION_S)
@@ -429,7 +429,7 @@ class Node:
     async def _end_leftover_programs(self, space: str) -> int:
         """End the programs that a killed daemon left running, and return their number."""
         processes = self._journal.contents.processes
-        ended = await end_left_running(processes, space=space)
+        ended = await stop_leftover_programs(processes, space=space)
         await self._journal.write(*(DropProcess(mark.process_group) for mark in processes))
         if ended:
             log.warning("stopped processes that an earlier bcd left running", process_groups=len(ended))
@@ -442,7 +442,7 @@ class Node:
         if why := self._journal.contents.set_aside:
             record("journal.set-aside", json.dumps({"why": why}))
             self.conditions.set("JournalReplaced", holds=True, reason="damaged", message=why)
-        if warning := machine.lost_at_reboot(self._parts.config.value, role=self.identity.present.record.role):
+        if warning := machine.volatile_state_warning(self._parts.config.value, role=self.identity.present.record.role):
             self.conditions.set("StateInMemory", holds=True, reason="memory-file-system", message=warning)
 
     async def _end_upgrade(self, releases: Releases, command_id: str) -> None:

@@ -15,7 +15,7 @@ class UserFailed(OSError):
     """The daemon cannot become the user."""
 
 
-def not_started(error: OSError) -> tuple[TunnelReason, str]:
+def explain_start_failure(error: OSError) -> tuple[TunnelReason, str]:
     """Return the reason code of a failed start, and a sentence with the cause."""
     sentence = f"{error.filename}: {error.strerror}"
     match error:

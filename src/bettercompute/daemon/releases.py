@@ -30,7 +30,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
 from bettercompute.protocol.statuses import Status
 from bettercompute.protocol.versions import release_order
-from bettercompute.session.node.state import BegunUpgrade
+from bettercompute.session.node.state import PendingUpgrade
 from bettercompute.text.quantities import format_duration
 from bettercompute.world import Clock
 
@@ -79,7 +79,7 @@ class Releases:
         """Return whether this process is a release that is still on trial."""
         return launcher.on_trial(self.started)
 
-    def last_upgrade(self) -> BegunUpgrade | None:
+    def last_upgrade(self) -> PendingUpgrade | None:
         """Return the last upgrade, if its command may still be unfinished. Remove releases that nothing needs."""
         switch = launcher.read_switch(self.folder)
         if switch is None or switch.trial is None:
@@ -87,7 +87,7 @@ class Releases:
             return None
         trial = switch.trial
         if self.on_trial:
-            return BegunUpgrade(command_id=trial.command_id)
+            return PendingUpgrade(command_id=trial.command_id)
         if not trial.failure:
             trial = replace(trial, failure=self._failure(switch, trial))
             switch = replace(switch, trial=trial)
@@ -95,7 +95,7 @@ class Releases:
             with contextlib.suppress(OSError):  # a full disk; the trial is over all the same
                 launcher.write_switch(self.folder, switch)
         self._remove_others(switch)
-        return BegunUpgrade(command_id=trial.command_id, failure=trial.failure)
+        return PendingUpgrade(command_id=trial.command_id, failure=trial.failure)
 
     def make_folder(self, release_dir: Path, *, size_bytes: int) -> None:
         """Make the folder of a new release. Raises `ReleaseRefused` without room for it."""

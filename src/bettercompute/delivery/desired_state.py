@@ -106,7 +106,7 @@ class HeldSpec:
     holds_spec: bool
 
 
-def of_another(owner_id: str, owner_domain: str, *, node_id: str, trust_domain: str) -> SpecVerdict | None:
+def recipient_mismatch(owner_id: str, owner_domain: str, *, node_id: str, trust_domain: str) -> SpecVerdict | None:
     """Return the verdict on a body for another node or trust domain; None: it is for this node."""
     if node_id != owner_id:
         return SpecVerdict.WRONG_NODE
@@ -115,11 +115,11 @@ def of_another(owner_id: str, owner_domain: str, *, node_id: str, trust_domain: 
     return None
 
 
-def judge(
+def spec_verdict(
     held: HeldSpec, *, node_id: str, trust_domain: str, generation: int, full: bool, patch_base_generation: int | None
 ) -> SpecVerdict:
     """Return what to do with a body whose signature is good. It has either `full` or a patch base."""
-    mismatch = of_another(held.node_id, held.trust_domain, node_id=node_id, trust_domain=trust_domain)
+    mismatch = recipient_mismatch(held.node_id, held.trust_domain, node_id=node_id, trust_domain=trust_domain)
     if mismatch is not None:
         return mismatch
     if not 0 < generation <= GENERATION_MAX:

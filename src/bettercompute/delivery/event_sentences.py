@@ -12,7 +12,7 @@ from bettercompute.text.quoting import describe_fields
 
 Payload = Mapping[str, Any]
 
-FINISHED_WELL: Final = int(CommandState.SUCCEEDED)
+SUCCEEDED_STATE: Final = int(CommandState.SUCCEEDED)
 
 
 def describe_event(event: Mapping[str, Any]) -> str:
@@ -30,7 +30,7 @@ def style_of(event: Mapping[str, Any]) -> str:
     if event["type"].startswith("security."):
         return "red"
     if event["type"] == telemetry.EVENT_COMMAND_FINISHED:
-        return "" if event["payload"].get("state") == FINISHED_WELL else "yellow"
+        return "" if event["payload"].get("state") == SUCCEEDED_STATE else "yellow"
     return "yellow" if event["type"] in _WARNINGS else ""
 
 
@@ -77,7 +77,7 @@ def _command_finished(node: str, payload: Payload) -> str:
     name = CommandState(state).name.lower() if state in set(CommandState) else f"ended in state {state}"
     why = "" if payload.get("reason") == name else _because(payload)
     sentence = f"{payload.get('kind') or 'a command'} {name} on {node}{why}"
-    return sentence if state == FINISHED_WELL else f"{sentence}: {payload.get('commandId', '?')}"
+    return sentence if state == SUCCEEDED_STATE else f"{sentence}: {payload.get('commandId', '?')}"
 
 
 def _duplicate_session(node: str, payload: Payload) -> str:

@@ -21,7 +21,7 @@ class CommandFact(NamedTuple):
     """One command update: acked, running or terminal. The highest state wins, and a terminal state is final.
 
     `state` is never REJECTED: a rejection is a failure with its reason, and BUSY is not a fact. This is a tuple because
-    that takes a third of the time of a frozen dataclass.
+    creating one is three times as fast as creating a frozen dataclass.
     """
 
     command_id: str
@@ -45,7 +45,7 @@ class CommandFact(NamedTuple):
     started_at_ms: int = 0
     """When the command began; 0: it did not, or the daemon does not report it."""
     authenticated: bool = True
-    """False for an unsigned fact of a signed-only session: it is stored with a mark and proves nothing."""
+    """False for an unsigned update that came through a TLS-terminating proxy: it is stored, but flagged as such."""
 
 
 class EventRecord(NamedTuple):
@@ -102,7 +102,7 @@ class InventoryFact:
 
 @dataclass(frozen=True, slots=True)
 class InventoryHashesFact:
-    """The inventory hashes of a daemon. An inventory counts once the stored sections have these hashes."""
+    """The inventory hashes of a daemon. The stored inventory is complete when its sections match them."""
 
     hashes: Mapping[str, bytes]
 

@@ -1,8 +1,10 @@
 """How long a daemon's journal keeps commands, and when it is full.
 
 An id that is deleted too early would let a command run twice. So the journal keeps an id until its result is acked, a
-day has passed, and no delivery of it can still be valid. Age is measured by the stored time mark, which no single
-gateway can move far ahead. A full journal answers BUSY and deletes nothing. See docs/delivery.md, "On the node".
+day has passed, and no delivery of it can still be valid. Age is measured by the time mark: the daemon's stored lower
+bound of server time, which no single gateway can move far ahead.
+
+A full journal answers BUSY and deletes nothing. See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -16,9 +18,9 @@ from bettercompute.protocol.limits import MAX_DONE_RESULTS, MAX_NOT_AFTER_MS
 KEEP_MS = 24 * 3_600_000
 """A gateway that was cut off may still replay commands for a day."""
 DELIVERY_GRACE_MS = 5 * 60_000
-"""Session time may be this far behind the mark."""
+"""How far the server time from the last Welcome may lag behind the time mark."""
 IDS_MAX = 100_000
-"""All ids in the journal: more than a command a second for a whole day."""
+"""The most command ids that a journal holds: enough for one command per second for a whole day."""
 CANCELLED_MAX = 10_000
 """Ids that were cancelled before any delivery: a hundred times more than a real fleet has."""
 COMMAND_ID_BYTES_MAX = 64
@@ -58,7 +60,7 @@ class JournalEntry:
         return self.state >= CommandState.SUCCEEDED
 
 
-def entry_may_go(entry: JournalEntry, *, mark_ms: int) -> bool:
+def can_delete_entry(entry: JournalEntry, *, mark_ms: int) -> bool:
     """Return whether an ended command may be deleted: acked, after 24 h, and after `not_after` + 5 min."""
     return (
         entry.done
@@ -68,12 +70,12 @@ def entry_may_go(entry: JournalEntry, *, mark_ms: int) -> bool:
     )
 
 
-def cancelled_may_go(cancelled_mark_ms: int, *, mark_ms: int) -> bool:
+def can_delete_cancelled(cancelled_mark_ms: int, *, mark_ms: int) -> bool:
     """Return whether an id cancelled before its delivery may be deleted: after the longest possible deadline."""
     return mark_ms >= cancelled_mark_ms + MAX_NOT_AFTER_MS + DELIVERY_GRACE_MS
 
 
-def left_may_go(entry: JournalEntry, *, process_id: str, mark_ms: int) -> bool:
+def can_delete_leftover(entry: JournalEntry, *, process_id: str, mark_ms: int) -> bool:
     """Return whether an earlier process's unfinished command may be deleted: it can no longer be delivered."""
     return (
         not entry.done
@@ -90,13 +92,14 @@ def forgettable(
         *(
             entry.command_id
             for entry in entries
-            if entry_may_go(entry, mark_ms=mark_ms) or left_may_go(entry, process_id=process_id, mark_ms=mark_ms)
+            if can_delete_entry(entry, mark_ms=mark_ms)
+            or can_delete_leftover(entry, process_id=process_id, mark_ms=mark_ms)
         ),
-        *(command_id for command_id, at_ms in cancelled.items() if cancelled_may_go(at_ms, mark_ms=mark_ms)),
+        *(command_id for command_id, at_ms in cancelled.items() if can_delete_cancelled(at_ms, mark_ms=mark_ms)),
     )
 
 
-def may_remember(command_id: str, *, cancelled: int) -> bool:
+def may_remember_cancel(command_id: str, *, cancelled: int) -> bool:
     """Return whether the journal keeps the id of a cancel for an unknown command.
 
     Cancels are not signed. Without a bound a gateway could fill the journal, and the node would answer BUSY for a week.

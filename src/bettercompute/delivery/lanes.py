@@ -63,7 +63,7 @@ def open_gateway_lane(*, granted: int, running: Iterable[str]) -> GatewayLane:
     return GatewayLane(credits=granted, free=granted - len(holders), holders=holders)
 
 
-def sent(lane: GatewayLane, *command_ids: str) -> GatewayLane:
+def on_sent(lane: GatewayLane, *command_ids: str) -> GatewayLane:
     """Return the count after these commands were sent."""
     count = len(command_ids)
     return GatewayLane(
@@ -74,7 +74,7 @@ def sent(lane: GatewayLane, *command_ids: str) -> GatewayLane:
     )
 
 
-def freed(lane: GatewayLane, *command_ids: str) -> GatewayLane:
+def on_freed(lane: GatewayLane, *command_ids: str) -> GatewayLane:
     """Return the count after a terminal update, or BUSY, for these commands. One without a credit changes nothing."""
     released = lane.holders.intersection(command_ids)
     if not released:
@@ -87,11 +87,11 @@ def freed(lane: GatewayLane, *command_ids: str) -> GatewayLane:
     )
 
 
-def resynchronized(lane: GatewayLane, *, free: int, received: int) -> GatewayLane:
+def resynchronize(lane: GatewayLane, *, free: int, received: int) -> GatewayLane:
     """Return the count after a heartbeat: free = min(credits, free) - (sent on this stream - received).
 
     A daemon with 0 free credits may run more commands than it has credits. Then the number of known holders decides. A
-    `received` above the number of sent commands is wrong and adds nothing.
+    `on_received` above the number of sent commands is wrong and adds nothing.
     """
     in_transit = max(0, lane.sent - received)
     exact = min(lane.credits, free) - in_transit
@@ -121,7 +121,7 @@ def open_daemon_lane(*, granted: int, holders: Iterable[str]) -> DaemonLane:
     return DaemonLane(credits=min(granted, DAEMON_CREDITS_MAX), holders=frozenset(holders))
 
 
-def received(lane: DaemonLane) -> DaemonLane:
+def on_received(lane: DaemonLane) -> DaemonLane:
     """Return the count after a command frame arrived."""
     return replace(lane, received=lane.received + 1)
 
@@ -131,6 +131,6 @@ def held(lane: DaemonLane, command_id: str) -> DaemonLane:
     return replace(lane, holders=lane.holders | {command_id})
 
 
-def let_go(lane: DaemonLane, command_id: str) -> DaemonLane:
+def release_credit(lane: DaemonLane, command_id: str) -> DaemonLane:
     """Return the count after the terminal update of a command was sent."""
     return replace(lane, holders=lane.holders - {command_id})

@@ -2,8 +2,8 @@
 
 A selector is a list of requirements that must all hold: `key=value` (also `==`), `key!=value`, `key in (a,b)`,
 `key notin (a,b)`, `key` (the node has the label) and `!key` (it does not). `!=` and `notin` also hold for a node
-without the label. The keys of `NODE_FIELDS` are the node's own values. The control plane sets the labels that begin
-with `bc.dev/`, and operators cannot.
+without the label. The keys in `NODE_FIELDS` match built-in fields, not labels. The control plane sets the labels that
+begin with `bc.dev/`, and operators cannot.
 """
 
 from __future__ import annotations

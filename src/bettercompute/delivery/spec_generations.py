@@ -135,7 +135,7 @@ def _patch(spec: messages.NodeSpec, *, section: str, base_generation: int, of: S
     return body.SerializeToString()
 
 
-def merged(held: messages.NodeSpec, patch: messages.SectionPatch) -> messages.NodeSpec:
+def merge(held: messages.NodeSpec, patch: messages.SectionPatch) -> messages.NodeSpec:
     """Return the spec after a patch: one section is replaced or removed."""
     spec = messages.NodeSpec()
     spec.CopyFrom(held)

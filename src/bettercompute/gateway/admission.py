@@ -1,4 +1,4 @@
-"""Admit or refuse calls: sessions, joins and renewals share one handshake bucket.
+"""Admit or refuse calls: sessions, joins and renewals share one token bucket that limits the handshake rate.
 
 The rules are in `session.gateway.admission`. The bucket belongs to the process: it outlives a lease. See
 docs/sessions.md, "Admission".
@@ -36,14 +36,14 @@ class GatewayAdmission:
         handshakes_per_s: float,
         world: World,
     ) -> None:
-        """Admit calls to the incarnation that `incarnation` returns; without one all are refused."""
+        """`incarnation` returns the gateway's current incarnation. While it returns None, all calls are refused."""
         self._incarnation = incarnation
         self._peers = peers
         self._revocations = revocations
         self._world = world
         self._bucket = admission.open_admission(now_ms=world.clock.monotonic_ms(), rate_per_s=handshakes_per_s)
         self._held = 0
-        self._first_held = asyncio.Lock()
+        self._queue_lock = asyncio.Lock()
 
     async def admit_session(self, call: ServerCall, certificate: CertificateFacts) -> GatewayIncarnation:
         """Return the incarnation that serves the stream. Raises the refusal, or `CallEnded` if the node disconnects."""
@@ -69,7 +69,7 @@ class GatewayAdmission:
         """Queue a stream that was refused before until its turn comes: first come, first served."""
         self._held += 1
         try:
-            async with self._first_held:
+            async with self._queue_lock:
                 while not call.ended and (wait_ms := self._hold_ms()):  # noqa: ASYNC110 - it waits for time as well
                     await asyncio.sleep(wait_ms / 1000)
         finally:
@@ -100,7 +100,7 @@ class GatewayAdmission:
 
 
 def _source(address: str) -> str:
-    """Return the network that an address counts for: an IPv6 /64, an IPv4 address."""
+    """Return the rate-limit key of an address: its /64 network for IPv6, the address itself for IPv4."""
     try:
         parsed = ipaddress.ip_address(address)
     except ValueError:

@@ -8,7 +8,7 @@ from bettercompute.pki.identity import DEFAULT_TRUST_DOMAIN
 from bettercompute.protocol.capabilities import GATEWAY_CAPABILITIES
 from bettercompute.protocol.versions import PROTOCOL_VERSION, ProtocolRange
 from bettercompute.session.gateway.admission import PENDING_HELLOS_MAX, RATE_PER_S, STREAMS_MAX
-from bettercompute.session.gateway.handover import LOOK_EVERY_MS
+from bettercompute.session.gateway.handover import CHECK_EVERY_MS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class GatewayConfig:
     """Listed in Welcome."""
     duplicate_hellos_max: int = 3
     duplicate_window_ms: int = 600_000
-    rebalance_every_ms: int = LOOK_EVERY_MS
+    rebalance_every_ms: int = CHECK_EVERY_MS
     """How often it checks whether it holds more than its share of sessions."""
     lease_in_thread: bool = True
     """False only where there are no threads: on virtual time."""

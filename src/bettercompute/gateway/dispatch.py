@@ -32,7 +32,7 @@ from bettercompute.session.gateway.inputs import (
     BackOffOver,
     CancelRequested,
     FactsPoisoned,
-    MarksFound,
+    MarkedCommandsFound,
     PutBackCommitted,
     SpecPublished,
 )
@@ -268,7 +268,7 @@ class Dispatcher:
         found = await delivery.marked(self._database, [session.key for session in unsure])
         now_ms = self._world.clock.monotonic_ms()
         for session in unsure:
-            session.handle(MarksFound(tuple(found.get(session.node_id, ()))))
+            session.handle(MarkedCommandsFound(tuple(found.get(session.node_id, ()))))
         self._unsure_until_ms = {
             session: until
             for session, until in self._unsure_until_ms.items()

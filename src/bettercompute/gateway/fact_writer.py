@@ -52,7 +52,7 @@ CONFLICTS_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Offering:
+class QueuedFacts:
     """The facts of one frame."""
 
     session: LiveSession
@@ -79,11 +79,11 @@ class FactWriter:
         self._fence = fence
         self._world = world
         self._metrics = metrics
-        self._queue: deque[Offering] = deque()
+        self._queue: deque[QueuedFacts] = deque()
         self._queued_rows = 0
         # The nodes of the batches being written, and their further facts, which must wait for those writes.
         self._writing: set[str] = set()
-        self._held: dict[str, list[Offering]] = {}
+        self._held: dict[str, list[QueuedFacts]] = {}
         self._bytes: dict[LiveSession, int] = {}
         self._total_bytes = 0
         self._by_node: dict[str, int] = {}
@@ -98,7 +98,7 @@ class FactWriter:
         """Queue the facts of one frame; the session gets the outcome as an input."""
         size = sum(map(fact_batch.size_bytes, facts))
         rows = sum(map(fact_batch.rows, facts))
-        self._queue.append(Offering(session, facts, rows, size))
+        self._queue.append(QueuedFacts(session, facts, rows, size))
         self._queued_rows += rows
         self._bytes[session] = self._bytes.get(session, 0) + size
         self._by_node[session.node_id] = self._by_node.get(session.node_id, 0) + 1
@@ -156,9 +156,9 @@ class FactWriter:
             await self._batch_full.wait()
             await self._settle(self._next_batch())
 
-    def _next_batch(self) -> list[Offering]:
+    def _next_batch(self) -> list[QueuedFacts]:
         """Return the next batch, possibly empty. It omits nodes that have facts in a running write."""
-        batch: list[Offering] = []
+        batch: list[QueuedFacts] = []
         rows = size = 0
         while self._queue and rows < BATCH_ROWS_MAX and size < BATCH_BYTES_MAX:
             entry = self._queue.popleft()
@@ -174,7 +174,7 @@ class FactWriter:
         self._wake_writers()
         return batch
 
-    async def _settle(self, batch: list[Offering]) -> None:
+    async def _settle(self, batch: list[QueuedFacts]) -> None:
         """Write a batch, and report success or failure to each of its sessions."""
         try:
             await self._commit_or_bisect(batch)
@@ -189,7 +189,7 @@ class FactWriter:
             self._wake_writers()
             self._progress.set()
 
-    def _release(self, batch: Sequence[Offering]) -> None:
+    def _release(self, batch: Sequence[QueuedFacts]) -> None:
         """Forget a settled batch. Facts that had to wait for it return to the front of the queue."""
         for entry in batch:
             session, node_id = entry.session, entry.session.node_id
@@ -206,13 +206,13 @@ class FactWriter:
                 self._queue.appendleft(held)
                 self._queued_rows += held.rows
 
-    def _fail(self, batch: Sequence[Offering], message: str) -> None:
+    def _fail(self, batch: Sequence[QueuedFacts], message: str) -> None:
         self._metrics.facts_failed.inc(len(batch))
         for entry in batch:
             self._failed.add(entry.session)
             entry.session.handle(FactsFailed(message))
 
-    async def _commit_or_bisect(self, batch: list[Offering]) -> None:
+    async def _commit_or_bisect(self, batch: list[QueuedFacts]) -> None:
         if self._failed:
             batch = [entry for entry in batch if entry.session not in self._failed]
         if not batch:
@@ -243,7 +243,7 @@ class FactWriter:
         if ended:
             self._notifier.commands_ended(ended)
 
-    async def _commit(self, batch: Sequence[Offering]) -> dict[tuple[str, str], int]:
+    async def _commit(self, batch: Sequence[QueuedFacts]) -> dict[tuple[str, str], int]:
         """Write a batch. Retry for a bounded time after a conflict or during a database outage."""
         merged = fact_batch.merge(
             [(entry.session.node_id, fact) for entry in batch for fact in entry.facts],
@@ -294,7 +294,7 @@ class FactWriter:
         return acks
 
 
-def _has_event_gap(entry: Offering, acks: dict[tuple[str, str], int]) -> bool:
+def _has_event_gap(entry: QueuedFacts, acks: dict[tuple[str, str], int]) -> bool:
     """Return whether events of a frame were left out because of a gap before them."""
     return any(
         fact.last_seq > acks.get((entry.session.node_id, fact.journal_id), fact.last_seq)
@@ -303,7 +303,7 @@ def _has_event_gap(entry: Offering, acks: dict[tuple[str, str], int]) -> bool:
     )
 
 
-def _committed(entry: Offering, acks: dict[tuple[str, str], int]) -> FactsCommitted:
+def _committed(entry: QueuedFacts, acks: dict[tuple[str, str], int]) -> FactsCommitted:
     """Return the committed facts of one frame, which the daemon may now forget."""
     command_ids: dict[str, None] = {}
     journal_id = ""

@@ -18,10 +18,10 @@ import structlog
 from bettercompute.errors import BetterComputeError
 from bettercompute.gateway.admission import GatewayAdmission
 from bettercompute.gateway.config import GatewayConfig
-from bettercompute.gateway.http_entrance import HttpEntrance
+from bettercompute.gateway.http_entrance import HttpEndpoint
 from bettercompute.gateway.incarnation import GatewayIncarnation
 from bettercompute.gateway.join_relay import JoinRelay
-from bettercompute.gateway.lease import draw_name
+from bettercompute.gateway.lease import new_fencing_token
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
 from bettercompute.gateway.peers import GatewayPeers
@@ -140,9 +140,9 @@ class Gateway:
         self.handler: Handler = self._router.handle
         """Serves a call."""
 
-    def http_entrance(self, *, host: str, secrets: Callable[[], ServerSecrets]) -> HttpEntrance:
+    def http_entrance(self, *, host: str, secrets: Callable[[], ServerSecrets]) -> HttpEndpoint:
         """Return the ASGI application for nodes that connect to `host` by WebSocket."""
-        return HttpEntrance(
+        return HttpEndpoint(
             self._router,
             host=host,
             trust_domain=self.config.trust_domain,
@@ -278,7 +278,7 @@ class Gateway:
 
     def _next_incarnation(self, *, drain_requested_by: str | None) -> GatewayIncarnation:
         return GatewayIncarnation(
-            draw_name(self.config.name, self._world),
+            new_fencing_token(self.config.name, self._world),
             config=self.config,
             advertise_url=self.config.advertise_url or f"https://{self.config.host}:{self._port}",
             internal_url=self._internal_url,

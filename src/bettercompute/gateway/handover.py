@@ -104,7 +104,7 @@ class Handover:
     def _decide(self) -> int:
         staying = sum(session.state.drain_at_ms is None for session in self._registry)
         own = GatewayLoad(sessions=staying, sessions_max=self._config.streams_max)
-        self._rebalance, count = handover.look(
+        self._rebalance, count = handover.plan_rebalance(
             self._rebalance, own=own, others=self._peers.loads, returned=sum(1 for _ in self._returned())
         )
         return count

@@ -31,7 +31,7 @@ FIRST_RETRY_S = 0.25
 LAST_RETRY_S = 2.0
 
 
-def draw_name(name: str, world: World) -> FencingToken:
+def new_fencing_token(name: str, world: World) -> FencingToken:
     """Return a new gateway id `<name>-<8 random>` with a token: generated at process start, never reused."""
     return FencingToken(gateway_id=f"{name}-{world.ids.random_bytes(4).hex()}", token=world.ids.random_bytes(16).hex())
 

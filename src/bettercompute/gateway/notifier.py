@@ -44,4 +44,4 @@ class Notifier:
         """Send what has been collected, without waiting for more."""
         self._woken.clear()
         names, self._names = self._names, {}
-        await notifications.tell(self._database, names)
+        await notifications.notify(self._database, names)

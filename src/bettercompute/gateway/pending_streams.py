@@ -41,7 +41,7 @@ class PendingStreams:
         """
         node = self._nodes.setdefault(node_id, _NodeStreams())
         pending = sum(not other.ended for other in node.calls)
-        admission.admit_opening(node_id=node_id, opening=pending, drawn=self._world.dice.uniform(0, 1))
+        admission.admit_pending_stream(node_id=node_id, opening=pending, drawn=self._world.dice.uniform(0, 1))
         node.calls.append(call)
         try:
             yield

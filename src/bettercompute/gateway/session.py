@@ -2,7 +2,7 @@
 
 It decides nothing. Inputs are taken one at a time, in the order in which they came, and their effects are carried out
 in order; an input that comes meanwhile waits its turn. Nothing is awaited between an input and its effects, so no other
-session can come between them. A bug in one session ends only that session, because the caller serves all others too.
+session can come between them. An exception ends only this session: it must not reach the caller, which serves others.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import structlog
 log = structlog.get_logger("bettercompute.library")
 
 
-class ForeignLogs(logging.Handler):
+class LibraryLogHandler(logging.Handler):
     """Forwards log records."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -33,6 +33,6 @@ class ForeignLogs(logging.Handler):
 def forward_records() -> None:
     """Forward all records of libraries from level WARNING. Can be called repeatedly."""
     root = logging.getLogger()
-    for handler in [handler for handler in root.handlers if isinstance(handler, ForeignLogs)]:
+    for handler in [handler for handler in root.handlers if isinstance(handler, LibraryLogHandler)]:
         root.removeHandler(handler)
-    root.addHandler(ForeignLogs(logging.WARNING))
+    root.addHandler(LibraryLogHandler(logging.WARNING))

@@ -22,7 +22,10 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import attested_report_input, command_update_input
 
 AHEAD_MAX_MS = 2 * 3_600_000
-"""Limit for times in the future. With a correct host clock, gateways can mislead a node by one hour at most."""
+"""How far in the future a statement may be dated.
+
+If a node's host clock is correct, gateways can shift its time by one hour at most.
+"""
 
 
 class Attestation(StrEnum):
@@ -41,7 +44,7 @@ class Attestation(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class AttestationVerdict:
     """A verdict. `reason` explains every verdict other than VERIFIED."""
 
     attestation: Attestation
@@ -61,44 +64,48 @@ def public_keys(chains_pem: Sequence[bytes]) -> tuple[ec.EllipticCurvePublicKey,
     return tuple(found)
 
 
-def judge_update(
+def verify_update(
     *, command_id: str, state: int, result: bytes, signature: bytes, keys: Sequence[ec.EllipticCurvePublicKey]
-) -> Judged:
+) -> AttestationVerdict:
     """Return whether the node signed the stored result of a command."""
     if not signature:
-        return Judged(Attestation.UNSIGNED, "it has no node signature")
+        return AttestationVerdict(Attestation.UNSIGNED, "it has no node signature")
     covered = command_update_input(command_id=command_id, state=state, result=result)
     return _verify(signature, covered, keys)
 
 
-def judge_report(
+def verify_report(
     report: messages.StatusReport,
     *,
     node_id: str,
     newest_ms: int,
     now_ms: int,
     keys: Sequence[ec.EllipticCurvePublicKey],
-) -> Judged:
+) -> AttestationVerdict:
     """Return whether a status report contains a statement that the node signed.
 
-    This does not depend on `is_newest`. The time of an honest node goes back after a restart, a change of the host's
-    clock or the loss of its journal.
+    A signed statement is VERIFIED even if it is not the newest, because an honest node's time can go back after a
+    restart, a change of the host's clock or the loss of its journal.
     """
     if not report.HasField("attested"):
-        return Judged(Attestation.UNSIGNED, "it has no signed statement from the node")
+        return AttestationVerdict(Attestation.UNSIGNED, "it has no signed statement from the node")
     verdict = _verify(report.attested.signature.SerializeToString(), attested_report_input(report.attested.body), keys)
     if verdict.attestation is not Attestation.VERIFIED:
         return verdict
     try:
         body = messages.AttestedReportBody.FromString(report.attested.body)
     except DecodeError:
-        return Judged(Attestation.FORGED, "the statement does not decode")
+        return AttestationVerdict(Attestation.FORGED, "the statement does not decode")
     if body.node_id != node_id:
-        return Judged(Attestation.FORGED, f"the statement belongs to node {body.node_id[:64]!a}")
+        return AttestationVerdict(Attestation.FORGED, f"the statement belongs to node {body.node_id[:64]!a}")
     if body.at_ms > now_ms + AHEAD_MAX_MS:
-        return Judged(Attestation.VERIFIED, f"ignored: its time {body.at_ms} ms is in the future (now: {now_ms} ms)")
+        return AttestationVerdict(
+            Attestation.VERIFIED, f"ignored: its time {body.at_ms} ms is in the future (now: {now_ms} ms)"
+        )
     if not is_newest(body.at_ms, newest_ms=newest_ms, now_ms=now_ms):
-        return Judged(Attestation.VERIFIED, f"ignored: its time {body.at_ms} ms is before the latest, {newest_ms} ms")
+        return AttestationVerdict(
+            Attestation.VERIFIED, f"ignored: its time {body.at_ms} ms is before the latest, {newest_ms} ms"
+        )
     return verdict
 
 
@@ -113,7 +120,7 @@ def is_newest(at_ms: int, *, newest_ms: int, now_ms: int) -> bool:
     return at_ms <= latest_ms and (at_ms >= newest_ms or newest_ms > latest_ms)
 
 
-def shown_by(
+def signer_certificate(
     signature: messages.Signature,
     covered: bytes,
     *,
@@ -129,7 +136,7 @@ def shown_by(
     if not signature.certificate_chain:
         return None
     try:
-        found = possession.shown(
+        found = possession.verify_presented_chain(
             list(signature.certificate_chain), roots=roots, trust_domain=trust_domain, now_ms=now_ms
         )
         possession.prove(found, covered, signature)
@@ -138,11 +145,11 @@ def shown_by(
     return found if found.identity.node_id == node_id else None
 
 
-def _verify(signature: bytes, covered: bytes, keys: Sequence[ec.EllipticCurvePublicKey]) -> Judged:
+def _verify(signature: bytes, covered: bytes, keys: Sequence[ec.EllipticCurvePublicKey]) -> AttestationVerdict:
     try:
         signatures.verify_pinned(messages.Signature.FromString(signature), keys, covered)
     except DecodeError:
-        return Judged(Attestation.FORGED, "the signature does not decode")
+        return AttestationVerdict(Attestation.FORGED, "the signature does not decode")
     except Refused as refused:
-        return Judged(Attestation.FORGED, refused.message)
-    return Judged(Attestation.VERIFIED)
+        return AttestationVerdict(Attestation.FORGED, refused.message)
+    return AttestationVerdict(Attestation.VERIFIED)

@@ -31,7 +31,7 @@ _MAC_ADDRESS = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Discovered:
+class VerifiedAssertion:
     """A verified assertion with its signer and its machine."""
 
     shown: PossessionProof
@@ -60,10 +60,10 @@ def sign_assertion(
 
 def verify_assertion(
     evidence: bytes, *, roots: Sequence[x509.Certificate], trust_domain: str, now_ms: int
-) -> Discovered:
+) -> VerifiedAssertion:
     """Verify an assertion under the node CA and return its content. Refuses with the reason."""
     signed = decode_message(messages.site.SignedDiscoveryAssertion, evidence, limit=MAX_JOIN_BYTES)
-    shown = possession.shown(
+    shown = possession.verify_presented_chain(
         list(signed.signature.certificate_chain), roots=roots, trust_domain=trust_domain, now_ms=now_ms
     )
     signatures.verify(signed.signature, shown.public_key, discovery_assertion_input(signed.body))
@@ -83,7 +83,7 @@ def verify_assertion(
         )
     if len(assertion.nonce_sha256) != SHA256_BYTES:
         raise _refused(f"the digest of its nonce has {len(assertion.nonce_sha256)} bytes, a SHA-256 has {SHA256_BYTES}")
-    return Discovered(
+    return VerifiedAssertion(
         shown=shown,
         body=signed.body,
         mac_address=assertion.mac_address,

@@ -64,9 +64,9 @@ def parse(data: bytes, *, path: str) -> IdentityRecord:
     try:
         content = json.loads(data) if len(data) <= RECORD_BYTES_MAX else None
     except (ValueError, RecursionError) as error:
-        raise damaged(path, "it is not JSON") from error
+        raise damaged_error(path, "it is not JSON") from error
     if not isinstance(content, dict) or type(content.get("format")) is not int or content["format"] < FORMAT:
-        raise damaged(path, f"it is not in format {FORMAT}")
+        raise damaged_error(path, f"it is not in format {FORMAT}")
     if content["format"] > FORMAT:
         raise NewerIdentity(
             f"{path} has format {content['format']}, but this bcd reads {FORMAT}: run the newer bcd that wrote it; "
@@ -90,11 +90,11 @@ def parse(data: bytes, *, path: str) -> IdentityRecord:
     )
     # The serial number is also the name of a folder, so it must not contain a path.
     if not (record.certificate_serial.isascii() and record.certificate_serial.isalnum()):
-        raise damaged(path, "certificate_serial is not a serial number")
+        raise damaged_error(path, "certificate_serial is not a serial number")
     return record
 
 
-def damaged(path: str, why: str) -> Refused:
+def damaged_error(path: str, why: str) -> Refused:
     """Return the refusal for a damaged file of an identity."""
     return refuse(
         Reason.INVALID_CONFIG,
@@ -125,20 +125,20 @@ def _approvers(content: dict[str, Any], path: str) -> ApproverSet:
             unbatched_per_hour=int(stored["unbatched_per_hour"]),
         )
     except (KeyError, TypeError, ValueError, binascii.Error, Refused) as error:
-        raise damaged(path, "approvers is not a valid approver set") from error
+        raise damaged_error(path, "approvers is not a valid approver set") from error
 
 
 def _text(content: dict[str, Any], name: str, path: str) -> str:
     value = content.get(name)
     if not isinstance(value, str) or not value:
-        raise damaged(path, f"{name} is missing or not a string")
+        raise damaged_error(path, f"{name} is missing or not a string")
     return value
 
 
 def _number(content: dict[str, Any], name: str, path: str) -> int:
     value = content.get(name)
     if type(value) is not int or value < 0:
-        raise damaged(path, f"{name} is missing or not a whole number")
+        raise damaged_error(path, f"{name} is missing or not a whole number")
     return value
 
 
@@ -149,5 +149,5 @@ def _optional_text(content: dict[str, Any], name: str, path: str) -> str | None:
 def _gateway_urls(content: dict[str, Any], path: str) -> tuple[str, ...]:
     urls = content.get("gateway_urls")
     if not isinstance(urls, list) or not urls or not all(isinstance(url, str) for url in urls):
-        raise damaged(path, "gateway_urls is not a list of URLs")
+        raise damaged_error(path, "gateway_urls is not a list of URLs")
     return tuple(check_gateway_url(url) for url in urls)

@@ -51,7 +51,7 @@ _SHA256_HEX = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinToken:
-    """The content of a token. `serving_ca_pins` are SHA-256 values of public keys in hex, and each is sufficient."""
+    """The content of a token. `serving_ca_pins` are SHA-256 values of public keys in hex; any one may match."""
 
     secret: bytes = field(repr=False)
     gateway_urls: tuple[str, ...]
@@ -100,7 +100,7 @@ def parse_token(text: str) -> JoinToken:
 
     White space is ignored, because terminals and mail programs break long lines.
     """
-    text = tokens.cleaned(text)
+    text = tokens.clean(text)
     if not text:
         raise _malformed("it is empty")
     if text.startswith(tokens.API_TOKEN):

@@ -40,7 +40,7 @@ class PossessionProof:
     not_after_ms: int
 
 
-def shown(
+def verify_presented_chain(
     chain_der: Sequence[bytes], *, roots: Sequence[x509.Certificate], trust_domain: str, now_ms: int | None = None
 ) -> PossessionProof:
     """Verify a chain (leaf first, not empty) and return its content.
@@ -83,7 +83,7 @@ def check_new_key(
         raise tpm.refuse_tpm(f"it is not the TPM of certificate {certificate.serial}: join again with a new token")
 
 
-def check_dated(client_time_ms: int, *, now_ms: int) -> None:
+def check_clock_skew(client_time_ms: int, *, now_ms: int) -> None:
     """Refuse a proof whose time differs too much from the server's, with BAD_PROOF."""
     skew_ms = abs(now_ms - client_time_ms)
     if skew_ms > PROOF_WINDOW_MS:

@@ -134,7 +134,7 @@ class SetChange(StrEnum):
     EPOCH_TOO_FAR = "epoch-too-far"
 
 
-def judge_set(
+def check_set_change(
     held: ApproverSet, offered: ApproverSet, given: Sequence[messages.Signature], *, trust_domain: str
 ) -> SetChange:
     """Return what to do with an offered set.
@@ -248,22 +248,22 @@ def proves(leaf: bytes, proof: messages.BatchProof, *, root: bytes, size: int) -
 
 
 @dataclass(frozen=True, slots=True)
-class Unbatched:
+class UnbatchedRuns:
     """Times of destructive commands that a node ran without an approval. The clock includes suspended time."""
 
     boot_id: str
     at_ms: tuple[int, ...] = ()
 
-    def after_boot(self, boot_id: str) -> Unbatched:
+    def after_boot(self, boot_id: str) -> UnbatchedRuns:
         """Return the times for a later boot, whose clock starts at 0.
 
         It is not known how long the machine was off. So each command counts for a full hour from the boot.
         """
-        return self if boot_id == self.boot_id else Unbatched(boot_id, (0,) * len(self.at_ms))
+        return self if boot_id == self.boot_id else UnbatchedRuns(boot_id, (0,) * len(self.at_ms))
 
-    def ran(self, *, now_ms: int) -> Unbatched:
+    def ran(self, *, now_ms: int) -> UnbatchedRuns:
         """Add a command, and drop those older than one hour."""
-        return Unbatched(self.boot_id, (*self.recent(now_ms=now_ms), now_ms))
+        return UnbatchedRuns(self.boot_id, (*self.recent(now_ms=now_ms), now_ms))
 
     def recent(self, *, now_ms: int) -> tuple[int, ...]:
         """Return the times within the last hour."""
@@ -279,14 +279,14 @@ class Approval(StrEnum):
     """Within the hourly allowance. The caller must record it durably before the command starts."""
 
 
-def judge_approval(
+def check_approval(
     command: messages.Command,
     body: messages.CommandBody,
     kind: CommandKind,
     *,
     approvers: ApproverSet,
     trust_domain: str,
-    unbatched: Unbatched,
+    unbatched: UnbatchedRuns,
     server_time_ms: int,
     monotonic_ms: int,
 ) -> Approval:

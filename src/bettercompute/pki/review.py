@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from bettercompute.errors import Refused
 from bettercompute.pki import quorum
 from bettercompute.protocol import messages
-from bettercompute.protocol.frames import says_more
+from bettercompute.protocol.frames import has_unknown_fields
 from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
 from bettercompute.protocol.statuses import Reason, refuse
 
@@ -93,7 +93,7 @@ def _body(batch_id: str, command: OfferedCommand) -> messages.CommandBody:
         raise _bad_batch(batch_id, f"the body of command {command.command_id} does not decode") from error
     if (body.command_id, body.node_id, body.kind) != (command.command_id, command.node_id, command.kind):
         raise _bad_batch(batch_id, f"command {command.command_id} does not match the id, node or kind in its body")
-    if says_more(body):
+    if has_unknown_fields(body):
         raise _bad_batch(batch_id, f"command {command.command_id} has fields unknown to this release: use a newer one")
     return body
 
@@ -103,7 +103,7 @@ def _payload_bytes(batch_id: str, kind: CommandKind, body: messages.CommandBody)
         payload = unpack_payload(kind, body)
     except Refused as refused:
         raise _bad_batch(batch_id, refused.message) from refused
-    if says_more(payload):
+    if has_unknown_fields(payload):
         raise _bad_batch(batch_id, f"the payload of {kind.name} has fields unknown to this release: use a newer one")
     return payload.SerializeToString(deterministic=True)
 

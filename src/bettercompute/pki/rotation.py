@@ -90,19 +90,19 @@ class NodesBehind:
         return ", ".join(self.names) + more
 
 
-NOBODY = NodesBehind(count=0, names=())
+NONE_BEHIND = NodesBehind(count=0, names=())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dependents:
     """Everything that still depends on the keys of a purpose."""
 
-    behind: NodesBehind = NOBODY
+    behind: NodesBehind = NONE_BEHIND
     """Nodes without the bundle that contains the next key, except those that an operator excluded. `waits_for_absent`
     says whether disconnected nodes count."""
-    gateways: NodesBehind = NOBODY
+    gateways: NodesBehind = NONE_BEHIND
     """Live gateways that do not know the next node CA, or that use a certificate of the previous serving CA."""
-    tokens: NodesBehind = NOBODY
+    tokens: NodesBehind = NONE_BEHIND
     """Valid join tokens that contain only the previous key."""
     open_commands: int = 0
     """Open commands that are signed under a previous root."""

@@ -25,7 +25,7 @@ from bettercompute.protocol.statuses import STATUS_OF, Reason, refuse
 from bettercompute.protocol.tunnel_requests import TunnelRequest, parse_request, request_fields
 
 LIFETIME_S: Final = 60
-# How much a session's clock may be behind the database's, which dates tickets.
+# How far the verifier's clock may lag behind the database's clock, which sets a ticket's issue time.
 SKEW_S: Final = 5
 TICKET_CHARS_MAX: Final = 64 * KIB
 
@@ -44,7 +44,7 @@ class Ticket:
     """The name of the API token that requested the tunnel."""
     request: TunnelRequest
     one_use_key: bytes
-    """The point of a P-256 key to which the node seals the tunnel's key."""
+    """An ephemeral P-256 public key, as an uncompressed point. The node encrypts the tunnel's key to it."""
     issued_at_s: int
     """By the database's clock."""
 

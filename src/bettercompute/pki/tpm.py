@@ -140,7 +140,7 @@ class Reader:
             raise ValueError(f"{len(self._data) - self._offset} trailing bytes follow it")
 
 
-def sized(data: bytes) -> bytes:
+def with_size_prefix(data: bytes) -> bytes:
     """Return `data` with a length prefix (TPM2B)."""
     return _uint16(len(data)) + data
 
@@ -246,11 +246,11 @@ def make_credential(
     assert len(secret) <= CREDENTIAL_BYTES_MAX, "a TPM opens at most one digest"
     assert len(seed) == SEED_BYTES, "a seed is as long as a digest"
     name = attestation_key.name
-    sealed = _encrypt_cfb(_derive(seed, b"STORAGE", name, bits=128), sized(secret))
+    sealed = _encrypt_cfb(_derive(seed, b"STORAGE", name, bits=128), with_size_prefix(secret))
     mac = hmac.digest(_derive(seed, b"INTEGRITY", b"", bits=256), sealed + name, "sha256")
     sha256 = hashes.SHA256()
     oaep = padding.OAEP(mgf=padding.MGF1(algorithm=sha256), algorithm=sha256, label=b"IDENTITY\0")
-    return sized(mac) + sealed, endorsement_key.encrypt(seed, oaep)
+    return with_size_prefix(mac) + sealed, endorsement_key.encrypt(seed, oaep)
 
 
 def refuse_tpm(why: str) -> Refused:

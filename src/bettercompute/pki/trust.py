@@ -108,7 +108,7 @@ def accept(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TakenTrust:
+class AcceptedTrust:
     """A node's trust after it accepted a newer bundle."""
 
     trust: Trust
@@ -117,14 +117,14 @@ class TakenTrust:
     change: SetChange
 
 
-def take(signed: bytes, *, held: Trust, approvers: ApproverSet) -> TakenTrust | None:
+def take(signed: bytes, *, held: Trust, approvers: ApproverSet) -> AcceptedTrust | None:
     """Return a node's trust after it received a bundle. None: the bundle is not newer. Refuses an invalid bundle."""
     content = held.content
     newer = accept(signed, held=held, trust_domain=content.trust_domain, pinned_keys=content.join_signing_keys)
     if newer is None:
         return None
     enforced, change = enforced_approvers(approvers, newer)
-    return TakenTrust(trust=newer, approvers=enforced, change=change)
+    return AcceptedTrust(trust=newer, approvers=enforced, change=change)
 
 
 def newer_of(held: Trust, brought: Trust) -> Trust:
@@ -145,7 +145,7 @@ def enforced_approvers(held: ApproverSet, trust: Trust) -> tuple[ApproverSet, Se
     """Return the approver set that a node enforces after accepting a bundle, and the reason."""
     content = trust.content
     set_signatures = [messages.Signature.FromString(signature) for signature in content.approver_signatures]
-    change = quorum.judge_set(held, content.approvers, set_signatures, trust_domain=content.trust_domain)
+    change = quorum.check_set_change(held, content.approvers, set_signatures, trust_domain=content.trust_domain)
     return (content.approvers if change is SetChange.TAKE else held), change
 
 

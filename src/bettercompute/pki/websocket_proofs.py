@@ -87,7 +87,7 @@ def verify_node_proof(
     Raises `Refused`: BAD_PROOF, or the reason why the certificate is invalid.
     """
     proof, chain_der = _parse(compact, NODE_TYPE)
-    certificate = possession.shown(chain_der, roots=roots, trust_domain=trust_domain, now_ms=now_ms)
+    certificate = possession.verify_presented_chain(chain_der, roots=roots, trust_domain=trust_domain, now_ms=now_ms)
     proof.verify(certificate.public_key)
     try:
         claims = NodeClaims(
@@ -101,7 +101,7 @@ def verify_node_proof(
         expires_at_s = _seconds(proof.claims, "exp")
     except ValueError as error:
         raise _bad_proof(f"its claims are malformed: {error}") from error
-    possession.check_dated(claims.issued_at_s * 1000, now_ms=now_ms)
+    possession.check_clock_skew(claims.issued_at_s * 1000, now_ms=now_ms)
     if not claims.issued_at_s < expires_at_s <= claims.issued_at_s + LIFETIME_S_MAX or now_ms >= expires_at_s * 1000:
         raise _bad_proof(f"it has expired, or is valid for more than {LIFETIME_S_MAX} s")
     if claims.node_id != certificate.identity.node_id:
@@ -150,7 +150,7 @@ def verify_gateway_proof(
         issued_at_s = _seconds(proof.claims, "iat")
     except ValueError as error:
         raise _bad_proof(str(error)) from error
-    possession.check_dated(issued_at_s * 1000, now_ms=now_ms)
+    possession.check_clock_skew(issued_at_s * 1000, now_ms=now_ms)
     return leaf
 
 

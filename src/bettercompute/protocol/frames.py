@@ -86,7 +86,7 @@ def canonical_bytes(message: messages.ProtoMessage) -> bytes:
     return message.SerializeToString(deterministic=True)
 
 
-def says_more(message: messages.ProtoMessage) -> bool:
+def has_unknown_fields(message: messages.ProtoMessage) -> bool:
     """Return whether this message, or a message inside it, has fields that this release does not know."""
     known = type(message)()
     known.CopyFrom(message)

@@ -188,7 +188,7 @@ def refuse(reason: Reason, message: str, *, pushback_ms: int | None = None) -> R
 
 
 def format_pushback(pushback_ms: int) -> str:
-    """Return the trailer's value. It is at most the time that a daemon waits, and never negative ("do not retry")."""
+    """Return the trailer's value, clamped to 0..MAX_PUSHBACK_MS. In gRPC a negative value means "do not retry"."""
     return str(max(0, min(pushback_ms, MAX_PUSHBACK_MS)))
 
 

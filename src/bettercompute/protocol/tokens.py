@@ -23,6 +23,6 @@ NOT_FOR_THE_API: Final = (
 _STRAY_CHARACTERS = re.compile(r"[\s\u200b-\u200d\u2060\ufeff'\"]+")
 
 
-def cleaned(text: str) -> str:
+def clean(text: str) -> str:
     """Return a token without line breaks, spaces, quotes and invisible characters."""
     return _STRAY_CHARACTERS.sub("", text)

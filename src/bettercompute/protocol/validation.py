@@ -70,7 +70,7 @@ EXACT_BYTES: Mapping[str, int] = {
 }
 
 # Maximum sizes of all other byte strings.
-MOST_BYTES: Mapping[str, int] = {
+MAX_FIELD_BYTES: Mapping[str, int] = {
     "AttestedReport.body": limits.MAX_COMMAND_BODY_BYTES,
     "CommandOutput.data": limits.MAX_OUTPUT_BYTES,
     "CommandUpdate.result": limits.MAX_COMMAND_BODY_BYTES,
@@ -81,7 +81,7 @@ MOST_BYTES: Mapping[str, int] = {
 }
 
 # Maximum values of 64-bit numbers that the database uses in sums.
-MOST_NUMBERS: Mapping[str, int] = {"CommandOutput.offset": limits.MAX_BIGINT - limits.MAX_OUTPUT_BYTES}
+MAX_FIELD_VALUES: Mapping[str, int] = {"CommandOutput.offset": limits.MAX_BIGINT - limits.MAX_OUTPUT_BYTES}
 
 # Maximum lengths of texts that can be longer than a name, by field name.
 _LONG_TEXTS: Mapping[str, int] = {
@@ -155,7 +155,7 @@ def _single_check(name: str, field: FieldDescriptor) -> Check | None:
     if field.type == FieldDescriptor.TYPE_INT64 and field.name.endswith("_ms"):
         return _check_time
     if field.type == FieldDescriptor.TYPE_UINT64:
-        return _number_check(MOST_NUMBERS.get(name, limits.MAX_BIGINT))
+        return _number_check(MAX_FIELD_VALUES.get(name, limits.MAX_BIGINT))
     if field.type == FieldDescriptor.TYPE_UINT32:
         return _number_check(limits.MAX_INTEGER)
     if field.type == FieldDescriptor.TYPE_DOUBLE:
@@ -179,7 +179,7 @@ def _bytes_check(name: str, field: FieldDescriptor) -> Check:
     exact = limits.SHA256_BYTES if field.name.endswith("sha256") else EXACT_BYTES.get(name)
     if exact is not None:
         return _exact_bytes_check(exact)
-    maximum = MOST_BYTES[name]
+    maximum = MAX_FIELD_BYTES[name]
 
     def check(path: Path, content: bytes) -> None:
         if len(content) > maximum:

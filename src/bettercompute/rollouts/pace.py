@@ -92,7 +92,7 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class StartNodes:
     """Start this many more nodes."""
 
     count: int
@@ -100,7 +100,7 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True)
-class ChooseAgain:
+class ReplaceCanaries:
     """No canary has tried the change: other nodes take their place."""
 
 
@@ -121,19 +121,19 @@ class Halt:
 
 
 @dataclass(frozen=True, slots=True)
-class Over:
+class FinishRollout:
     """No node is waiting or running."""
 
     state: RolloutState
 
 
-Decision: TypeAlias = Ask | ChooseAgain | Pause | Halt | Over
+Decision: TypeAlias = StartNodes | ReplaceCanaries | Pause | Halt | FinishRollout
 
 
 def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
     """Return the next step of a running rollout."""
     if not progress.waiting and not progress.running:
-        return Over(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
+        return FinishRollout(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
     if progress.canaries_failed:
         return Halt("canary-failed", f"{_count_noun(progress.canaries_failed, 'canary', 'canaries')} failed")
     if progress.failed > pace.failures_max:
@@ -156,13 +156,13 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
         return canary_step
     if free_slots <= 0:
         return Pause(WaitsFor.ROOM)
-    return Ask(min(free_slots, progress.ready)) if progress.ready else Pause(WaitsFor.NODES)
+    return StartNodes(min(free_slots, progress.ready)) if progress.ready else Pause(WaitsFor.NODES)
 
 
 def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now_ms: int) -> Decision | None:
     """Return the next step of the canary phase, or None if the other nodes may follow."""
     if progress.canaries_ready and free_slots > 0:
-        return Ask(min(free_slots, progress.canaries_ready), canaries_only=True)
+        return StartNodes(min(free_slots, progress.canaries_ready), canaries_only=True)
     if progress.canaries_ready or progress.canaries_running:
         return Pause(WaitsFor.CANARIES)
     if progress.canaries_forgiven:
@@ -171,7 +171,7 @@ def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now
         if progress.canaries_waiting:
             return Pause(WaitsFor.CANARIES)
         if progress.canaries_declined and not pace.canaries_named:
-            return ChooseAgain()
+            return ReplaceCanaries()
         return Halt("no-canary", "no canary has applied the change")
     soaked_ms = progress.last_canary_ended_at_ms + pace.soak_ms
     if pace.soak_ms and now_ms < soaked_ms:  # a canary that ends in this step ends after `now_ms`

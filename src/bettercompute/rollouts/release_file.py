@@ -61,7 +61,7 @@ def read_release(file: bytes, *, name: str) -> ReleaseFile:
 
 
 def _check_gzip(file: bytes, *, name: str) -> None:
-    """Read up to gzip's checksum, which tarfile does not reach."""
+    """Decompress the whole file to verify gzip's checksum. tarfile stops reading before it."""
     with gzip.open(io.BytesIO(file)) as unpacked:
         while unpacked.read(MIB):
             if unpacked.tell() > UNPACKED_BYTES_MAX:

@@ -29,7 +29,7 @@ class NodeWaitsFor(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RolloutSeen:
+class RolloutSnapshot:
     """The rollout's current state."""
 
     rollout_id: str
@@ -44,7 +44,7 @@ class RolloutSeen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeSeen:
+class NodeSnapshot:
     """The node's current state."""
 
     canary: bool
@@ -64,7 +64,7 @@ _FOR_ALL: Final = {
 }
 
 
-def why_waits(rollout: RolloutSeen, node: NodeSeen) -> tuple[NodeWaitsFor, str]:
+def why_waits(rollout: RolloutSnapshot, node: NodeSnapshot) -> tuple[NodeWaitsFor, str]:
     """Return the first reason that blocks a node, with a readable explanation."""
     found = _reason(rollout, node)
     return found, _sentence(found, rollout, node)
@@ -75,7 +75,7 @@ def describe_moment(moment_ms: int) -> str:
     return f"{datetime.fromtimestamp(moment_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def _reason(rollout: RolloutSeen, node: NodeSeen) -> NodeWaitsFor:
+def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
     if rollout.state is not RolloutState.RUNNING:
         return NodeWaitsFor.HALTED if rollout.state is RolloutState.HALTED else NodeWaitsFor.PAUSED
     waits_for = WaitsFor(rollout.waits_for) if rollout.waits_for else WaitsFor.ROOM
@@ -94,7 +94,7 @@ def _reason(rollout: RolloutSeen, node: NodeSeen) -> NodeWaitsFor:
     return NodeWaitsFor.ROOM
 
 
-def _sentence(reason: NodeWaitsFor, rollout: RolloutSeen, node: NodeSeen) -> str:
+def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot) -> str:
     until = "" if rollout.waits_until_ms is None else describe_moment(rollout.waits_until_ms)
     match reason:
         case NodeWaitsFor.PAUSED | NodeWaitsFor.HALTED:
@@ -121,7 +121,7 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSeen, node: NodeSeen) -> str
             )
 
 
-def _absence(rollout: RolloutSeen, node: NodeSeen) -> str:
+def _absence(rollout: RolloutSnapshot, node: NodeSnapshot) -> str:
     if node.away_since_ms is None:
         return "it has never had a session"
     return f"no session for {describe_time_left(rollout.now_ms - node.away_since_ms)}"

@@ -1,4 +1,4 @@
-"""Maintenance windows: the hours of a week in which nodes may start, as in `Mon-Fri 22:00-05:00 Europe/Berlin`.
+"""Maintenance windows: when a rollout may start work on nodes, as in `Mon-Fri 22:00-05:00 Europe/Berlin`.
 
 Windows use wall-clock time. A window from 02:00 to 03:00 does not open on the day on which clocks skip that hour, and
 opens twice on the day on which they repeat it. The days are those on which the window opens.

@@ -50,7 +50,7 @@ class WorkflowType(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CommandSeen:
+class CommandSnapshot:
     """The current state of the node's command."""
 
     state: CommandState
@@ -61,7 +61,7 @@ class CommandSeen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SectionSeen:
+class SectionSnapshot:
     """The node's report on the section that was published for it."""
 
     converged: bool = False
@@ -73,7 +73,7 @@ class SectionSeen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
+class WorkflowSnapshot:
     """The current state of a running workflow."""
 
     now_ms: int
@@ -82,8 +82,8 @@ class Seen:
     """How long its command may run."""
     last_turn: bool = False
     """If the node does not accept this command either, it has failed."""
-    command: CommandSeen | None = None
-    section: SectionSeen | None = None
+    command: CommandSnapshot | None = None
+    section: SectionSnapshot | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ SPEC_UNCHANGED: Final = "the node's spec already had this change"
 _NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
 
 
-def section_seen(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSeen:
+def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSnapshot:
     """Return a node's status for these sections, as of the generation published for it or a later one."""
     # By number: a daemon does not know the name of a section that it does not support.
     found = {state.field_number: state for state in report.sections if state.generation >= generation}
@@ -129,10 +129,10 @@ def section_seen(report: messages.StatusReport, sections: Sequence[str], *, gene
     for state in states:
         if state is not None and state.convergence in _NOT_CONVERGING:
             unsupported = state.convergence == messages.SECTION_CONVERGENCE_UNSUPPORTED  # its reason is only a number
-            return SectionSeen(
+            return SectionSnapshot(
                 failed=True, reason="unsupported" if unsupported else state.reason, message=state.message
             )
-    return SectionSeen(
+    return SectionSnapshot(
         converged=all(
             state is not None and state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states
         )
@@ -144,12 +144,12 @@ def silent_ms(*, timeout_ms: int, held: bool) -> int:
     return SENT_WITHIN_MS if held else SENT_WITHIN_MS + timeout_ms + ANSWER_GRACE_MS
 
 
-def next_step(workflow_type: WorkflowType, status: Seen) -> Step:
+def next_step(workflow_type: WorkflowType, status: WorkflowSnapshot) -> Step:
     """Return what follows for a running workflow."""
     return _STEPS[workflow_type](status)
 
 
-def _after_command(status: Seen) -> Step:
+def _after_command(status: WorkflowSnapshot) -> Step:
     command = status.command
     if command is None:
         return End(WorkflowState.FAILED, "command-gone", "its command no longer exists")
@@ -171,13 +171,13 @@ def _after_command(status: Seen) -> Step:
     return End(WorkflowState.FAILED, command.reason or command.state.name.lower(), command.message)
 
 
-def _after_missed_turn(status: Seen, *, cancel: bool) -> Step:
+def _after_missed_turn(status: WorkflowSnapshot, *, cancel: bool) -> Step:
     if not status.last_turn:
         return PutBack()
     return End(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
 
 
-def _after_silence(status: Seen) -> Step:
+def _after_silence(status: WorkflowSnapshot) -> Step:
     if status.now_ms < status.started_at_ms + silent_ms(timeout_ms=status.timeout_ms, held=False):
         return Wait()
     return End(
@@ -185,15 +185,15 @@ def _after_silence(status: Seen) -> Step:
     )
 
 
-def _after_upgrade(status: Seen) -> Step:
+def _after_upgrade(status: WorkflowSnapshot) -> Step:
     step = _after_command(status)
     if isinstance(step, End) and step.reason in NOT_UPGRADED:
         return End(WorkflowState.SKIPPED, step.reason, step.message)
     return step
 
 
-def _after_section(status: Seen) -> Step:
-    section = status.section or SectionSeen()
+def _after_section(status: WorkflowSnapshot) -> Step:
+    section = status.section or SectionSnapshot()
     if section.converged and section.unchanged:
         return End(WorkflowState.SKIPPED, UNCHANGED, SPEC_UNCHANGED)
     if section.converged:
@@ -205,7 +205,7 @@ def _after_section(status: Seen) -> Step:
     return End(WorkflowState.FAILED, "no-answer", "the node has not applied the section within 15 minutes")
 
 
-_STEPS: Mapping[WorkflowType, Callable[[Seen], Step]] = MappingProxyType(
+_STEPS: Mapping[WorkflowType, Callable[[WorkflowSnapshot], Step]] = MappingProxyType(
     {
         WorkflowType.COMMAND: _after_command,
         WorkflowType.SPEC: _after_section,

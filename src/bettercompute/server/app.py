@@ -47,7 +47,7 @@ from bettercompute.server.keys import (
     ensure_operator_token,
     read_certificates,
     serving_secrets,
-    warn_of_needless_keys,
+    warn_about_unneeded_keys,
     worker_signing,
 )
 from bettercompute.server.relay import GatewayRelay
@@ -66,7 +66,7 @@ from bettercompute.store.limits import GATEWAY_LIMITS, SERVER_LIMITS
 from bettercompute.store.signing import Signing
 from bettercompute.system import environment
 from bettercompute.transport import tls
-from bettercompute.transport.tls import ServerSecrets, reloading
+from bettercompute.transport.tls import ServerSecrets, reloading_context
 from bettercompute.world import World
 
 _log = structlog.get_logger("bettercompute.server")
@@ -204,7 +204,7 @@ def _check_files(config: ServerConfig, *, roles: frozenset[ServerRole], world: W
     if ServerRole.GATEWAY in roles and config.gateway.services_url:
         check_serving_files(folder, files=GATEWAY_FILES, what="a gateway with services_url", now_ms=now_ms)
         if not needs_service_keys(roles, config):
-            warn_of_needless_keys(folder)
+            warn_about_unneeded_keys(folder)
     if ServerRole.API in roles and config.internal.host:
         check_serving_files(folder, files=SERVING_FILES, what="the internal listener", now_ms=now_ms)
 
@@ -316,7 +316,7 @@ async def _signing(config: ServerConfig, *, database: Database, world: World) ->
 
 
 def _peer_secrets(config: ServerConfig) -> Callable[[], ServerSecrets]:
-    """Return the source of this process's certificate and key, and of the CA of the control plane's other processes."""
+    """Return a loader for mutual TLS within the control plane: our certificate and key, and the peers' CA."""
     return serving_secrets(KeyFolder(config.pki_path), peers_ca=keyfiles.SERVING_CA)
 
 
@@ -385,10 +385,10 @@ async def _start_gateway(
         services=services,
         requests=requests,
         world=world,
-        tls=reloading(serving_secrets(folder)),
-        internal_tls=reloading(_peer_secrets(config)),
+        tls=reloading_context(serving_secrets(folder)),
+        internal_tls=reloading_context(_peer_secrets(config)),
         metrics=metrics,
-        # A separate source, because the lease's thread uses it.
+        # The lease's thread calls this, so it gets its own `serving_secrets` loader.
         certificates=held_certificates(serving_secrets(folder)),
     )
     websocket_url = None

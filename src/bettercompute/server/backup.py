@@ -22,7 +22,7 @@ from bettercompute.store import client_programs, dumps, embedded, migrations
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Saved:
+class BackupResult:
     """The result of a backup."""
 
     size: int
@@ -34,7 +34,7 @@ class Saved:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
+class RestoreResult:
     """The result of a restore."""
 
     made_at: str
@@ -46,7 +46,7 @@ class Restored:
     """The folder with the previous keys."""
 
 
-def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> Saved:
+def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> BackupResult:
     """Write a backup to a new file. The control plane may be up. Call it in the main thread, outside any loop."""
     made_at = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="seconds")
     with (
@@ -81,10 +81,10 @@ def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: 
             }
         )
         size = file.tell()
-    return Saved(size=size, made_at=made_at, keys=len(keys), database=describe(config, facts))
+    return BackupResult(size=size, made_at=made_at, keys=len(keys), database=describe(config, facts))
 
 
-def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> Restored:
+def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> RestoreResult:
     """Restore a backup to the configured database and folders. They must be empty unless `replace` is true.
 
     The whole file is checked before anything changes. The previous keys are kept in another folder. Call it in the main
@@ -130,7 +130,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             runner.run(dumps.finish_restore(dsn, restored=facts.server))
         replaced = _install_keys(staged, config.pki_path, now_ms=now_ms)
         _restore_token(backup, config)
-    return Restored(
+    return RestoreResult(
         made_at=manifest["made_at"],
         release=manifest["release"],
         database=describe(config, facts),

@@ -60,7 +60,7 @@ PORTS_FILE = "ports.json"
 STEADY_S = 10.0
 RESTART_PAUSE_MAX_S = 30.0
 # After this many short runs in a row, the user is told that the node does not stay up.
-ENDS_TOLD = 3
+CRASH_LOOP_EXITS = 3
 # Signs releases of bcd for the stack's nodes. A real control plane never has this key.
 RELEASE_KEY = "release.key"
 RELEASE_TRIAL_S = 2
@@ -234,7 +234,7 @@ async def _keep_running(node: DevNode, *, say: Say) -> None:
         how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
         if exits == 1:
             say(f"{node.node_id} {how} and is being restarted")
-        elif exits == ENDS_TOLD:
+        elif exits == CRASH_LOOP_EXITS:
             say(
                 f"{node.node_id} {how}, {exits} times in a row: retrying at least every "
                 f"{RESTART_PAUSE_MAX_S:.0f} s. Last line of {node.log_path}: {_last_line(node.log_path)}"

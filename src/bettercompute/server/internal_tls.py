@@ -45,7 +45,7 @@ def listener_tls(
 
     Without `build`, clients need a certificate of its CA.
     """
-    newest = following(load, build or _listener_context)
+    newest = reloading_context(load, build or _listener_context)
     first = newest()
 
     def select_context(handshake: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
@@ -60,10 +60,10 @@ def listener_tls(
 
 def dialer_tls(load: Callable[[], ServerSecrets], *, alpn: str = ALPN) -> Callable[[], ssl.SSLContext]:
     """Return a function that returns a client's current TLS context. It changes when `load` returns other secrets."""
-    return following(load, lambda secrets: _context(ssl.PROTOCOL_TLS_CLIENT, secrets, alpn=alpn))
+    return reloading_context(load, lambda secrets: _context(ssl.PROTOCOL_TLS_CLIENT, secrets, alpn=alpn))
 
 
-def following(
+def reloading_context(
     load: Callable[[], ServerSecrets], build: Callable[[ServerSecrets], ssl.SSLContext]
 ) -> Callable[[], ssl.SSLContext]:
     """Return a function that returns the current context. It raises an error only if there is no earlier context."""

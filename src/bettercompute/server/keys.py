@@ -46,7 +46,7 @@ GATEWAY_FILES = (*SERVING_FILES, f"{keyfiles.NODE_CA}.pem")
 SIGNING_FILES = (f"{keyfiles.WORKER}.key", f"{keyfiles.WORKER}.pem", f"{keyfiles.COMMAND_ROOT}.pem")
 
 # JoinService needs all of these. If one were replaced, every node would have to join again.
-FOUNDING_NAMES = (
+ROOT_KEY_NAMES = (
     keyfiles.SERVING_CA,
     keyfiles.NODE_CA,
     keyfiles.COMMAND_ROOT,
@@ -54,7 +54,7 @@ FOUNDING_NAMES = (
     keyfiles.JOIN_ENCRYPTION,
 )
 # These keys are needed only to issue certificates, and may be stored offline.
-KEYS_ELSEWHERE = (keyfiles.SERVING_CA, keyfiles.COMMAND_ROOT)
+OFFLINE_KEYS = (keyfiles.SERVING_CA, keyfiles.COMMAND_ROOT)
 
 _log = structlog.get_logger("bettercompute.server.keys")
 
@@ -88,8 +88,8 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
             Reason.INVALID_CONFIG,
             f"{folder.folder} contains no keys yet: run `better-compute pki init{options}` first",
         )
-    needed = [f"{name}.pem" for name in FOUNDING_NAMES]
-    needed += [f"{name}.key" for name in FOUNDING_NAMES if name not in KEYS_ELSEWHERE]
+    needed = [f"{name}.pem" for name in ROOT_KEY_NAMES]
+    needed += [f"{name}.key" for name in ROOT_KEY_NAMES if name not in OFFLINE_KEYS]
     missing = [name for name in needed if not _has(folder, name)]
     if missing:
         raise refuse(
@@ -201,7 +201,7 @@ def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str,
         folder.certificate(keyfiles.NODE_CA)
 
 
-def warn_of_needless_keys(folder: KeyFolder) -> None:
+def warn_about_unneeded_keys(folder: KeyFolder) -> None:
     """Log the keys in a gateway's folder that it does not need. A stolen host would reveal them."""
     unneeded = sorted(set(folder.names()) - {GATEWAY})
     if unneeded:

@@ -46,7 +46,7 @@ async def look_up(transaction: Transaction, shown: PossessionProof) -> Presented
         raise refuse(Reason.REVOKED, f"node {node_id} was revoked by {node.revoked_by}: {NEW_TOKEN}")
     certificate = await stored_certificates.find(transaction, serial=shown.serial)
     if certificate is None:
-        certificate = await stored_certificates.put_on_record(
+        certificate = await stored_certificates.insert_missing(
             transaction, shown, identity_generation=node.identity_generation
         )
     elif certificate.node_id != node_id:

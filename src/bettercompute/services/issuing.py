@@ -213,7 +213,7 @@ class Issuer:
         return signatures.sign(self.keys.answering(sealed_to), join_response_input(body))
 
 
-async def answered_before(
+async def find_previous_identity(
     transaction: Transaction, *, node_id: str, request: Request, now_ms: int
 ) -> IssuedIdentity | None:
     """Return the certificate that this request got before, if any. Refuse if it is no longer valid."""
@@ -221,7 +221,7 @@ async def answered_before(
     node = await nodes.get(transaction, node_id=node_id)
     if stored is None or node is None:  # a certificate's row outlives a node that is forgotten
         return None
-    check_still_good(stored, identity_generation=node.identity_generation, now_ms=now_ms)
+    check_still_valid(stored, identity_generation=node.identity_generation, now_ms=now_ms)
     return IssuedIdentity.of(stored)
 
 
@@ -230,7 +230,7 @@ async def issued_before(transaction: Transaction, *, node_id: str, request: Requ
     return await stored_certificates.find_by_request(transaction, node_id=node_id, csr_sha256=request.sha256)
 
 
-def check_still_good(stored: StoredCertificate, *, identity_generation: int, now_ms: int) -> None:
+def check_still_valid(stored: StoredCertificate, *, identity_generation: int, now_ms: int) -> None:
     """Refuse a revoked, replaced or expired certificate with UNAUTHENTICATED and the cause."""
     what = f"certificate {stored.serial} of node {stored.node_id}"
     if stored.revoked_at_ms is not None:

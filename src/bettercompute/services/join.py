@@ -25,7 +25,7 @@ from bettercompute.services.attestors.challenges import Challenges
 from bettercompute.services.attestors.cloud_iid import CloudAttestor, CloudSigners
 from bettercompute.services.attestors.discovery import DiscoveryAttestor
 from bettercompute.services.attestors.join_token import JoinTokenAttestor
-from bettercompute.services.attestors.port import Attestor, Deferral, Grant, Moment
+from bettercompute.services.attestors.port import Attestor, Deferral, Grant, JoinContext
 from bettercompute.services.attestors.provisioned import ProvisionedAttestor
 from bettercompute.services.attestors.tpm import TpmAttestor
 from bettercompute.services.attestors.x509pop import X509PopAttestor
@@ -82,7 +82,7 @@ class JoinService:
             raise refuse(Reason.BAD_REQUEST, f"role {request.role} is not known here: ask for node, site or ramdisk")
         if request.node_id:
             check_node_id(request.node_id)
-        hardware = machine.kept_of(machine.claims_of(request))
+        hardware = machine.claims_to_store(machine.claims_of(request))
         csr = check_request(request.csr)
         claim = attestor.examine(request, csr, role=role)
         sealed_to = claim.sealed_to
@@ -94,7 +94,7 @@ class JoinService:
             trust = await required_trust(transaction)
             preferred_id = request.node_id or node_id_of_host(request.hardware.hostname)
             drawn_node_id = await self._free_node_id(transaction, preferred_id)
-            moment = Moment(now_ms=now_ms, drawn_node_id=drawn_node_id, source=source)
+            moment = JoinContext(now_ms=now_ms, drawn_node_id=drawn_node_id, source=source)
             outcome = await claim.redeem(transaction, moment)
             if isinstance(outcome, Deferral):
                 return _deferral_body(outcome, csr, now_ms=now_ms)
@@ -148,7 +148,7 @@ class JoinService:
         grant: Grant,
         csr: Request,
         *,
-        moment: Moment,
+        moment: JoinContext,
         attestor: str,
         hardware: Mapping[str, object],
     ) -> IssuedIdentity:

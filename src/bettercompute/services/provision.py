@@ -15,7 +15,7 @@ from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.identity_file import IdentityRecord
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.installation import Installation, required_trust
-from bettercompute.services.issuing import IssuedIdentity, Issuer, answered_before, check_request
+from bettercompute.services.issuing import IssuedIdentity, Issuer, check_request, find_previous_identity
 from bettercompute.services.keys import KeySource
 from bettercompute.store import audit
 from bettercompute.store.audit import NewEntry
@@ -69,7 +69,7 @@ class ProvisionService:
             await self._keys.refresh(transaction)
             now_ms = await server_time_ms(transaction)
             trust = await required_trust(transaction)
-            issued = await answered_before(transaction, node_id=node_id, request=csr, now_ms=now_ms)
+            issued = await find_previous_identity(transaction, node_id=node_id, request=csr, now_ms=now_ms)
             if issued is None:
                 issued = await self._issuer.admit(transaction, node, csr, now_ms=now_ms, source=asked_by)
                 if issued.identity_generation > 1 and not replace:

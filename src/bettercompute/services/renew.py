@@ -18,7 +18,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import SignaturePurpose, renew_pop_input
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import certificate_lookup
-from bettercompute.services.issuing import IssuedIdentity, Issuer, Request, answered_before, check_still_good
+from bettercompute.services.issuing import IssuedIdentity, Issuer, Request, check_still_valid, find_previous_identity
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store.database import Transaction
 from bettercompute.store.nodes import Node
@@ -47,13 +47,13 @@ def check_renewal(
     chain_der = list(peer_chain) or list(renewal.certificate_chain)
     if not chain_der:
         raise refuse(Reason.NO_CERTIFICATE, "Renew needs the node's current certificate, from TLS or in the request")
-    shown = possession.shown(
+    shown = possession.verify_presented_chain(
         chain_der,
         roots=[authority.certificate for authority in issuer.keys.node_cas],
         trust_domain=issuer.installation.trust_domain,
         now_ms=now_ms,
     )
-    possession.check_dated(renewal.client_time_ms, now_ms=now_ms)
+    possession.check_clock_skew(renewal.client_time_ms, now_ms=now_ms)
     possession.check_new_key(shown, renewal.key_attestation, csr_der=request.csr_der, public_key=request.public_key)
     signed = renew_pop_input(csr=request.csr_der, node_id=shown.identity.node_id, client_time_ms=renewal.client_time_ms)
     return ProvenRenewal(shown=shown, request=request, proof_sha256=possession.prove(shown, signed, renewal.proof))
@@ -63,8 +63,8 @@ async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issu
     """Issue the node's next certificate, under the same lock as Hello, revocation and rejoining."""
     found = await certificate_lookup.look_up(transaction, proven.shown)
     node = found.node
-    check_still_good(found.certificate, identity_generation=node.identity_generation, now_ms=now_ms)
-    before = await answered_before(transaction, node_id=node.node_id, request=proven.request, now_ms=now_ms)
+    check_still_valid(found.certificate, identity_generation=node.identity_generation, now_ms=now_ms)
+    before = await find_previous_identity(transaction, node_id=node.node_id, request=proven.request, now_ms=now_ms)
     if before is not None:
         return before
     await certificate_lookup.use_proof(

@@ -30,7 +30,7 @@ from bettercompute.rollouts.workflows import (
     UNCHANGED,
     WorkflowState,
     WorkflowType,
-    section_seen,
+    section_snapshot,
 )
 from bettercompute.services import releases, scripts
 from bettercompute.services.commands import cancel as cancelling
@@ -167,7 +167,7 @@ async def resume(
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
         if rollout is None:
             rollout = await _adopt(context, transaction, batch_id=rollout_id)
-        scripts.check_right(KINDS.get(rollout.kind), _Operator(name=asked_by, login=login))
+        scripts.check_script_access(KINDS.get(rollout.kind), _Operator(name=asked_by, login=login))
         if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
             cure = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
             raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{cure}")
@@ -213,7 +213,7 @@ async def cancel_batch(
     return await cancelling.cancel_batch(context, batch_id=batch_id, cancelled_by=cancelled_by, reason=reason)
 
 
-async def refuse_led(queries: Queries, *, batch_id: str) -> None:
+async def refuse_rollout_batch(queries: Queries, *, batch_id: str) -> None:
     """Refuse to add or release commands in a batch that belongs to a rollout."""
     if await rollouts.get(queries, rollout_ids=[batch_id]):
         raise refuse(
@@ -224,11 +224,11 @@ async def refuse_led(queries: Queries, *, batch_id: str) -> None:
 
 
 async def _cancel(context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str) -> None:
-    await end_rest(context, transaction, rollout, asked_by=asked_by, message=f"cancelled by {asked_by}")
+    await cancel_remaining(context, transaction, rollout, asked_by=asked_by, message=f"cancelled by {asked_by}")
     await _audit(context, transaction, "rollout.cancel", rollout.rollout_id, asked_by)
 
 
-async def end_rest(
+async def cancel_remaining(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
 ) -> None:
     """Cancel a locked rollout and its held commands. The controller closes it when the last running node finishes."""
@@ -262,7 +262,7 @@ async def cancel_commands(
         )
 
 
-def share_of(text: str, total: int, *, name: str) -> int:
+def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
     """Return `N` as it is, and `P%` of `total`, rounded down."""
     match = _SHARE.fullmatch(text.strip())
     if match is None or (match[2] and int(match[1]) > 100):
@@ -301,8 +301,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         spec=None if request.spec is None else request.spec.SerializeToString(deterministic=True),
         sections=_parts(request),
         version=request.version,
-        at_once=max(1, share_of(request.max_concurrency, total, name="max_concurrency")),
-        failures_max=share_of(request.max_failures, total, name="max_failures"),
+        at_once=max(1, parse_count_or_percent(request.max_concurrency, total, name="max_concurrency")),
+        failures_max=parse_count_or_percent(request.max_failures, total, name="max_failures"),
         canaries=canaries,
         canaries_chosen=bool(canary_ids),
         canaries_named=bool(canary_ids),
@@ -394,7 +394,7 @@ async def _nodes_up_to_date(
         page = node_ids[start : start + SPECS_PAGE_ROWS]
         for node in await rollouts.reported_specs(queries, node_ids=page, sections=sections):
             current = messages.DesiredStateBody.FromString(node.body).full
-            status = section_seen(
+            status = section_snapshot(
                 messages.StatusReport.FromString(node.report), sections, generation=node.since_generation
             )
             if status.converged and current == with_sections(current, dict.fromkeys(parts, wanted)):
@@ -541,7 +541,7 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Pl
     if text in _NO_CANARY:
         return 0, frozenset()
     if _SHARE.fullmatch(text):
-        return max(1, share_of(text, len(plan.nodes), name="canary")), frozenset()
+        return max(1, parse_count_or_percent(text, len(plan.nodes), name="canary")), frozenset()
     targets = Targets(node_ids=None, requirements=selectors.parse(text))
     try:
         selected = await choose_by_role(transaction, targets, roles={node.role for node in plan.nodes}, work="it")
@@ -565,9 +565,9 @@ async def _set_limits(
     total = sum(counts[rollout.rollout_id].values())
     at_once, failures_max = rollout.at_once, rollout.failures_max
     if max_concurrency is not None:
-        at_once = max(1, share_of(max_concurrency, total, name="max_concurrency"))
+        at_once = max(1, parse_count_or_percent(max_concurrency, total, name="max_concurrency"))
     if max_failures is not None:
-        failures_max = share_of(max_failures, total, name="max_failures")
+        failures_max = parse_count_or_percent(max_failures, total, name="max_failures")
     # Offline nodes get the original waiting time again, but not beyond a deadline that approvers sign.
     waits_ms = min(rollout.not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
     not_after_ms = max(rollout.not_after_ms, rollout.now_ms + waits_ms)

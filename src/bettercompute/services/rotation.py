@@ -18,7 +18,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki import certificates, rotation
 from bettercompute.pki.identity import UNREADABLE
 from bettercompute.pki.rotation import (
-    NOBODY,
+    NONE_BEHIND,
     Dependents,
     KeyStage,
     NodesBehind,
@@ -47,7 +47,7 @@ class _Excepted(TypedDict):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rotated:
+class RotationResult:
     """The state of one purpose's keys after a step."""
 
     version: int
@@ -78,7 +78,7 @@ class RotationService:
 
     async def prepare(
         self, *, purpose: Purpose, public_der: bytes, companion_der: bytes = b"", asked_by: str
-    ) -> Rotated:
+    ) -> RotationResult:
         """Trust a new key in addition to the current one."""
         new = _checked(purpose, public_der, companion_der, now_ms=self._world.clock.now_ms())
 
@@ -89,7 +89,7 @@ class RotationService:
 
     async def switch(
         self, *, purpose: Purpose, key_sha256: str, asked_by: str, excepted: Sequence[str] = ()
-    ) -> Rotated:
+    ) -> RotationResult:
         """Start using the prepared key. Refuses with CONFLICT, naming the nodes, while some lack it.
 
         `excepted` nodes do not block the switch. Those that lack the key are returned and audited.
@@ -102,7 +102,7 @@ class RotationService:
 
         return await self._step(RotationStep.SWITCH, purpose, after, asked_by=asked_by, excepted=excepted)
 
-    async def retire(self, *, purpose: Purpose, asked_by: str, excepted: Sequence[str] = ()) -> Rotated:
+    async def retire(self, *, purpose: Purpose, asked_by: str, excepted: Sequence[str] = ()) -> RotationResult:
         """Stop trusting the replaced key. Refuses with CONFLICT while something depends on it."""
 
         async def after(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
@@ -129,8 +129,8 @@ class RotationService:
         *,
         asked_by: str,
         excepted: Sequence[str] = (),
-    ) -> Rotated:
-        async def work(transaction: Transaction) -> Rotated:
+    ) -> RotationResult:
+        async def work(transaction: Transaction) -> RotationResult:
             await stored_trust.lock(transaction)
             before = await stored_trust.keys(transaction)
             left = await _left_behind(transaction, before, step, purpose, excepted)
@@ -139,7 +139,7 @@ class RotationService:
             version = await self.publish(transaction)
             if changed:
                 await self._record(transaction, step, purpose, version=version, asked_by=asked_by, left_behind=left)
-            return Rotated(
+            return RotationResult(
                 version=version, keys=await stored_trust.keys(transaction), left_behind=left if changed else ()
             )
 
@@ -191,7 +191,7 @@ async def _before_switch(
     prepared = in_stage(keys, purpose, KeyStage.NEXT)
     if not prepared:
         return Dependents()
-    gateways = NOBODY
+    gateways = NONE_BEHIND
     if purpose is Purpose.NODE_CA:
         gateways = await stored_trust.gateways_without_node_ca(transaction, key=prepared[0].key_sha256)
     return Dependents(behind=await _nodes(transaction, keys, RotationStep.SWITCH, purpose, excepted), gateways=gateways)
@@ -208,7 +208,7 @@ async def _before_retiring(
     if purpose is Purpose.COMMAND_ROOT:
         open_commands, specs = await stored_trust.signed_under(transaction, keys=known)
         return Dependents(open_commands=open_commands, specs=specs, now_ms=now_ms)
-    gateways = tokens = NOBODY
+    gateways = tokens = NONE_BEHIND
     if purpose is Purpose.SERVING_CA:
         gateways = await stored_trust.gateways_serving_under(transaction, keys=known)
     if purpose is not Purpose.NODE_CA:
@@ -245,14 +245,14 @@ async def _nodes(
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)
         if not prepared:
-            return NOBODY
+            return NONE_BEHIND
         version = prepared[0].first_version
         if not rotation.waits_for_absent(purpose):
             return await stored_trust.connected_behind(transaction, version=version, **exceptions)
         return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **exceptions)
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced or purpose is Purpose.COMMAND_ROOT:
-        return NOBODY
+        return NONE_BEHIND
     if purpose is Purpose.NODE_CA:
         return await stored_trust.issued_before(
             transaction, moment_ms=_switched_at_ms(replaced), grace_ms=RETURN_GRACE_MS, **exceptions

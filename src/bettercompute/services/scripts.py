@@ -1,7 +1,7 @@
-"""Who may run scripts on nodes, and who may see their text and what they wrote.
+"""Who may run scripts on nodes, and who may see a script's text and output.
 
-Both depend on the kind of the command and the login of the caller's token. Every route that creates or shows commands
-uses these checks.
+Both depend on the kind of the command and the login level (none, user or root) of the caller's token. Every route that
+creates or shows commands uses these checks.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bettercompute.services import access
 from bettercompute.services.access import Caller
 from bettercompute.store.api_tokens import Login
 
-# A script may have 1 MiB, and a listing has hundreds.
+# A script can be 1 MiB long, and a listing can contain hundreds of scripts.
 LISTED_CHARACTERS_MAX: Final = 1_000
 
 
@@ -36,7 +36,7 @@ def is_shown(kind: str, *, login: Login) -> bool:
     return login >= login_for(KINDS.get(kind))
 
 
-def check_right(kind: CommandKind | None, caller: Caller) -> None:
+def check_script_access(kind: CommandKind | None, caller: Caller) -> None:
     """Refuse with LOGIN_DENIED if the caller's token may neither run nor see these commands."""
     if is_script(kind):
         access.check_login(caller, root=login_for(kind) is Login.ROOT)

@@ -1,7 +1,8 @@
 """Tunnels from a client of the API into a node: who may open one, how it runs, and what ends it.
 
-The client's frames are plain, inside its TLS. Between here and the node they are encrypted, so that the gateway on the
-way can only cut them. Nothing is queued: an end that does not read holds up the other one. See docs/tunnels.md.
+From the client to the API, only TLS protects the frames. From the API to the node they are encrypted end to end, so a
+gateway can interrupt a tunnel but cannot read or alter it. Nothing is queued: if one side stops reading, the other
+blocks. See docs/tunnels.md.
 
 Clients connect to the API, not to gateways, because they know its address. Open tunnels continue during a database
 outage, because people may be using them to repair it.
@@ -49,10 +50,10 @@ from bettercompute.store import certificates as stored_certificates
 from bettercompute.store import controller_runs, nodes, tunnels
 from bettercompute.store.certificates import StoredCertificate
 from bettercompute.store.nodes import Node
-from bettercompute.store.tunnels import EndOrder, NewTunnel, TunnelBytes, TunnelEnd
+from bettercompute.store.tunnels import EndRequest, NewTunnel, TunnelBytes, TunnelEnd
 from bettercompute.transport.calls import CallEnded, ClientCall
 
-KEEP_S: Final = 4.0
+SUPERVISE_INTERVAL_S: Final = 4.0
 """How often tunnels are marked as alive and checked for end requests. A request thus takes effect within 5 s."""
 STOP_S: Final = 2.0
 """How long the clients may take to read why their tunnels end when this process stops."""
@@ -152,7 +153,7 @@ class TunnelService:
     async def _slot(self, tunnel: _Tunnel) -> AsyncIterator[None]:
         """Wait for one of a node's tunnel slots and hold it.
 
-        Browsers, pools and Ansible open many short tunnels at once.
+        It waits instead of refusing, because browsers, connection pools and Ansible open many short tunnels at once.
 
         This counts the tunnels of this process. The node enforces the limit for all of them.
         """
@@ -267,7 +268,7 @@ class TunnelService:
         They survive a database outage, since operators may be using them to fix it.
         """
         while True:
-            await asyncio.sleep(KEEP_S)
+            await asyncio.sleep(SUPERVISE_INTERVAL_S)
             byte_counts = [tunnel.byte_counts() for tunnel in self._open.values() if tunnel.stored]
             if not byte_counts:
                 continue
@@ -488,7 +489,7 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
         )
 
 
-def _refusal_of(order: EndOrder, tunnel: _Tunnel) -> Refused:
+def _refusal_of(order: EndRequest, tunnel: _Tunnel) -> Refused:
     """Return why a tunnel must end, and who can change it."""
     match order.reason:
         case TunnelReason.NODE_LOCKED:

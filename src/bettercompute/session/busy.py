@@ -27,20 +27,20 @@ def back_off_ms(refusals: int) -> int:
     return min(BACK_OFF_MAX_MS, FIRST_BACK_OFF_MS << min(refusals - 1, 16))
 
 
-def refused(busy: Mapping[str, int], command_id: str) -> tuple[Mapping[str, int], int]:
+def on_refused(busy: Mapping[str, int], command_id: str) -> tuple[Mapping[str, int], int]:
     """Return the session's counts after a BUSY, and the back-off of its command."""
     refusals = busy.get(command_id, 0) + 1
     return {**busy, command_id: refusals}, back_off_ms(refusals)
 
 
-def settled(busy: Mapping[str, int], command_id: str) -> Mapping[str, int]:
+def on_settled(busy: Mapping[str, int], command_id: str) -> Mapping[str, int]:
     """Return the session's counts after a command was accepted or has ended: its next BUSY starts at 1 s."""
     if command_id not in busy:
         return busy
     return {other: refusals for other, refusals in busy.items() if other != command_id}
 
 
-class WhyBusy(StrEnum):
+class BusyReason(StrEnum):
     """Why a daemon accepts no command now."""
 
     NO_CREDIT = "no-credit"
@@ -56,13 +56,13 @@ def too_early(*, not_before_ms: int, time_ms: int) -> bool:
 
 def why_busy(
     lane: DaemonLane, *, done_unacked: int, ids: int, journal_full: bool, kept: bool = False
-) -> WhyBusy | None:
+) -> BusyReason | None:
     """Return why the answer to one more command of a lane is BUSY; None when there is a credit and room.
 
     `kept`: the journal has the command already, from an earlier process.
     """
     if lane.free == 0:
-        return WhyBusy.NO_CREDIT
+        return BusyReason.NO_CREDIT
     if not kept and not journal_rules.has_room(done_unacked=done_unacked, ids=ids, journal_full=journal_full):
-        return WhyBusy.JOURNAL_FULL
+        return BusyReason.JOURNAL_FULL
     return None

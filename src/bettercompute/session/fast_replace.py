@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def changed(state: T, **changes: Any) -> T:
+def fast_replace(state: T, **changes: Any) -> T:
     """Return a copy of a state with these fields changed. TypeError: it has no such field."""
     kind: Any = type(state)
     if not changes.keys() <= _names(kind):

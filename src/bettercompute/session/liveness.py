@@ -40,7 +40,7 @@ def heartbeat_interval_ms(live_sessions: int) -> int:
     return max(HEARTBEAT_INTERVAL_MS, -(-live_sessions * 1_000 // HEARTBEATS_PER_S_MAX))
 
 
-def heartbeat_interval_obeyed(told_ms: int) -> int:
+def clamp_heartbeat_interval(told_ms: int) -> int:
     """Return the interval that a daemon uses, clamped so that a bad Welcome can neither overload nor silence it."""
     return max(OBEYED_INTERVAL_MIN_MS, min(told_ms, OBEYED_INTERVAL_MAX_MS))
 

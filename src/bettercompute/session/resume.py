@@ -21,7 +21,7 @@ from bettercompute.protocol.kinds import KINDS, CommandKind, Proof, unpack_paylo
 from bettercompute.session.in_flight import CommandEnd, CommandInFlight
 
 SELF_TERMINATING_SENDS_MAX = 3
-"""A machine that returns unchanged must not reboot for ever."""
+"""How often a command that ends the daemon, such as a reboot, is sent at most. This prevents a reboot loop."""
 
 KIND_NOT_ALLOWED = "kind-not-allowed"
 JOURNAL_LOST = "journal-lost"
@@ -38,7 +38,7 @@ NO_EFFECT = "no-effect"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconnect:
-    """The evidence of a Hello, compared with the row."""
+    """What a Hello reports, and how that differs from the node's stored session row."""
 
     boot_id: str
     role: int
@@ -48,7 +48,7 @@ class Reconnect:
     """Another journal, or an earlier state of the same one."""
     boot_changed: bool
     doubtful: bool
-    """The Hello is a duplicate or a fork, and proves nothing about the machine that had the command."""
+    """The Hello may come from a clone (a duplicate or fork), so it proves nothing about the original machine."""
     proven: bool
     """False for a Hello that a proxy could have written: rules 5 and 6 are skipped."""
     running: frozenset[str]
@@ -243,7 +243,10 @@ def at_delivery(
     process_id: str,
     kind: CommandKind | None,
 ) -> AtDelivery:
-    """Return what the journal knows of a delivery. `seen` is the highest stored state (0, ACKED or RUNNING)."""
+    """Return what the journal knows of a delivery.
+
+    `seen` is the highest state that the control plane has stored for the command: 0, ACKED or RUNNING.
+    """
     if entry is not None:
         if entry.done:
             return AtDelivery.DONE

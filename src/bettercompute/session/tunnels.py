@@ -1,6 +1,6 @@
 """The lifecycle of a tunnel, as both of its ends and the API in the middle see it.
 
-`LIFE` lists every allowed transition. Any other frame is a protocol violation, which ends the tunnel. See
+`TRANSITIONS` lists every allowed transition. Any other frame is a protocol violation, which ends the tunnel. See
 docs/tunnels.md, "How a tunnel runs".
 """
 
@@ -63,7 +63,7 @@ class TunnelEvent(Enum):
 
 _S, _E = TunnelState, TunnelEvent
 
-LIFE: Mapping[tuple[TunnelState, TunnelEvent], TunnelState] = MappingProxyType(
+TRANSITIONS: Mapping[tuple[TunnelState, TunnelEvent], TunnelState] = MappingProxyType(
     {
         (_S.OPENING, _E.ALIVE): _S.OPENING,
         (_S.OPENING, _E.OPENED): _S.OPEN,
@@ -166,7 +166,7 @@ def after_node(state: TunnelState, frame: messages.TunnelFrame) -> TunnelState:
 
 
 def _after(state: TunnelState, event: TunnelEvent | None, frame: messages.TunnelFrame) -> TunnelState:
-    next_state = None if event is None else LIFE.get((state, event))
+    next_state = None if event is None else TRANSITIONS.get((state, event))
     if next_state is None:
         name = frame.WhichOneof("frame") or "an empty frame"
         raise refuse(Reason.INVALID_FRAME, f"{name} is not allowed when {state.value}")

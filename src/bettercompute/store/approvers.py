@@ -13,7 +13,7 @@ from bettercompute.store.database import Queries, Row, Transaction
 
 SETS_SHOWN_MAX = 50
 BATCHES_SHOWN_MAX = 500
-STRANGERS_NAMED_MAX = 5
+UNKNOWN_IDS_SHOWN_MAX = 5
 
 PROPOSED = "proposed"
 CURRENT = "current"
@@ -210,7 +210,7 @@ async def release_step(transaction: Transaction, *, batch_id: str, command_ids: 
 async def not_of_batch(queries: Queries, *, batch_id: str, command_ids: Sequence[str]) -> list[str]:
     """Return the first of these commands that do not belong to the batch."""
     rows = await queries.fetch(
-        "approvers.not_of_batch", batch_id=batch_id, command_ids=list(command_ids), named_max=STRANGERS_NAMED_MAX
+        "approvers.not_of_batch", batch_id=batch_id, command_ids=list(command_ids), named_max=UNKNOWN_IDS_SHOWN_MAX
     )
     return [row["command_id"] for row in rows]
 

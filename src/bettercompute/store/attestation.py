@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from bettercompute.pki.attestation import Judged
+from bettercompute.pki.attestation import AttestationVerdict
 from bettercompute.store.database import Queries, Transaction
 
 
@@ -43,7 +43,7 @@ class JudgedReport:
     """The verdict on a report, with the statement if it is the newest verified one."""
 
     due: DueReport
-    judged: Judged
+    judged: AttestationVerdict
     body: bytes | None = None
     at_ms: int | None = None
 
@@ -77,7 +77,7 @@ async def due_updates(queries: Queries, *, page_size: int) -> list[DueUpdate]:
     ]
 
 
-async def record_updates(transaction: Transaction, judged: Sequence[tuple[str, Judged]]) -> frozenset[str]:
+async def record_updates(transaction: Transaction, judged: Sequence[tuple[str, AttestationVerdict]]) -> frozenset[str]:
     """Store verdicts by command id. Return the ids that had no verdict before."""
     rows = await transaction.fetch(
         "attestation.record_updates",

@@ -78,7 +78,7 @@ async def insert(transaction: Transaction, certificate: NewCertificate, *, issue
     )
 
 
-async def put_on_record(
+async def insert_missing(
     transaction: Transaction, shown: PossessionProof, *, identity_generation: int
 ) -> StoredCertificate:
     """Insert a certificate that a restore removed from the database. Refuse one that was replaced earlier.

@@ -128,7 +128,7 @@ class OutputPiece:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OutputNews:
+class OutputUpdate:
     """New output pieces of a command, and its serialized CommandProgress."""
 
     command_id: str
@@ -180,7 +180,7 @@ async def enqueue(transaction: Transaction, commands: Sequence[NewCommand]) -> N
     for command in commands:
         channel = channels.COMMANDS if command.not_before_ms is None else channels.DISPATCH
         nodes_by_channel.setdefault(channel, []).append(command.node_id)
-    notifications.tell_after(transaction, nodes_by_channel)
+    notifications.notify_after_commit(transaction, nodes_by_channel)
 
 
 async def notify_dispatch(queries: Queries, *, node_ids: Sequence[str]) -> None:
@@ -315,7 +315,7 @@ async def output(queries: Queries, *, command_id: str, from_offset: int = 0, pag
 
 async def output_of_batch(
     queries: Queries, *, batch_id: str, from_offsets: Mapping[str, int], page_size: int = 20
-) -> list[OutputNews]:
+) -> list[OutputUpdate]:
     """Return the progress and the next output pieces of these commands of a batch, ordered by id."""
     rows = await queries.fetch(
         "commands.output_of_batch",
@@ -330,7 +330,7 @@ async def output_of_batch(
         if row["output_offset"] is not None:
             pieces.append(OutputPiece(**{name: row[name] for name in OutputPiece.__dataclass_fields__}))
     return [
-        OutputNews(command_id=command_id, kind=kind, progress=progress, pieces=tuple(pieces))
+        OutputUpdate(command_id=command_id, kind=kind, progress=progress, pieces=tuple(pieces))
         for command_id, (kind, progress, pieces) in found.items()
     ]
 

@@ -18,10 +18,10 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store import dsn as addresses
 from bettercompute.store.clock import SteadyTime
 from bettercompute.store.connect import CLIENT_GRACE_MS, ServerConnection, connect_to_primary
-from bettercompute.store.errors import Conflict, translated
+from bettercompute.store.errors import Conflict, translate_errors
 from bettercompute.store.limits import NO_LIMITS, RoleLimits
 from bettercompute.store.statements import Statement, statements
-from bettercompute.world import Clock, Dice
+from bettercompute.world import Clock, RandomSource
 
 ACQUIRE_TIMEOUT_MS = 5_000
 POOL_SIZE = 10
@@ -87,7 +87,7 @@ class Transaction(Queries):
         self._after_commit: list[tuple[str, Mapping[str, Any]]] = []
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
-        with translated():
+        with translate_errors():
             return cast("list[Row]", await self._connection.fetch(sql, *arguments))
 
     def after_commit(self, name: str, /, **arguments: Any) -> None:
@@ -95,14 +95,14 @@ class Transaction(Queries):
         self._after_commit.append((name, arguments))
 
     async def committed(self) -> None:
-        """Run the `after_commit` statements. Temporary errors are ignored, because these statements may get lost."""
+        """Run the `after_commit` statements. They are best effort, so temporary errors are ignored."""
         for name, arguments in self._after_commit:
             with contextlib.suppress(Unavailable):
                 await self.execute(name, **arguments)
 
     async def script(self, sql: str) -> None:
         """Run several statements without arguments, as migrations do."""
-        with translated():
+        with translate_errors():
             await self._connection.execute(sql)
 
 
@@ -113,7 +113,7 @@ _Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record] | asyncpg.pool.Pool
 @contextlib.asynccontextmanager
 async def _transaction(connection: _Connection) -> AsyncIterator[Transaction]:
     """Commit at the end of the block. Roll back after any exception, also after a cancellation."""
-    with translated():
+    with translate_errors():
         opened = connection.transaction()
         await opened.start()
     transaction = Transaction(connection)
@@ -124,7 +124,7 @@ async def _transaction(connection: _Connection) -> AsyncIterator[Transaction]:
         with contextlib.suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
             await opened.rollback()
         raise
-    with translated():
+    with translate_errors():
         await opened.commit()
     await transaction.committed()
 
@@ -137,7 +137,7 @@ class Database(Queries):
         pool: asyncpg.Pool[asyncpg.Record],
         *,
         dsn: str,
-        dice: Dice,
+        dice: RandomSource,
         pool_size: int,
         time: SteadyTime | None = None,
     ) -> None:
@@ -155,7 +155,7 @@ class Database(Queries):
         cls,
         dsn: str,
         *,
-        dice: Dice,
+        dice: RandomSource,
         application_name: str,
         pool_size: int = POOL_SIZE,
         pool_size_min: int = 1,
@@ -165,12 +165,12 @@ class Database(Queries):
     ) -> Database:
         """Connect. Raises Unavailable if the server is unreachable or a standby, and Refused if it is too old.
 
-        `clock` is this host's clock, which protects the sessions against jumps of the server's clock (`store.clock`).
+        `clock` is this host's clock, which protects connections against jumps of the server's clock (`store.clock`).
 
         `rehearsed` names statements that each connection prepares and plans before its first use. It runs them with
         NULL for every argument and rolls back. Such a pool keeps all its connections. Preparing and planning a
-        statement costs more than running it a hundred times, so many nodes that connect at once would wait seconds for
-        their first Hello.
+        statement costs more than running it a hundred times, so without this warm-up, nodes that connect all at once
+        would wait seconds for the answer to their Hello.
         """
 
         address = addresses.read(dsn)
@@ -184,7 +184,7 @@ class Database(Queries):
                 raise
             return connection
 
-        with translated():
+        with translate_errors():
             pool = await asyncpg.create_pool(
                 min_size=pool_size if rehearsed else min(pool_size_min, pool_size),
                 max_size=pool_size,
@@ -253,25 +253,25 @@ class Database(Queries):
             message = f"all connections to the database have been in use for {ACQUIRE_TIMEOUT_MS} ms"
             raise Unavailable(message, reason=Reason.DATABASE) from None
         try:
-            with translated():
+            with translate_errors():
                 # With its own timeout argument, the pool would create a task for each call.
                 async with asyncio.timeout(ACQUIRE_TIMEOUT_MS / 1000):
                     connection = await self._pool.acquire()
             try:
                 if self._time is not None:
-                    with translated():
+                    with translate_errors():
                         # The pool returns a proxy with the methods of the connection.
                         await cast("ServerConnection", connection).keep_clock(self._time)
                 yield connection
             finally:
-                with translated():
+                with translate_errors():
                     await self._pool.release(connection, timeout=ACQUIRE_TIMEOUT_MS / 1000)
         finally:
             self._slots.release()
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
         async with self._acquired() as connection:
-            with translated():
+            with translate_errors():
                 return cast("list[Row]", await connection.fetch(sql, *arguments))
 
 
@@ -304,12 +304,12 @@ class DedicatedConnection(Queries):
         return addresses.Server(host=host, port=port, ip=ip, timeline=driver.timeline)
 
     async def keep_clock(self) -> None:
-        """Report this host's time if the last report is too old.
+        """Send this host's time to PostgreSQL unless that was done recently (see `store.clock`).
 
         Call it before statements that store or compare times.
         """
         if self._time is not None:
-            with translated():
+            with translate_errors():
                 await cast("ServerConnection", self._connection).keep_clock(self._time)
 
     async def until_lost(self) -> None:
@@ -325,7 +325,7 @@ class DedicatedConnection(Queries):
     async def listen(self, channel: str, listener: Listener) -> None:
         """Call `listener` on the event loop with the payload of each notification, until the connection is lost."""
         async with _response_deadline():
-            with translated():
+            with translate_errors():
                 await self._connection.add_listener(channel, lambda _c, _p, _n, payload: listener(str(payload)))
 
     @contextlib.asynccontextmanager
@@ -336,7 +336,7 @@ class DedicatedConnection(Queries):
 
     async def script(self, sql: str) -> None:
         """Run statements without arguments. Several of them run in one implicit transaction."""
-        with translated():
+        with translate_errors():
             await self._connection.execute(sql)
 
     async def close(self) -> None:
@@ -347,7 +347,7 @@ class DedicatedConnection(Queries):
             self._connection.terminate()
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
-        with translated():
+        with translate_errors():
             return cast("list[Row]", await self._connection.fetch(sql, *arguments))
 
 

@@ -9,7 +9,7 @@ from bettercompute.store.database import Queries
 
 NAMED_MAX = 100
 # Bounds the queries on disconnected nodes and on recent events.
-LOOKED_AT_MAX = 20_000
+SCANNED_ROWS_MAX = 20_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +43,7 @@ class GatewayHealth:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamedCount:
+class AffectedNode:
     """A node and its finding."""
 
     node_id: str
@@ -68,55 +68,55 @@ async def oldest_unnumbered_ms(queries: Queries) -> int:
     return 0 if row is None else max(0, row["age_ms"])
 
 
-async def conditions(queries: Queries, *, types: Sequence[str]) -> list[NamedCount]:
+async def conditions(queries: Queries, *, types: Sequence[str]) -> list[AffectedNode]:
     """Return the nodes that have one of these conditions."""
     rows = await queries.fetch("doctor.conditions", types=list(types), named_max=NAMED_MAX + 1)
     return [
-        NamedCount(node_id=row["node_id"], about=f"{row['type']} ({row['reason']})" if row["reason"] else row["type"])
+        AffectedNode(node_id=row["node_id"], about=f"{row['type']} ({row['reason']})" if row["reason"] else row["type"])
         for row in rows
     ]
 
 
-async def expiring(queries: Queries, *, within_ms: int) -> list[NamedCount]:
+async def expiring(queries: Queries, *, within_ms: int) -> list[AffectedNode]:
     """Return the connected nodes in the last sixth of their certificate's lifetime, the first to expire first."""
     rows = await queries.fetch("doctor.expiring", within_ms=within_ms, named_max=NAMED_MAX + 1)
-    return [NamedCount(node_id=row["node_id"], about=f"{row['left_ms'] // 1000} s left") for row in rows]
+    return [AffectedNode(node_id=row["node_id"], about=f"{row['left_ms'] // 1000} s left") for row in rows]
 
 
-async def locked_out(queries: Queries, *, comes_back_ms: int) -> list[NamedCount]:
+async def locked_out(queries: Queries, *, comes_back_ms: int) -> list[AffectedNode]:
     """Return the disconnected nodes whose last certificate expired more than `comes_back_ms` ago."""
     rows = await queries.fetch(
-        "doctor.locked_out", comes_back_ms=comes_back_ms, looked_at_max=LOOKED_AT_MAX, named_max=NAMED_MAX + 1
+        "doctor.locked_out", comes_back_ms=comes_back_ms, looked_at_max=SCANNED_ROWS_MAX, named_max=NAMED_MAX + 1
     )
-    return [NamedCount(node_id=row["node_id"]) for row in rows]
+    return [AffectedNode(node_id=row["node_id"]) for row in rows]
 
 
-async def quarantined(queries: Queries) -> list[NamedCount]:
+async def quarantined(queries: Queries) -> list[AffectedNode]:
     """Return the nodes in quarantine."""
     rows = await queries.fetch("doctor.quarantined", named_max=NAMED_MAX + 1)
-    return [NamedCount(node_id=row["node_id"], about=row["reason"]) for row in rows]
+    return [AffectedNode(node_id=row["node_id"], about=row["reason"]) for row in rows]
 
 
-async def unsettled(queries: Queries, *, within_ms: int, ends_min: int, event_type: str) -> list[NamedCount]:
+async def unsettled(queries: Queries, *, within_ms: int, ends_min: int, event_type: str) -> list[AffectedNode]:
     """Return the nodes with at least `ends_min` ended sessions within this time, the worst first."""
     rows = await queries.fetch(
         "doctor.unsettled",
         within_ms=within_ms,
         ends_min=ends_min,
         event_type=event_type,
-        looked_at_max=LOOKED_AT_MAX,
+        looked_at_max=SCANNED_ROWS_MAX,
         named_max=NAMED_MAX + 1,
     )
-    return [NamedCount(node_id=row["node_id"], about=f"{row['ends']} sessions ended") for row in rows]
+    return [AffectedNode(node_id=row["node_id"], about=f"{row['ends']} sessions ended") for row in rows]
 
 
-async def behind(queries: Queries, *, version: int) -> list[NamedCount]:
+async def behind(queries: Queries, *, version: int) -> list[AffectedNode]:
     """Return the connected nodes with an older trust bundle."""
     rows = await queries.fetch("doctor.behind", version=version, named_max=NAMED_MAX + 1)
-    return [NamedCount(node_id=row["node_id"]) for row in rows]
+    return [AffectedNode(node_id=row["node_id"]) for row in rows]
 
 
-async def other_set(queries: Queries, *, epoch: int | None, sha256: bytes | None) -> list[tuple[NamedCount, int]]:
+async def other_set(queries: Queries, *, epoch: int | None, sha256: bytes | None) -> list[tuple[AffectedNode, int]]:
     """Return the connected nodes with another approver set, each with its trust version."""
     rows = await queries.fetch("doctor.other_set", epoch=epoch, sha256=sha256, named_max=NAMED_MAX + 1)
-    return [(NamedCount(node_id=row["node_id"]), row["trust_version"]) for row in rows]
+    return [(AffectedNode(node_id=row["node_id"]), row["trust_version"]) for row in rows]

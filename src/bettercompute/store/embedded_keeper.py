@@ -21,7 +21,7 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store import embedded
 from bettercompute.store.embedded import EmbeddedPostgres
 
-LOOK_S = 0.5
+POLL_S = 0.5
 # A server that ran for this long and then ended is started again at once. Otherwise each pause is twice the last one.
 STEADY_S = 60.0
 # After this many restarts in a row the program ends, too, so that the service manager or a person sees it.
@@ -69,7 +69,7 @@ class _Keeper(threading.Thread):
     def run(self) -> None:
         """Watch the server until the program no longer needs it."""
         exits, began = 0, time.monotonic()
-        while not self.stopping.wait(LOOK_S):
+        while not self.stopping.wait(POLL_S):
             if self._server.running() or embedded.find_running(self._server.data_dir) == self._dsn:
                 continue
             exits = 1 if time.monotonic() - began >= STEADY_S else exits + 1

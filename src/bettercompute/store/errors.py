@@ -74,7 +74,7 @@ logging.getLogger("asyncpg.pool").addFilter(_WithoutTraceback())
 
 
 @contextlib.contextmanager
-def translated(*, connecting_to: str = "") -> Iterator[None]:
+def translate_errors(*, connecting_to: str = "") -> Iterator[None]:
     """Translate asyncpg's errors."""
     try:
         yield
@@ -105,7 +105,7 @@ def translated(*, connecting_to: str = "") -> Iterator[None]:
 def connecting(server: Mapping[str, Any]) -> Iterator[None]:
     """Translate errors while connecting into a sentence with the cure. None of them is a bug of this program."""
     try:
-        with translated(connecting_to=server.get("host", "the host that the environment names")):
+        with translate_errors(connecting_to=server.get("host", "the host that the environment names")):
             yield
     except StatementFailed as failure:
         cure = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")

@@ -8,9 +8,9 @@ from typing import Literal
 
 from bettercompute.store.database import Queries
 
-Things = Literal["commands", "batches", "rollouts", "tokens", "tunnels"]
+IdKind = Literal["commands", "batches", "rollouts", "tokens", "tunnels"]
 
-_STATEMENTS: Mapping[Things, str] = MappingProxyType(
+_STATEMENTS: Mapping[IdKind, str] = MappingProxyType(
     {
         "commands": "id_prefixes.commands",
         "batches": "id_prefixes.batches",
@@ -21,7 +21,7 @@ _STATEMENTS: Mapping[Things, str] = MappingProxyType(
 )
 
 
-async def find(queries: Queries, things: Things, *, beginning: str, page_size: int) -> Mapping[str, str]:
+async def find(queries: Queries, things: IdKind, *, beginning: str, page_size: int) -> Mapping[str, str]:
     """Return the first ids with this prefix, each with its node, kind or role to tell them apart."""
     rows = await queries.fetch(_STATEMENTS[things], beginning=beginning, page_size=page_size)
     return {row["id"]: row["about"] for row in rows}

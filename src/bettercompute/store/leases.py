@@ -62,7 +62,7 @@ class RenewedLease:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeldLease:
+class GatewayNodes:
     """The nodes whose session belongs to a gateway."""
 
     nodes: int
@@ -197,11 +197,11 @@ async def session_holder(queries: Queries, *, node_id: str) -> SessionHolder | N
     return None if row is None else SessionHolder(**{name: row[name] for name in SessionHolder.__dataclass_fields__})
 
 
-async def held(queries: Queries, *, name: str) -> HeldLease:
+async def held(queries: Queries, *, name: str) -> GatewayNodes:
     """Return the nodes that a gateway holds."""
     row = await queries.fetch_one("leases.held", name=name, names_max=HELD_NAMES_MAX)
     assert row is not None, "an aggregate returns one row"
-    return HeldLease(nodes=row["nodes"], names=tuple(row["names"]))
+    return GatewayNodes(nodes=row["nodes"], names=tuple(row["names"]))
 
 
 async def delete_retired(queries: Queries, *, retired_for_ms: int) -> int:

@@ -13,21 +13,21 @@ _ABOVE_ALL = "\U0010ffff" * (MAX_NAME_CHARS + 1)
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class EventPosition:
     """The position of an event: its journal, and its sequence number in that journal."""
 
     journal_id: str
     seq: int
 
 
-NEWEST = Place(_ABOVE_ALL, MAX_BIGINT)
+NEWEST = EventPosition(_ABOVE_ALL, MAX_BIGINT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeEvent:
     """An event as the node reported it."""
 
-    place: Place
+    place: EventPosition
     event_id: str
     type: str
     occurred_at_ms: int
@@ -49,7 +49,7 @@ class EventGap:
     noticed_at_ms: int
 
 
-async def page(queries: Queries, *, node_id: str, before: Place, page_size: int) -> Sequence[NodeEvent]:
+async def page(queries: Queries, *, node_id: str, before: EventPosition, page_size: int) -> Sequence[NodeEvent]:
     """Return the events before a position, newest first."""
     rows = await queries.fetch(
         "node_events.page",
@@ -60,7 +60,7 @@ async def page(queries: Queries, *, node_id: str, before: Place, page_size: int)
     )
     return [
         NodeEvent(
-            place=Place(row["journal_id"], row["seq"]),
+            place=EventPosition(row["journal_id"], row["seq"]),
             event_id=row["event_id"],
             type=row["type"],
             occurred_at_ms=row["occurred_at_ms"],

@@ -23,14 +23,14 @@ LAST_RETRY_S = 5.0
 log = structlog.get_logger(__name__)
 
 
-def tell_after(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
+def notify_after_commit(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
     """Send these names to their channels after the transaction commits."""
     arguments = _notify_arguments(names)
     if arguments["channels"]:
         transaction.after_commit("notifications.tell", **arguments)
 
 
-async def tell(database: Database, names: Mapping[str, Iterable[str]]) -> None:
+async def notify(database: Database, names: Mapping[str, Iterable[str]]) -> None:
     """Send notifications now. If that fails, the listeners find the changes by polling.
 
     It takes the database, not a transaction, because it turns off the durability of the transaction that it runs in.

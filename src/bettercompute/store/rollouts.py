@@ -13,7 +13,7 @@ from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.store import channels, json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.store.errors import Conflict, StatementFailed
-from bettercompute.store.notifications import tell_after
+from bettercompute.store.notifications import notify_after_commit
 
 INSERT_ROWS = 5_000
 NEWEST: Final = "g"
@@ -244,7 +244,7 @@ async def change(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any
     return payload, row["spec"] or b""
 
 
-async def has_news(queries: Queries, *, rollout_id: str, since: int) -> bool:
+async def has_changed(queries: Queries, *, rollout_id: str, since: int) -> bool:
     """Return whether a rollout has a revision other than `since`, is over, or is gone."""
     row = await queries.fetch_one("rollouts.revision", rollout_id=rollout_id)
     return row is None or row["over"] or row["revision"] != since
@@ -424,7 +424,7 @@ async def reported_specs(queries: Queries, *, node_ids: Sequence[str], sections:
 async def touch(transaction: Transaction, *, rollout_id: str) -> None:
     """Have watchers read the rollout again."""
     await transaction.execute("rollouts.touch", rollout_id=rollout_id)
-    tell_after(transaction, {channels.ROLLOUTS: [rollout_id]})
+    notify_after_commit(transaction, {channels.ROLLOUTS: [rollout_id]})
 
 
 async def set_state(
@@ -453,7 +453,7 @@ async def set_state(
         message=message,
         changed_by=changed_by,
     )
-    tell_after(transaction, {channels.ROLLOUTS: [rollout_id]})
+    notify_after_commit(transaction, {channels.ROLLOUTS: [rollout_id]})
 
 
 async def set_limits(

@@ -57,7 +57,7 @@ class TunnelEnd:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndOrder:
+class EndRequest:
     """A tunnel that must end, and the cause. `by` is the operator who locked the node or ended the tunnel."""
 
     tunnel_id: str
@@ -103,7 +103,7 @@ async def insert(queries: Queries, tunnel: NewTunnel) -> None:
     )
 
 
-async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[EndOrder]:
+async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[EndRequest]:
     """Mark the tunnels of this process as alive. Return those that must end."""
     rows = await queries.fetch(
         "tunnels.keep",
@@ -115,7 +115,7 @@ async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[End
     for row in rows:
         locked = row["reason"] == TunnelReason.NODE_LOCKED
         orders.append(
-            EndOrder(
+            EndRequest(
                 tunnel_id=row["tunnel_id"],
                 reason=TunnelReason(row["reason"]),
                 by=(row["locked_by"] if locked else row["end_asked_by"]) or "",

@@ -1,4 +1,4 @@
-"""Command handling of a FakeDaemon. Its `Levers` replace the handlers, and it has no journal on disk.
+"""Command handling of a FakeDaemon. Its `FakeBehaviour` replace the handlers, and it has no journal on disk.
 
 Credits, lanes and the answers to a duplicate, to an unknown cancel and to a lane without credits are those of bcd
 (`delivery.lanes`, `session.node.commands`). The updates of one loop iteration share a frame if the gateway supports
@@ -19,14 +19,14 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session import busy
 from bettercompute.session.resume import CANCELLED
-from bettercompute.testing.profiles import Answer, Levers, Profile
+from bettercompute.testing.profiles import Answer, FakeBehaviour, Profile
 
 # How many finished commands are remembered, so that a late delivery gets the stored result. Enough for a test.
 SETTLED_MAX = 10_000
 
 
 @dataclass(slots=True, kw_only=True)
-class TakenCommand:
+class AcceptedCommand:
     """An accepted command. `update` is its terminal update, once it has ended."""
 
     body: messages.CommandBody
@@ -44,12 +44,12 @@ class FakeCommands:
         self,
         *,
         profile: Profile,
-        levers: Levers,
+        levers: FakeBehaviour,
         tell: Callable[[Iterable[messages.CommandUpdate]], None],
         time_ms: Callable[[], int],
     ) -> None:
         self.lanes: dict[int, DaemonLane] = {}
-        self.held: dict[str, TakenCommand] = {}
+        self.held: dict[str, AcceptedCommand] = {}
         """Accepted commands that are unfinished or not acked yet."""
         self.settled: dict[str, messages.CommandUpdate] = {}
         """Ended and acked, or cancelled before delivery."""
@@ -73,7 +73,7 @@ class FakeCommands:
         self.delivered += 1
         lane = self.lanes.get(body.lane)
         if lane is not None:
-            lane = self.lanes[body.lane] = lanes.received(lane)
+            lane = self.lanes[body.lane] = lanes.on_received(lane)
         command = self.held.get(body.command_id)
         if command is not None:
             command.attempt = frame.attempt
@@ -88,7 +88,7 @@ class FakeCommands:
         if reject is not None:
             self._send((self._update(body.command_id, frame.attempt, CommandState.REJECTED, reject=reject),))
             return
-        self._begin(TakenCommand(body=body, attempt=frame.attempt, process_id=self.process_id, answer=answer))
+        self._begin(AcceptedCommand(body=body, attempt=frame.attempt, process_id=self.process_id, answer=answer))
 
     def cancel(self, frame: messages.Cancel) -> None:
         """Handle a cancel frame: stop a running command, report a finished one, or remember an unknown id."""
@@ -127,7 +127,7 @@ class FakeCommands:
         if not unfinished_only:
             self.settled.clear()
 
-    def _begin(self, command: TakenCommand) -> None:
+    def _begin(self, command: AcceptedCommand) -> None:
         body, answer = command.body, command.answer
         self.on_begin(body)
         self.held[body.command_id] = command
@@ -143,7 +143,7 @@ class FakeCommands:
         else:
             self._end(command, answer)
 
-    def _end(self, command: TakenCommand, answer: Answer) -> None:
+    def _end(self, command: AcceptedCommand, answer: Answer) -> None:
         if command.timer is not None:
             command.timer.cancel()
             command.timer = None
@@ -152,7 +152,7 @@ class FakeCommands:
         command.update.result = answer.result
         command.update.message = answer.message
         if lane in self.lanes:
-            self.lanes[lane] = lanes.let_go(self.lanes[lane], command_id)
+            self.lanes[lane] = lanes.release_credit(self.lanes[lane], command_id)
         self._send((command.update,))
 
     def _reject(
@@ -194,7 +194,7 @@ class FakeCommands:
         if len(self.settled) > SETTLED_MAX:
             del self.settled[next(iter(self.settled))]
 
-    def _entry(self, command_id: str, command: TakenCommand) -> JournalEntry:
+    def _entry(self, command_id: str, command: AcceptedCommand) -> JournalEntry:
         return JournalEntry(
             command_id=command_id,
             kind=command.body.kind,

@@ -1,6 +1,6 @@
 """A scriptable daemon without a host.
 
-It speaks the protocol as bcd does, follows its `Levers`, and is small enough to run thousands in one process.
+It speaks the protocol as bcd does, follows its `FakeBehaviour`, and is small enough to run thousands in one process.
 
 Its session follows the production rules (`session.node.state_machine`): Hello and its nonces, Welcome as a barrier,
 server time, heartbeats, events and their window, silence, drain, back-off and pushback. `dial` chooses between sockets
@@ -44,11 +44,11 @@ from bettercompute.protocol.statuses import (
     Status,
     parse_pushback,
 )
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import clock
 from bettercompute.session.node import effects as node_effects
 from bettercompute.session.node import state_machine as node_state_machine
-from bettercompute.session.node.authority import ANYBODY
+from bettercompute.session.node.authority import UNRESTRICTED
 from bettercompute.session.node.effects import DaemonEffect, Redial, WaitThenDial
 from bettercompute.session.node.inputs import (
     DaemonInput,
@@ -68,7 +68,7 @@ from bettercompute.testing.fake_dial import Dial
 from bettercompute.testing.fake_holdings import FakeEvents, empty_journal, hashes_of, read_desired, section_of
 from bettercompute.testing.fake_outgoing import FakeOutgoing
 from bettercompute.testing.fake_tunnels import FakeTunnels
-from bettercompute.testing.profiles import CURRENT, Levers, Profile
+from bettercompute.testing.profiles import CURRENT, FakeBehaviour, Profile
 from bettercompute.transport.streams import ClientCall, Connection
 from bettercompute.world import World
 
@@ -98,7 +98,7 @@ class FakeDaemon:
         dial: Dial,
         world: World,
         profile: Profile = CURRENT,
-        levers: Levers | None = None,
+        levers: FakeBehaviour | None = None,
         role: messages.AgentRole.ValueType = messages.AGENT_ROLE_NODE,
         sections: Mapping[str, bytes] | None = None,
         boot_id: str = "",
@@ -108,7 +108,7 @@ class FakeDaemon:
         self.node_id = node_id
         self.dial = dial
         self.profile = profile
-        self.levers = levers or Levers()
+        self.levers = levers or FakeBehaviour()
         self.sections = dict(sections or {})
         self.endings: deque[StreamResult] = deque(maxlen=ENDINGS_KEPT)
         self.warnings: deque[node_effects.Warn] = deque(maxlen=WARNINGS_KEPT)
@@ -190,7 +190,7 @@ class FakeDaemon:
         """Reconnect with a new boot id and no running commands. Unacked results are still reported."""
         boot_id = boot_id or self._world.ids.uuid7()
         facts = replace(self.state.facts, boot_id=boot_id, process_id=self._world.ids.uuid7())
-        self.state = changed(self.state, facts=facts)
+        self.state = fast_replace(self.state, facts=facts)
         self.commands.process_id = facts.process_id
         self.commands.forget(unfinished_only=True)
         self.hang_up()
@@ -263,7 +263,7 @@ class FakeDaemon:
         metadata = {ATTEMPT_METADATA: str(wait.attempt)} if self.levers.says_attempt else {}
         self._outgoing.call = call = await connection.call(service.SESSION, metadata)
         leaf = connection.server_certificate
-        self.state = changed(
+        self.state = fast_replace(
             self.state, entries=self.commands.entries(), advertised=self._advertised(self.state.advertised)
         )
         self._step(
@@ -304,7 +304,7 @@ class FakeDaemon:
 
     def _tick(self) -> None:
         heard_ms = 0 if self._connection is None else self._connection.last_heard_ms
-        self.state = changed(self.state, lanes=self.commands.lanes or self.state.lanes)
+        self.state = fast_replace(self.state, lanes=self.commands.lanes or self.state.lanes)
         self._step(DaemonTick(wall_ms=self._world.clock.now_ms(), load=NO_LOAD, last_heard_ms=heard_ms))
         self._schedule()
 
@@ -321,7 +321,7 @@ class FakeDaemon:
         else:
             if case == "welcome":  # also report the commands that have ended since Hello
                 self.protocol_version = frame.welcome.protocol_version
-                self.state = changed(self.state, entries=self.commands.entries())
+                self.state = fast_replace(self.state, entries=self.commands.entries())
             if case == "ack":
                 self.commands.acked(frame.ack.command_ids)
                 self.on_ack(frame.ack)
@@ -363,7 +363,7 @@ class FakeDaemon:
                 self.events.renumber()
                 self._step(JournalRenewed(self._world.ids.uuid7(), self.events.last_seq))
             case node_effects.ApplyTrust(bundle):
-                self._step(TrustHeld(messages.TrustBundle.FromString(bundle.body).version, ANYBODY))
+                self._step(TrustHeld(messages.TrustBundle.FromString(bundle.body).version, UNRESTRICTED))
             case node_effects.ApplyDesired(desired):
                 if self.tunnels is not None:
                     self.tunnels.take_spec(desired)

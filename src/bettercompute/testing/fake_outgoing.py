@@ -8,14 +8,14 @@ from collections.abc import Iterable
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import encode_message
-from bettercompute.testing.profiles import Levers, Profile
+from bettercompute.testing.profiles import FakeBehaviour, Profile
 from bettercompute.transport.streams import CallEnded, ClientCall
 
 
 class FakeOutgoing:
     """The sending half of the stream. Without a stream, frames are dropped; the next Hello carries unacked results."""
 
-    def __init__(self, *, profile: Profile, levers: Levers) -> None:
+    def __init__(self, *, profile: Profile, levers: FakeBehaviour) -> None:
         self.call: ClientCall | None = None
         self.update_batches = False
         """The gateway reads several updates in one frame."""

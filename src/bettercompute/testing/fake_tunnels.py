@@ -61,7 +61,7 @@ class FakeTunnel:
         await self.send(messages.TunnelFrame(data=messages.TunnelData(channel=channel, data=data)))
 
 
-TunnelPlay = Callable[[FakeTunnel], Awaitable[messages.TunnelClosed | None]]
+FakeTunnelHandler = Callable[[FakeTunnel], Awaitable[messages.TunnelClosed | None]]
 """What runs in a tunnel. It returns the last frame, or None to cut the tunnel."""
 
 
@@ -80,8 +80,8 @@ async def vanish(_: FakeTunnel) -> messages.TunnelClosed | None:
     return None
 
 
-def refusing(reason: TunnelReason, message: str = "refused by the host") -> TunnelPlay:
-    """Return a `TunnelPlay` that refuses every tunnel, like a host that denies the request of a valid ticket."""
+def refusing(reason: TunnelReason, message: str = "refused by the host") -> FakeTunnelHandler:
+    """Return a `FakeTunnelHandler` that refuses every tunnel, like a host that denies the request of a valid ticket."""
 
     async def refuse(_: FakeTunnel) -> messages.TunnelClosed | None:
         return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=reason, message=message)
@@ -97,7 +97,7 @@ class FakeTunnels:
         node_id: str,
         *,
         node_key: ec.EllipticCurvePrivateKey,
-        play: Callable[[], TunnelPlay | None],
+        play: Callable[[], FakeTunnelHandler | None],
         time_ms: Callable[[], int],
         world: World,
     ) -> None:
@@ -158,7 +158,7 @@ class FakeTunnels:
         with contextlib.suppress(BetterComputeError):
             await self._serve(await connection.call(service.TUNNEL), ticket, opening.ticket, play)
 
-    async def _serve(self, call: ClientCall, ticket: Ticket, compact_ticket: str, play: TunnelPlay) -> None:
+    async def _serve(self, call: ClientCall, ticket: Ticket, compact_ticket: str, play: FakeTunnelHandler) -> None:
         key = self._world.ids.random_bytes(KEY_BYTES)
         opened = offer_key(
             key, ticket=ticket, compact_ticket=compact_ticket, node_key=self._node_key, now_ms=self._time_ms()

@@ -1,6 +1,6 @@
 """The test's settings for a FakeDaemon: how it answers, and which release of bcd it imitates.
 
-A `Profile` describes an older release, for tests of version skew. `Levers` make the daemon misbehave, and may be
+A `Profile` describes an older release, for tests of version skew. `FakeBehaviour` make the daemon misbehave, and may be
 changed while it runs.
 """
 
@@ -13,7 +13,7 @@ from types import MappingProxyType
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol import messages
 from bettercompute.protocol.versions import PROTOCOL_VERSION
-from bettercompute.testing.fake_tunnels import TunnelPlay, echo
+from bettercompute.testing.fake_tunnels import FakeTunnelHandler, echo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +76,7 @@ Rewrite = Callable[[messages.AgentFrame], bytes | None]
 
 
 @dataclass(slots=True, kw_only=True)
-class Levers:
+class FakeBehaviour:
     """How a FakeDaemon misbehaves. With the defaults it behaves correctly."""
 
     answers: dict[str, Answer] = field(default_factory=dict)
@@ -94,7 +94,7 @@ class Levers:
     """Off: it redials at once, ignoring back-off and pushback."""
     says_attempt: bool = True
     """Off: it omits `x-bc-attempt`, like a third-party client."""
-    tunnel: TunnelPlay | None = echo
+    tunnel: FakeTunnelHandler | None = echo
     """What runs in each tunnel; None: tickets open nothing. See `fake_tunnels`."""
     rewrite: Rewrite | None = None
     """Rewrites every outgoing frame, including Hello, to inject wrong fields or bytes or to drop the frame."""

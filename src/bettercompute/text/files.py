@@ -1,11 +1,11 @@
 """Read text files from users, and explain what is wrong with an invalid one.
 
 Editors, Windows and shells add a byte-order mark, write UTF-16 and use different line ends. These are not mistakes of
-the user, so this module accepts them. It does not guess where a text is ambiguous: it names the line with an older
-encoding or with a word processor's quotes and spaces.
+the user, so this module accepts them. It does not guess at legacy encodings or at a word processor's quotes and
+spaces: it reports the line that contains them.
 
-Every function raises `ValueError` with a clause that follows the name of the file or option. Errors do not quote text
-that may contain secrets.
+Every function raises `ValueError` with a message that the caller prefixes with the name of the file or option. Errors
+do not quote text that may contain secrets.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ CREDIT_EARLY_ABOVE_BYTES = STREAM_WINDOW_BYTES // 4
 
 
 @dataclass(slots=True)
-class HoldAllowance:
+class MemoryBudget:
     """A limit on the received bytes that a group of connections may keep in memory."""
 
     bytes_max: int
@@ -81,7 +81,7 @@ class H2Core:
 
     _client_side: bool
 
-    def __init__(self, *, limits: TransportLimits, now_ms: int, allowance: HoldAllowance | None = None) -> None:
+    def __init__(self, *, limits: TransportLimits, now_ms: int, allowance: MemoryBudget | None = None) -> None:
         self.limits = limits
         self.events: list[Event] = []
         self.ended: ConnectionEnded | None = None

@@ -20,7 +20,7 @@ import structlog
 from bettercompute.errors import BetterComputeError, Bug
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Reason, Status, format_pushback
 from bettercompute.transport.calls import Handler, Peer, ServerCall
-from bettercompute.transport.h2_connection import HoldAllowance
+from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_protocol import bound_stdlib_tls, read_buffer
 from bettercompute.transport.handshake_queue import HandshakeQueue
 from bettercompute.transport.limits import DEFAULT_LIMITS, SOCKET_BUFFER_BYTES, TransportLimits
@@ -118,7 +118,7 @@ class Server(Listener):
         self._admit = admit
         self._buffer = read_buffer()
         self._anonymous = 0
-        self._allowance = HoldAllowance(limits.anonymous_held_bytes_max)
+        self._allowance = MemoryBudget(limits.anonymous_held_bytes_max)
         self._handshakes = HandshakeQueue(limits=limits, start=self._start_handshake)
         self._paused: asyncio.TimerHandle | None = None
         bound_stdlib_tls(self._loop)

@@ -9,7 +9,7 @@ from typing import cast
 
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.transport.calls import NO_METADATA, CallEnded, EndKind, Peer
-from bettercompute.transport.h2_connection import HoldAllowance
+from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_events import (
     CallDone,
     CallLost,
@@ -40,7 +40,7 @@ class ServerProtocol(H2Protocol):
         world: World,
         limits: TransportLimits,
         buffer: memoryview,
-        allowance: HoldAllowance,
+        allowance: MemoryBudget,
         peer: Peer,
         opened: Callable[[ServerProtocol], None],
         closed: Callable[[ServerProtocol], None],

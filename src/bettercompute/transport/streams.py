@@ -26,7 +26,7 @@ from bettercompute.transport.server import (
     serve,
     tune_collector,
 )
-from bettercompute.transport.tls import ServerSecrets, reloading, server_context
+from bettercompute.transport.tls import ServerSecrets, reloading_context, server_context
 
 __all__ = [
     "DEFAULT_LIMITS",
@@ -54,7 +54,7 @@ __all__ = [
     "raise_for_status",
     "refusal_trailers",
     "refuse_unknown_method",
-    "reloading",
+    "reloading_context",
     "run_handler",
     "serve",
     "server_context",

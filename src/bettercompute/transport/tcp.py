@@ -23,7 +23,7 @@ from bettercompute.transport.proxy import Proxy, connect_through
 AddressInfo = tuple[int, int, int, str, tuple[Any, ...]]
 
 
-class NoneAnswered(OSError):
+class AllAddressesFailed(OSError):
     """Connecting failed for every address. The message gives the reason for each."""
 
 
@@ -58,12 +58,12 @@ async def connect_to(host: str, port: int, *, what: str = "") -> socket.socket:
         raise DialFailed(DialKind.NAME_LOOKUP, f"{what}{host} has no address: {error}") from error
     try:
         return await connect_first(infos)
-    except NoneAnswered as error:
+    except AllAddressesFailed as error:
         raise DialFailed(DialKind.CONNECT, f"cannot connect to {what}{authority_of(host, port)} ({error})") from error
 
 
 async def connect_first(addresses: Sequence[AddressInfo]) -> socket.socket:
-    """Return a socket that is connected to the first address that answers. Raises `NoneAnswered`."""
+    """Return a socket that is connected to the first address that answers. Raises `AllAddressesFailed`."""
     untried = _interleave_families(addresses)
     running: set[asyncio.Task[socket.socket]] = set()
     failures: list[str] = []
@@ -87,7 +87,7 @@ async def connect_first(addresses: Sequence[AddressInfo]) -> socket.socket:
         for late in await asyncio.gather(*running, return_exceptions=True):
             if isinstance(late, socket.socket):
                 late.close()
-    raise NoneAnswered("; ".join(failures))
+    raise AllAddressesFailed("; ".join(failures))
 
 
 async def _connect(info: AddressInfo) -> socket.socket:

@@ -98,7 +98,7 @@ def server_context(secrets: ServerSecrets) -> ssl.SSLContext:
     return context
 
 
-def reloading(load: Callable[[], ServerSecrets]) -> Callable[[], ssl.SSLContext]:
+def reloading_context(load: Callable[[], ServerSecrets]) -> Callable[[], ssl.SSLContext]:
     """Return a function that returns the current TLS context.
 
     It creates a new one when `load` returns other secrets.
@@ -195,7 +195,7 @@ def pem_matches(pem: bytes, *, pin: bytes) -> bool:
         return False
 
 
-def shown_chain(ssl_object: ssl.SSLObject) -> tuple[bytes, ...]:
+def unverified_chain(ssl_object: ssl.SSLObject) -> tuple[bytes, ...]:
     """Return the chain that the peer sent, verified or not, in DER, leaf first."""
     return _chain(ssl_object, "get_unverified_chain")
 

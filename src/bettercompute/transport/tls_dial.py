@@ -91,5 +91,5 @@ class _Probe(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         with contextlib.suppress(ssl.SSLError):
-            self.chain = tls.shown_chain(transport.get_extra_info("ssl_object"))
+            self.chain = tls.unverified_chain(transport.get_extra_info("ssl_object"))
         cast("asyncio.Transport", transport).close()

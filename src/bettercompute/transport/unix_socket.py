@@ -12,7 +12,7 @@ from pathlib import Path
 from bettercompute.transport.calls import CallEnded, DialFailed, DialKind, EndKind, Handler, Peer
 from bettercompute.transport.client import SocketConnection
 from bettercompute.transport.client_protocol import ClientProtocol
-from bettercompute.transport.h2_connection import HoldAllowance
+from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_protocol import read_buffer
 from bettercompute.transport.limits import LOCAL_LIMITS, TransportLimits
 from bettercompute.transport.server import Listener
@@ -63,7 +63,7 @@ class SocketServer(Listener):
             world=self._world,
             limits=self._limits,
             buffer=self._buffer,
-            allowance=HoldAllowance(self._limits.anonymous_held_bytes_max),
+            allowance=MemoryBudget(self._limits.anonymous_held_bytes_max),
             peer=Peer(AUTHORITY, 0),
             opened=self._links.add,
             closed=self._links.discard,

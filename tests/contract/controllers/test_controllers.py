@@ -13,7 +13,7 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Unavailable
 from bettercompute.store import liveness as store
 from bettercompute.store.sessions import SessionKey
-from bettercompute.system import SystemDice, SystemIds, system_world
+from bettercompute.system import SystemIds, SystemRandomSource, system_world
 from bettercompute.testing.postgres import move_clock
 from bettercompute.world import World
 from tests.contract.gateway import seed
@@ -27,7 +27,7 @@ class Time:
 
     def __init__(self, database) -> None:
         self.clock = ManualClock()
-        self.world = World(clock=self.clock, dice=SystemDice(), ids=SystemIds())
+        self.world = World(clock=self.clock, dice=SystemRandomSource(), ids=SystemIds())
         self.offset_ms = 0
         self._database = database
 

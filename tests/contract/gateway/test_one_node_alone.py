@@ -45,8 +45,8 @@ async def test_a_daemon_that_reconnects_a_hundred_times_is_no_clone_and_does_not
 @pytest.mark.parametrize("hello", [False, True], ids=["silent", "hello"])
 async def test_only_so_many_streams_of_a_node_wait_for_their_session(rig: Rig, hello: bool) -> None:
     node = await rig.add_node("node-a")
-    await unanswered(rig, node, admission.OPENING_PER_NODE_MAX, hello=hello)
-    await rig.until(lambda: rig.gateway.incarnation.streams >= admission.OPENING_PER_NODE_MAX)
+    await unanswered(rig, node, admission.PENDING_STREAMS_PER_NODE_MAX, hello=hello)
+    await rig.until(lambda: rig.gateway.incarnation.streams >= admission.PENDING_STREAMS_PER_NODE_MAX)
     another = await rig.dial(node)
     status, reason, message = await another.end()
     assert (status, reason) == (Status.RESOURCE_EXHAUSTED, "hellos")
@@ -66,7 +66,7 @@ class TestHeld:
         node = await rig.add_node("node-a")
         daemons = await unanswered(rig, node, 50, hello=False, attempt="2")
         await rig.until(
-            lambda: sum(one.call.status is not None for one in daemons) >= 50 - admission.OPENING_PER_NODE_MAX
+            lambda: sum(one.call.status is not None for one in daemons) >= 50 - admission.PENDING_STREAMS_PER_NODE_MAX
         )
         held = await rig.dial(await rig.add_node("node-b"), metadata={"x-bc-attempt": "2"})
         held.say_hello()

@@ -26,7 +26,7 @@ from bettercompute.store import specs
 from bettercompute.store.database import Transaction
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import in_memory
-from bettercompute.testing.profiles import CURRENT, PROFILES, Levers, Profile
+from bettercompute.testing.profiles import CURRENT, PROFILES, FakeBehaviour, Profile
 from tests.contract.gateway import seed
 from tests.contract.gateway.rig import WAIT_S, Rig
 
@@ -54,7 +54,7 @@ async def publish_spec(rig: Rig, node_id: str) -> None:
 
 @contextlib.asynccontextmanager
 async def running(
-    rig: Rig, profile: Profile, *, protocol: ProtocolRange, levers: Levers | None = None
+    rig: Rig, profile: Profile, *, protocol: ProtocolRange, levers: FakeBehaviour | None = None
 ) -> AsyncIterator[FakeDaemon]:
     """A daemon of a line on a gateway of a range, with a spec and two commands waiting for it."""
     node = await rig.add_node("node-1")
@@ -152,7 +152,7 @@ async def record(rig: Rig, line: str, path: Path) -> None:
         said.append(frame.SerializeToString())
         return said[-1]
 
-    async with running(rig, PROFILES[line], protocol=RANGES["1-1"], levers=Levers(rewrite=note)) as daemon:
+    async with running(rig, PROFILES[line], protocol=RANGES["1-1"], levers=FakeBehaviour(rewrite=note)) as daemon:
         daemon.record_events([("disk.failed", '{"disk": "sda"}')])
         if shared(PROFILES[line], RANGES["1-1"]):
             await works(rig, daemon)

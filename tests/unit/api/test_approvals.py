@@ -18,7 +18,7 @@ from bettercompute.api.context import ApiContext
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.pki import certificates, quorum, signatures, trust
 from bettercompute.pki.keyfiles import KeyFolder
-from bettercompute.pki.quorum import ApproverSet, Unbatched
+from bettercompute.pki.quorum import ApproverSet, UnbatchedRuns
 from bettercompute.pki.review import OfferedCommand, review
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import batch_approval_input
@@ -179,13 +179,13 @@ async def test_a_batch_is_released_by_the_last_approval_and_its_nodes_believe_it
             batch_approval=messages.BatchApproval.FromString(row["batch_approval"]),
             batch_proof=messages.BatchProof.FromString(row["batch_proof"]),
         )
-        grounds = quorum.judge_approval(
+        grounds = quorum.check_approval(
             command,
             body,
             KINDS["node.reboot"],
             approvers=held,
             trust_domain=DOMAIN,
-            unbatched=Unbatched("boot"),
+            unbatched=UnbatchedRuns("boot"),
             server_time_ms=body.issued_at_ms + 1,
             monotonic_ms=1,
         )

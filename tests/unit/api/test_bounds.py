@@ -11,7 +11,7 @@ import pytest
 from bettercompute.api import bounds
 from bettercompute.api.app import create_app
 from bettercompute.api.auth import Principal, Role
-from bettercompute.api.bounds import Bounds
+from bettercompute.api.bounds import RequestLimitsMiddleware
 from bettercompute.server.http import HttpServer, listen
 
 BEARER = [(b"authorization", b"Bearer secret-operator")]
@@ -145,7 +145,7 @@ async def test_requests_at_once_are_bounded_and_room_comes_back(monkeypatch):
     async def admit(_):
         return Principal(name="somebody", role=Role.VIEWER)
 
-    app = Bounds(slow, admit=admit)
+    app = RequestLimitsMiddleware(slow, admit=admit)
     first = asyncio.create_task(app(scope_of("/v1/nodes", method="GET"), Body([]).receive, Body([]).send))
     await inside.wait()
     refused = Body([])

@@ -102,7 +102,7 @@ async def site(clients, context, two_nodes, database, tmp_path, monkeypatch):
     node = PlayedNode("n1")
     await node.connect(database)
     monkeypatch.setattr(services, "ensure_ticket_keys", node.signer)
-    monkeypatch.setattr(services, "KEEP_S", 0.05)
+    monkeypatch.setattr(services, "SUPERVISE_INTERVAL_S", 0.05)
     made = Site(context, node, recordings=tmp_path)
     yield made
     await made.tunnels.stop()

@@ -42,7 +42,7 @@ class Api:
 
 @pytest.fixture
 def on_terminal(monkeypatch):
-    monkeypatch.setattr(confirmation, "is_asked", lambda *, yes: not yes)
+    monkeypatch.setattr(confirmation, "should_prompt", lambda *, yes: not yes)
 
 
 def invoke(monkeypatch, api: Api, *arguments: str, typed: str = "") -> Result:
@@ -104,7 +104,7 @@ def test_a_script_is_asked_nothing(monkeypatch):
 
 
 def test_a_terminal_is_asked():
-    program = "from bettercompute.cli.confirmation import is_asked; print(is_asked(yes=False), is_asked(yes=True))"
+    program = "from bettercompute.cli.confirmation import should_prompt as f; print(f(yes=False), f(yes=True))"
     near, far = pty.openpty()
     command = [sys.executable, "-c", program]
     done = subprocess.run(command, stdin=far, stderr=far, stdout=subprocess.PIPE, timeout=60, check=True)

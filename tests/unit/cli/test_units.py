@@ -15,7 +15,7 @@ from bettercompute.errors import Refused
 
 
 def own_places(folder, name="bcd"):
-    return units.places(name, own=True, config=None, variables={"HOME": str(folder)})
+    return units.service_paths(name, own=True, config=None, variables={"HOME": str(folder)})
 
 
 def test_a_path_with_any_character_stays_one_word(monkeypatch, tmp_path):
@@ -41,7 +41,7 @@ def test_a_second_installation_keeps_the_configuration_and_the_unit_before(tmp_p
 
 
 def test_who_cannot_have_such_a_service_hears_what_to_do(monkeypatch):
-    where = units.places("better-compute", own=False, config=None, variables={})
+    where = units.service_paths("better-compute", own=False, config=None, variables={})
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(Refused, match="run this as root, or with --user"):
         units.install("better-compute", where, {})
@@ -61,7 +61,7 @@ def test_the_ordinary_user_of_programs_reads_logs_and_sees_gpus(tmp_path):
 
 
 def test_a_unit_binds_no_shell_that_bcd_starts():
-    unit = units.shared("bcd.service")
+    unit = units.read_template("bcd.service")
     assert "KillMode=process" in unit
     for word in ("NoNewPrivileges", "Protect", "Restrict", "MemoryMax", "PrivateTmp"):
         assert word not in unit

@@ -395,7 +395,7 @@ async def test_a_run_that_an_older_command_line_left_becomes_a_rollout(context):
     await step(context)
     assert await states(context, run.batch_id) == {"n1": "succeeded", "n2": "running", "n3": "waiting"}
     with pytest.raises(Refused, match="managed as a rollout"):
-        await services.refuse_led(context.database, batch_id=run.batch_id)
+        await services.refuse_rollout_batch(context.database, batch_id=run.batch_id)
     await answer_one(context, run.commands[1].id, SUCCEEDED)
     await step(context)
     await answer_one(context, run.commands[2].id, SUCCEEDED)

@@ -16,12 +16,12 @@ from bettercompute.daemon.commands.process_groups import process_space
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import Handler, HandlerDependencies
 from bettercompute.daemon.inventory.facts import FactSettings
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.journal.journal import Journal
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import pack_payload
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.session.node.inputs import HandlerFinished, HandlerProgressed
 from bettercompute.system import system_world
 from tests.unit.daemon.journal_samples import SMALL
@@ -72,7 +72,7 @@ async def handler_bench(
     folder: Path,
     config: DaemonConfig,
     *handlers: Handler | Callable[[HandlerDependencies], Handler],
-    authority: CommandAuthority = ANYBODY,
+    authority: CommandAuthority = UNRESTRICTED,
 ) -> AsyncIterator[HandlerBench]:
     """Provide a bench with these handlers, or those that `create_handler` functions return; end what still runs."""
     world = system_world()
@@ -84,7 +84,7 @@ async def handler_bench(
         config=settings,
         state_dir=folder,
         root=HostRoot.live,
-        inventory=HeldInventory(state_dir=folder),
+        inventory=InventoryCache(state_dir=folder),
         authority=lambda: authority,
     )
     secrets: dict[str, bytes] = {}

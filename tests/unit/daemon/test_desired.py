@@ -11,7 +11,7 @@ import pytest
 
 from bettercompute.daemon.journal.records import SPEC_DOCUMENT, PutDocument, Write
 from bettercompute.daemon.sections import SectionFailed
-from bettercompute.daemon.spec.reconciler import DesiredState, SpecStore
+from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
 from bettercompute.delivery.desired_state import SpecVerdict
 from bettercompute.delivery.spec_generations import SpecContext, compose
 from bettercompute.protocol import messages
@@ -45,7 +45,7 @@ class Bench:
         self.disk_full = False
         self.levels = Levels()
         self.held = DesiredState(
-            SpecStore(node_id="n1", trust_domain="bc.local", floor_generation=floor),
+            SpecOwner(node_id="n1", trust_domain="bc.local", floor_generation=floor),
             kept=kept,
             write=self.write,
             raise_floor=self.raise_floor,

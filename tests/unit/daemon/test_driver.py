@@ -21,7 +21,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import pack_payload
 from bettercompute.session.node import effects as node_effects
 from bettercompute.session.node import state_machine as node_state_machine
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.session.node.effects import DaemonEffect
 from bettercompute.session.node.inputs import (
     DaemonTick,
@@ -261,6 +261,6 @@ async def test_a_flood_waits_for_room(bench: Bench, monkeypatch: pytest.MonkeyPa
 
 
 async def test_what_hello_claims_is_replaced_between_streams(bench: Bench) -> None:
-    bench.driver.advertise(replace(bench.driver.state.advertised, capabilities=("nvml",)), ANYBODY)
+    bench.driver.advertise(replace(bench.driver.state.advertised, capabilities=("nvml",)), UNRESTRICTED)
     hello = await bench.welcome()
     assert list(hello.capabilities) == ["nvml"]

@@ -13,12 +13,12 @@ import pytest
 from bettercompute.daemon.commands import progress
 from bettercompute.daemon.commands.execution import CommandReport, ExecutorParts
 from bettercompute.daemon.commands.executor import Executor
-from bettercompute.daemon.commands.process_groups import process_space, session_lives
+from bettercompute.daemon.commands.process_groups import process_space, session_is_alive
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerContext, HandlerDependencies, HandlerFailed
 from bettercompute.daemon.inventory.canonical import section_of_body
 from bettercompute.daemon.inventory.facts import FactSettings
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.journal.journal import Journal
 from bettercompute.delivery.commands import CommandState
@@ -61,7 +61,7 @@ class Bench:
     executor: Executor
     handler: Scripted
     told: asyncio.Queue[CommandReport]
-    inventory: HeldInventory
+    inventory: InventoryCache
     journal: Journal
 
     def start(self, action, *, timeout_ms: int = 30_000, kind: str = "inventory.refresh", payload=None) -> None:
@@ -84,7 +84,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
     world = system_world()
     journal = await Journal.open(tmp_path / "state", world=world, limits=SMALL)
     told: asyncio.Queue[CommandReport] = asyncio.Queue()
-    inventory = HeldInventory(state_dir=tmp_path)
+    inventory = InventoryCache(state_dir=tmp_path)
     handler = Scripted()
     parts = ExecutorParts(
         dependencies=HandlerDependencies(
@@ -314,4 +314,4 @@ async def test_sections_that_a_handler_hands_on_are_held(bench: Bench) -> None:
     frames = bench.inventory.frames(["memory", "cpu"], now_ms=7)
     assert [frame.inventory.name for frame in frames] == ["cpu"]
     assert frames[0].inventory.sha256 == bench.inventory.hashes["cpu"]
-    assert not session_lives(2**22 - 1)
+    assert not session_is_alive(2**22 - 1)

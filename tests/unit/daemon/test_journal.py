@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from bettercompute.daemon.journal.files import companions
+from bettercompute.daemon.journal.files import companion_files
 from bettercompute.daemon.journal.records import (
     TABLES,
     AppendEvents,
@@ -38,6 +38,7 @@ from bettercompute.errors import Refused, Unavailable
 from bettercompute.session.node.effects import (
     AckCommands,
     AckEvents,
+    AdoptCommand,
     FinishCommand,
     ForgetCommands,
     RememberCancelled,
@@ -45,7 +46,6 @@ from bettercompute.session.node.effects import (
     StoreEpoch,
     StoreNonces,
     StoreTime,
-    TakeUpCommand,
 )
 from tests.forks import FORKS
 from tests.unit.daemon.journal_samples import PROMISED, SMALL, accept, entry, event, open_journal, story, write_story
@@ -76,7 +76,7 @@ def test_a_command_is_kept_through_its_life(tmp_path: Path) -> None:
     assert contents.set_aside == ""
     assert contents.commands == ()
     database.apply([accept("a"), accept("a", b"another body")])
-    database.apply([TakeUpCommand("a", 2, "process-2", b"signed anew")])
+    database.apply([AdoptCommand("a", 2, "process-2", b"signed anew")])
     database.apply([StartCommand("a", "boot-1", 1, "0.1.0")])
     database.close()
     database, contents = open_journal(tmp_path)
@@ -150,7 +150,7 @@ def test_a_new_journal_id_keeps_entries_and_marks_events_recovered(tmp_path: Pat
 def test_files_are_private(tmp_path: Path) -> None:
     database, _ = open_journal(tmp_path)
     database.apply([accept("a")])
-    for path in companions(database.path):
+    for path in companion_files(database.path):
         if path.exists():
             assert path.stat().st_mode & 0o777 == 0o600, path
     database.close()
@@ -307,7 +307,7 @@ def check_set_aside(folder: Path, contents: JournalContents) -> None:
 def truncate_everywhere(written: tuple[Path, object], *, step: int) -> None:
     source, expected = written
     folder = source.parent / "damaged"
-    for path in companions(source / "journal.db"):
+    for path in companion_files(source / "journal.db"):
         if not path.exists():
             continue
         for size in range(0, path.stat().st_size, step):
@@ -328,7 +328,7 @@ def test_truncation_at_every_byte_is_noticed(memory_folder: Path) -> None:
     folder = memory_folder / "damaged"
     database, whole = open_journal(Path(shutil.copytree(source, memory_folder / "whole")))
     database.close()
-    for path in companions(source / "journal.db"):
+    for path in companion_files(source / "journal.db"):
         for size in range(path.stat().st_size if path.exists() else 0):
             shutil.copytree(source, folder)
             os.truncate(folder / path.name, size)
@@ -345,7 +345,7 @@ def flip_bits(written: tuple[Path, object], *, count: int, seed: int) -> None:
     source, expected = written
     folder = source.parent / "damaged"
     dice = random.Random(seed)
-    names = [path.name for path in companions(source / "journal.db") if path.exists()]
+    names = [path.name for path in companion_files(source / "journal.db") if path.exists()]
     aside = 0
     for _ in range(count):
         shutil.copytree(source, folder)

@@ -21,7 +21,7 @@ from bettercompute.daemon.identity.store import IdentityStore
 from bettercompute.daemon.journal import errors as faults
 from bettercompute.daemon.journal import files as journal_files
 from bettercompute.daemon.journal.database import JournalDatabase
-from bettercompute.daemon.journal.files import companions
+from bettercompute.daemon.journal.files import companion_files
 from bettercompute.daemon.journal.records import JournalDamagedError, JournalFullError
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.system import system_world
@@ -157,7 +157,7 @@ def told_by(target: Callable[..., None], *arguments: object) -> tuple[object, st
 def test_a_read_only_journal_is_no_damaged_one(
     nobody: int, their_folder: Path, folder_mode: int, file_mode: int
 ) -> None:
-    files = [path for path in companions(their_folder / "journal.db") if path.exists()]
+    files = [path for path in companion_files(their_folder / "journal.db") if path.exists()]
     for path in files:
         path.chmod(file_mode)
     their_folder.chmod(folder_mode)
@@ -181,7 +181,7 @@ def test_a_daemon_ends_where_waiting_gives_it_no_rights(nobody: int, their_folde
     if what == "folder above":
         config.write_text('state_dir = "/var/lib/bcd-of-nobody/state"\n')
     elif what == "a folder as journal":
-        for path in companions(their_folder / "journal.db"):
+        for path in companion_files(their_folder / "journal.db"):
             path.unlink(missing_ok=True)
         (their_folder / "journal.db").mkdir()
     else:

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 import pytest
 
 from bettercompute.daemon import log_sources
-from bettercompute.daemon.commands.process_groups import session_lives
+from bettercompute.daemon.commands.process_groups import session_is_alive
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed, _journalctl, _log_output, _upload
 from bettercompute.daemon.handlers.logs_collect import LogsCollect
@@ -266,14 +266,14 @@ async def test_a_rotation_loses_no_line_and_shows_none_twice(place: Place, monke
 
 async def test_a_file_that_is_truncated_while_it_is_read_is_told(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     file = place.write("a.log", b"a\n" * 100_000)
-    taken = log_sources.Packing.add
+    taken = log_sources.LogSpool.add
 
-    def truncated(packing: log_sources.Packing, source: BinaryIO) -> None:
+    def truncated(packing: log_sources.LogSpool, source: BinaryIO) -> None:
         source.read(1_000)
         os.truncate(file, 0)
         taken(packing, source)
 
-    monkeypatch.setattr(log_sources.Packing, "add", truncated)
+    monkeypatch.setattr(log_sources.LogSpool, "add", truncated)
     result = await place.result(file)
     assert "truncated while it was read" in result.unreadable[0].reason
 
@@ -329,7 +329,7 @@ async def test_the_journal_is_followed_until_a_cancel_ends_journalctl(
     assert (b"--lines=2\n--follow\n" in place.output()) == (not contains)
     place.bench.executor.stop("c1", "enough")
     assert (await place.bench.ending()).state is CommandState.CANCELLED
-    assert not session_lives(int((tmp_path / "group").read_text()))
+    assert not session_is_alive(int((tmp_path / "group").read_text()))
 
 
 @pytest.mark.parametrize("answer", ["302 Found\r\nlocation: https://127.0.0.1/elsewhere", "403 Forbidden"])
@@ -352,14 +352,14 @@ async def test_a_server_that_nobody_vouches_for_gets_nothing(place: Place) -> No
 
 
 async def test_a_store_is_reached_by_the_address_that_answers(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    judge = _upload.judge
+    judge = _upload.resolve_target
 
     async def with_another(*arguments: Any, **options: Any) -> _upload.Target:
         target = await judge(*arguments, **options)
         # Nobody listens on it.
         return replace(target, addresses=("127.0.0.77", *target.addresses))
 
-    monkeypatch.setattr(_upload, "judge", with_another)
+    monkeypatch.setattr(_upload, "resolve_target", with_another)
     assert (await place.collect(place.write("a.log", b"a\n"))).state is CommandState.SUCCEEDED
     assert len(place.server.requests) == 1
 
@@ -438,13 +438,13 @@ async def test_what_cannot_be_meant_is_refused(place: Place, fields: dict[str, o
 )
 async def test_where_an_upload_may_not_go(url: str, headers: list[tuple[str, str]], words: str) -> None:
     with pytest.raises(HandlerFailed, match=words) as caught:
-        await _upload.judge(url, headers, settings=LogsSettings())
+        await _upload.resolve_target(url, headers, settings=LogsSettings())
     assert caught.value.reason == "upload-not-allowed"
 
 
 async def test_where_an_upload_goes() -> None:
-    target = await _upload.judge("https://10.0.0.1/a?b=c%20d", [("X-A", "")], settings=LogsSettings())
+    target = await _upload.resolve_target("https://10.0.0.1/a?b=c%20d", [("X-A", "")], settings=LogsSettings())
     assert (target.addresses, target.port, target.path) == (("10.0.0.1",), 443, "/a?b=c%20d")
     assert dict(target.headers) == {"x-a": ""}
-    plain = await _upload.judge("http://10.0.0.1:81", [], settings=LogsSettings(allow_http=True))
+    plain = await _upload.resolve_target("http://10.0.0.1:81", [], settings=LogsSettings(allow_http=True))
     assert (plain.port, plain.path, plain.authority) == (81, "/", "10.0.0.1:81")

@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.access import HostUser, base_environment
-from bettercompute.daemon.commands.process_groups import session_lives
+from bettercompute.daemon.commands.process_groups import session_is_alive
 from bettercompute.daemon.commands.programs import (
     HANG_UP,
-    Ending,
     Program,
     ProgramOutput,
     ProgramStarter,
     RunningProgram,
+    StopPolicy,
 )
 from bettercompute.daemon.journal.records import Write
-from bettercompute.daemon.program_ends import DirectoryFailed, exit_status, not_started
+from bettercompute.daemon.program_ends import DirectoryFailed, exit_status, explain_start_failure
 from bettercompute.protocol.tunnel_requests import TerminalSize
 
 ENVIRONMENT = {"PATH": os.defpath, "TERM": "dumb"}
@@ -42,7 +42,7 @@ async def started(
     user: HostUser | None = None,
     directory: str = "",
     environment: Mapping[str, str] = ENVIRONMENT,
-    ending: Ending = HANG_UP,
+    ending: StopPolicy = HANG_UP,
 ) -> AsyncIterator[RunningProgram]:
     program = Program(argv=argv, environment=environment, user=user, directory=directory, terminal=terminal)
     async with asyncio.timeout(BOUND_S), ProgramStarter("space", write).run(program, owner_id="t", ending=ending) as it:
@@ -133,8 +133,8 @@ async def test_the_end_of_a_shell_ends_its_jobs() -> None:
         await program.input.write(b"sleep 600 & sleep 601 & echo started $((1 + 1))\n")
         await until(program.output, b"started 2\r\n")
         session = program.process_id
-        assert session_lives(session)
-    assert not session_lives(session)
+        assert session_is_alive(session)
+    assert not session_is_alive(session)
 
 
 async def test_a_reader_is_woken_by_the_end() -> None:
@@ -173,7 +173,7 @@ async def test_what_cannot_start_says_why(argv: list[str], directory: str, reaso
     with pytest.raises(OSError) as caught:
         async with started(*argv, directory=directory):
             pass
-    found, message = not_started(caught.value)
+    found, message = explain_start_failure(caught.value)
     assert found == reason
     assert sentence in message
 
@@ -183,7 +183,7 @@ async def test_a_directory_is_judged_as_the_user(tmp_path: Path) -> None:  # pyt
     with pytest.raises(DirectoryFailed, match="Permission denied") as caught:
         async with started("true", user=nobody(), directory=str(tmp_path)):
             pass
-    assert not_started(caught.value)[0] == "no-directory"
+    assert explain_start_failure(caught.value)[0] == "no-directory"
 
 
 async def test_a_text_without_interpreter_is_one_for_the_shell(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.commands import process_groups
-from bettercompute.daemon.commands.process_groups import end_session, process_space, session_lives, start_ticks
-from bettercompute.daemon.commands.programs import Programs, end_left_running
+from bettercompute.daemon.commands.process_groups import end_session, process_space, session_is_alive, start_ticks
+from bettercompute.daemon.commands.programs import Programs, stop_leftover_programs
 from bettercompute.daemon.handlers import HandlerCancelled
 from bettercompute.daemon.journal.records import DropProcess, NoteProcess, ProcessMark, Write
 from bettercompute.errors import Unavailable
@@ -112,7 +112,7 @@ async def test_a_program_runs_with_its_own_group_environment_and_no_input(marks:
     group = group_of(marks)
     assert marks.writes[1:] == [DropProcess(group)]
     assert group != os.getpgid(0)
-    assert not session_lives(group)
+    assert not session_is_alive(group)
 
 
 async def test_nothing_runs_before_the_mark_is_durable(marks: Marks, tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ async def test_a_mark_that_cannot_be_kept_means_that_nothing_runs(marks: Marks, 
     with pytest.raises(RuntimeError, match="the journal is gone"):
         await run(programs(marks), "touch", str(tmp_path / "ran"))
     assert not (tmp_path / "ran").exists()
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))
 
 
 async def test_output_is_bounded_and_the_program_never_blocks(marks: Marks) -> None:
@@ -153,13 +153,13 @@ async def test_a_timeout_ends_the_whole_group(marks: Marks) -> None:
     outcome = await run(programs(marks), "sh", "-c", "sleep 600 & sleep 600", timeout_ms=100)
     assert outcome.timed_out
     assert outcome.exit_code == -signal.SIGTERM
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))
 
 
 async def test_a_child_left_behind_by_its_program_is_ended(marks: Marks) -> None:
     outcome = await run(programs(marks), "sh", "-c", "sleep 600 & echo started")
     assert outcome.stdout == b"started\n"
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))
 
 
 async def test_what_left_the_group_does_not_hold_the_command(marks: Marks, tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ async def test_what_ignores_term_is_killed(marks: Marks, line: Line) -> None:
     runner.cancelled.set()
     with pytest.raises(HandlerCancelled):
         await task
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))
 
 
 async def test_what_the_daemon_ignores_its_programs_do_not(marks: Marks) -> None:
@@ -197,7 +197,7 @@ async def test_a_cancel_ends_the_program(marks: Marks, line: Line) -> None:
     runner.cancelled.set()
     with pytest.raises(HandlerCancelled):
         await task
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))
     with pytest.raises(HandlerCancelled):
         await run(runner, "true")
 
@@ -220,7 +220,7 @@ async def test_the_end_of_the_task_ends_the_group_first(marks: Marks, line: Line
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))
     assert marks.writes[-1] == DropProcess(group_of(marks))
 
 
@@ -267,17 +267,17 @@ async def killed_daemon(line: Line, where: str) -> tuple[ProcessMark, int]:
 async def test_a_daemon_killed_at_the_gate_leaves_nothing(line: Line) -> None:
     mark, leader = await killed_daemon(line, "gate")
     await exited(leader)
-    assert not session_lives(mark.process_group)
+    assert not session_is_alive(mark.process_group)
 
 
 async def test_what_a_killed_daemon_left_running_is_ended(line: Line) -> None:
     mark, leader = await killed_daemon(line, "running")
-    assert session_lives(mark.process_group)
+    assert session_is_alive(mark.process_group)
     stranger = ProcessMark("c2", os.getpid(), 1, "space")  # an id that is somebody else's by now
-    assert await end_left_running([mark, stranger], space="other space") == ()
-    assert session_lives(mark.process_group)
-    assert await end_left_running([mark, stranger], space="space") == (mark,)
-    assert not session_lives(mark.process_group)
+    assert await stop_leftover_programs([mark, stranger], space="other space") == ()
+    assert session_is_alive(mark.process_group)
+    assert await stop_leftover_programs([mark, stranger], space="space") == (mark,)
+    assert not session_is_alive(mark.process_group)
     await exited(leader)
 
 
@@ -285,9 +285,9 @@ async def test_a_group_whose_leader_has_ended_is_still_found(line: Line) -> None
     mark, leader = await killed_daemon(line, "running")
     os.kill(mark.process_group, signal.SIGKILL)  # the leader alone
     await exited(leader)
-    assert session_lives(mark.process_group)
-    assert await end_left_running([mark], space="space") == (mark,)
-    assert not session_lives(mark.process_group)
+    assert session_is_alive(mark.process_group)
+    assert await stop_leftover_programs([mark], space="space") == (mark,)
+    assert not session_is_alive(mark.process_group)
 
 
 async def test_a_group_that_takes_its_time_is_awaited_and_not_asked(
@@ -310,7 +310,7 @@ async def test_a_group_that_takes_its_time_is_awaited_and_not_asked(
     ending = asyncio.create_task(end_session(process.pid))
     await asyncio.to_thread(go.write_text, "go\n")
     await ending
-    assert not session_lives(process.pid)
+    assert not session_is_alive(process.pid)
     assert scans <= 5
     await process.wait()
 
@@ -366,4 +366,4 @@ async def test_a_script_without_an_interpreter_is_refused_with_the_cause(
     program.chmod(0o700)
     with pytest.raises(OSError, match=re.escape(why)):
         await run(programs(marks), str(program))
-    assert not session_lives(group_of(marks))
+    assert not session_is_alive(group_of(marks))

@@ -330,7 +330,7 @@ async def test_what_asks_for_nothing_costs_nothing(tmp_path: Path, monkeypatch: 
     async def rejoin(_: RejoinRequest) -> Rejoined:
         raise AssertionError("nobody asked")
 
-    monkeypatch.setattr(control, "ASKED_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(control, "REQUEST_TIMEOUT_S", 0.05)
     server = control.ControlServer(tmp_path, rejoin)
     await server.start()
     assert (tmp_path / control.SOCKET_NAME).stat().st_mode & 0o777 == 0o600

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.access import AccessSettings
-from bettercompute.daemon.commands.process_groups import session_lives
+from bettercompute.daemon.commands.process_groups import session_is_alive
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import script_root, script_run
 from bettercompute.delivery.commands import CommandState
 from bettercompute.pki import quorum
 from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.session.node.inputs import HandlerFinished
 from tests.unit.daemon.handler_bench import HandlerBench, handler_bench
 
@@ -130,10 +130,10 @@ async def test_a_cancel_ends_all_that_a_script_started(bench: HandlerBench) -> N
         while not (output := (await bench.told.get()).output):
             pass
     session = int(output.data)
-    assert session_lives(session)
+    assert session_is_alive(session)
     bench.executor.stop("c1", "an operator's cancel")
     assert (await bench.ending()).state is CommandState.CANCELLED
-    assert not session_lives(session)
+    assert not session_is_alive(session)
 
 
 async def test_nobody_is_root_as_it_comes(bench: HandlerBench) -> None:
@@ -148,8 +148,8 @@ def approvers() -> CommandAuthority:
 
 
 RULES: Sequence[tuple[str, AccessSettings, CommandAuthority, str]] = [
-    ("script.run", AccessSettings(user="nobody"), ANYBODY, "signing-off"),
-    ("script.root", AccessSettings(root=True), ANYBODY, "signing-off"),
+    ("script.run", AccessSettings(user="nobody"), UNRESTRICTED, "signing-off"),
+    ("script.root", AccessSettings(root=True), UNRESTRICTED, "signing-off"),
     ("script.run", AccessSettings(ops=("exec",)), SIGNED, "not-allowed"),
     ("script.run", AccessSettings(user="no-such-user"), SIGNED, "not-allowed"),
     ("script.run", AccessSettings(user="nobody"), approvers(), "nobody"),

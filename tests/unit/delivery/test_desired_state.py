@@ -111,7 +111,7 @@ WHOLE = replace(HELD, applied_generation=7, floor_generation=7)
 )
 def test_every_verdict(held, said, verdict):
     body = {"node_id": "n", "trust_domain": "bc.local", "full": True, "patch_base_generation": None}
-    assert desired_state.judge(held, **{**body, **said}) is verdict
+    assert desired_state.spec_verdict(held, **{**body, **said}) is verdict
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ class OneSpec(RuleBasedStateMachine):
             floor_generation=self.floor,
             holds_spec=self.holds,
         )
-        verdict = desired_state.judge(
+        verdict = desired_state.spec_verdict(
             held, node_id="n", trust_domain="t", generation=generation, full=base is None, patch_base_generation=base
         )
         self.asked |= verdict in ASK_FOR_FULL
@@ -235,7 +235,7 @@ class OneSpec(RuleBasedStateMachine):
         """Whatever was lost: one Welcome and what follows it lead to the newest generation."""
         if self.generation == 0:
             return
-        verdict = desired_state.judge(
+        verdict = desired_state.spec_verdict(
             HeldSpec(
                 node_id="n",
                 trust_domain="t",

@@ -27,14 +27,14 @@ LATE = 10 * KEEP_MS
 
 
 def test_a_day_after_it_was_done_and_acked():
-    assert not journal_rules.entry_may_go(DONE, mark_ms=1_000 + KEEP_MS - 1)
-    assert journal_rules.entry_may_go(DONE, mark_ms=1_000 + KEEP_MS)
+    assert not journal_rules.can_delete_entry(DONE, mark_ms=1_000 + KEEP_MS - 1)
+    assert journal_rules.can_delete_entry(DONE, mark_ms=1_000 + KEEP_MS)
 
 
 def test_not_while_a_delivery_can_be_valid():
     entry = replace(DONE, not_after_ms=LATE)
-    assert not journal_rules.entry_may_go(entry, mark_ms=LATE + DELIVERY_GRACE_MS - 1)
-    assert journal_rules.entry_may_go(entry, mark_ms=LATE + DELIVERY_GRACE_MS)
+    assert not journal_rules.can_delete_entry(entry, mark_ms=LATE + DELIVERY_GRACE_MS - 1)
+    assert journal_rules.can_delete_entry(entry, mark_ms=LATE + DELIVERY_GRACE_MS)
 
 
 @pytest.mark.parametrize("state", list(CommandState))
@@ -42,22 +42,24 @@ def test_not_while_a_delivery_can_be_valid():
 def test_only_what_is_done_and_acked(state, *, acked):
     entry = replace(DONE, state=state, acked=acked)
     may_go = acked and (state in TERMINAL or state is CommandState.REJECTED)
-    assert journal_rules.entry_may_go(entry, mark_ms=LATE) is may_go
+    assert journal_rules.can_delete_entry(entry, mark_ms=LATE) is may_go
 
 
 def test_a_cancelled_id_outlives_the_longest_deadline():
     last = 7 + MAX_NOT_AFTER_MS + DELIVERY_GRACE_MS
-    assert not journal_rules.cancelled_may_go(7, mark_ms=last - 1)
-    assert journal_rules.cancelled_may_go(7, mark_ms=last)
+    assert not journal_rules.can_delete_cancelled(7, mark_ms=last - 1)
+    assert journal_rules.can_delete_cancelled(7, mark_ms=last)
 
 
 def test_what_an_earlier_process_left_goes_once_no_delivery_can_be_valid():
     left = replace(DONE, state=CommandState.RUNNING, acked=False)
     last = 5_000 + DELIVERY_GRACE_MS + KEEP_MS
-    assert not journal_rules.left_may_go(left, process_id="p", mark_ms=LATE), "this process runs it"
-    assert not journal_rules.left_may_go(left, process_id="q", mark_ms=last - 1)
-    assert journal_rules.left_may_go(left, process_id="q", mark_ms=last)
-    assert not journal_rules.left_may_go(replace(DONE, acked=False), process_id="q", mark_ms=LATE), "a result is owed"
+    assert not journal_rules.can_delete_leftover(left, process_id="p", mark_ms=LATE), "this process runs it"
+    assert not journal_rules.can_delete_leftover(left, process_id="q", mark_ms=last - 1)
+    assert journal_rules.can_delete_leftover(left, process_id="q", mark_ms=last)
+    assert not journal_rules.can_delete_leftover(replace(DONE, acked=False), process_id="q", mark_ms=LATE), (
+        "a result is owed"
+    )
 
 
 def test_forgettable_names_them_all():

@@ -50,12 +50,12 @@ class Pair:
         if self.gateway.available:
             self.number += 1
             self.down.append(f"c{self.number}")
-            self.gateway = lanes.sent(self.gateway, f"c{self.number}")
+            self.gateway = lanes.on_sent(self.gateway, f"c{self.number}")
 
     def deliver_down(self):
         if self.down:
             command_id = self.down.popleft()
-            self.daemon = lanes.received(self.daemon)
+            self.daemon = lanes.on_received(self.daemon)
             if self.daemon.free == 0:
                 self.busy += 1
                 self.up.append(("busy", command_id, 0, 0))
@@ -66,7 +66,7 @@ class Pair:
         holders = sorted(self.daemon.holders)
         if holders:
             command_id = holders[which % len(holders)]
-            self.daemon = lanes.let_go(self.daemon, command_id)
+            self.daemon = lanes.release_credit(self.daemon, command_id)
             self.up.append(("ended", command_id, 0, 0))
 
     def heartbeat(self):
@@ -76,9 +76,9 @@ class Pair:
         if self.up:
             what, command_id, free, received = self.up.popleft()
             if what == "beat":
-                self.gateway = lanes.resynchronized(self.gateway, free=free, received=received)
+                self.gateway = lanes.resynchronize(self.gateway, free=free, received=received)
             else:
-                self.gateway = lanes.freed(self.gateway, command_id)
+                self.gateway = lanes.on_freed(self.gateway, command_id)
 
     def check(self):
         assert self.busy == 0, "a credit that the gateway counted was not there"
@@ -114,22 +114,22 @@ def test_credits_are_never_exceeded_and_never_leak(granted, operations):
 
 def test_a_daemon_that_holds_what_the_gateway_does_not_know_is_believed():
     lane = lanes.open_gateway_lane(granted=8, running=())
-    lane = lanes.resynchronized(lane, free=5, received=0)
+    lane = lanes.resynchronize(lane, free=5, received=0)
     assert lane.available == 5
 
 
 def test_received_beyond_sent_adds_nothing():
-    lane = lanes.sent(lanes.open_gateway_lane(granted=2, running=()), "a")
-    assert lanes.resynchronized(lane, free=2, received=99).available == 2
+    lane = lanes.on_sent(lanes.open_gateway_lane(granted=2, running=()), "a")
+    assert lanes.resynchronize(lane, free=2, received=99).available == 2
 
 
 def test_a_terminal_update_of_what_holds_no_credit_frees_none():
     lane = lanes.open_gateway_lane(granted=2, running=("a", "b", "c"))
     assert lane.available == 0
-    assert lanes.freed(lane, "x") == lane
-    lane = lanes.freed(lane, "a")
+    assert lanes.on_freed(lane, "x") == lane
+    lane = lanes.on_freed(lane, "a")
     assert lane.available == 0
-    assert lanes.freed(lane, "b").available == 1
+    assert lanes.on_freed(lane, "b").available == 1
 
 
 def test_more_in_flight_than_credits_stays_so_over_a_heartbeat():
@@ -188,14 +188,14 @@ class OneLane(RuleBasedStateMachine):
     def send(self, count):
         for _ in range(min(count, self.gateway.available)):
             self.number += 1
-            self.gateway = lanes.sent(self.gateway, f"c{self.number:06}")
+            self.gateway = lanes.on_sent(self.gateway, f"c{self.number:06}")
             self.down.append(f"c{self.number:06}")
 
     @precondition(lambda self: self.down)
     @rule()
     def arrive(self):
         command_id = self.down.pop(0)
-        self.daemon = lanes.received(self.daemon)
+        self.daemon = lanes.on_received(self.daemon)
         assert self.daemon.free > 0, "what is sent fits into what the daemon can take"
         self.daemon = lanes.held(self.daemon, command_id)
         self.running |= {command_id}
@@ -205,7 +205,7 @@ class OneLane(RuleBasedStateMachine):
     def finish(self, data):
         command_id = data.draw(st.sampled_from(sorted(self.running)))
         self.running -= {command_id}
-        self.daemon = lanes.let_go(self.daemon, command_id)
+        self.daemon = lanes.release_credit(self.daemon, command_id)
         self.up.append(("ended", command_id))
 
     @rule()
@@ -217,10 +217,10 @@ class OneLane(RuleBasedStateMachine):
     def hear(self):
         what, said = self.up.pop(0)
         if what == "ended":
-            self.gateway = lanes.freed(self.gateway, said)
+            self.gateway = lanes.on_freed(self.gateway, said)
         else:
             free, received = (int(number) for number in said.split())
-            self.gateway = lanes.resynchronized(self.gateway, free=free, received=received)
+            self.gateway = lanes.resynchronize(self.gateway, free=free, received=received)
 
     @invariant()
     def never_more_than_granted(self):

@@ -11,7 +11,7 @@ from bettercompute.delivery.spec_generations import (
     SpecContext,
     changed_sections,
     compose,
-    merged,
+    merge,
     spec_sha256,
 )
 from bettercompute.protocol import messages
@@ -57,7 +57,7 @@ def test_the_patch_leads_to_the_whole(before, after):
     if one_known:
         body = messages.DesiredStateBody.FromString(new.patch_body)
         assert (body.patch.base_generation, new.patch_base_generation) == (4, 4)
-        assert spec_sha256(merged(held.full, body.patch)) == whole.spec_sha256 == body.spec_sha256
+        assert spec_sha256(merge(held.full, body.patch)) == whole.spec_sha256 == body.spec_sha256
 
 
 def test_a_section_may_be_there_and_empty():
@@ -69,7 +69,7 @@ def test_a_section_may_be_there_and_empty():
         compose(messages.NodeSpec(), before=body_of(spec, 2), of=made(3)).patch_body
     ).patch
     assert (gone.HasField("spec"), gone.field_number) == (False, 2)
-    assert merged(spec, gone) == messages.NodeSpec()
+    assert merge(spec, gone) == messages.NodeSpec()
 
 
 def test_the_bound_of_a_spec():

@@ -18,7 +18,7 @@ from bettercompute.daemon.config import DaemonConfig, WebSocketSettings
 from bettercompute.daemon.identity.store import IdentityStore
 from bettercompute.daemon.identity.websocket import NodeHandshake, by_websocket
 from bettercompute.errors import Unavailable
-from bettercompute.gateway.http_entrance import RENEWALS_PER_HOUR_MAX, HttpEntrance, RenewalLimit
+from bettercompute.gateway.http_entrance import RENEWALS_PER_HOUR_MAX, HttpEndpoint, RenewalLimit
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.router import CallRouter
 from bettercompute.gateway.server_time import ServerTime
@@ -92,7 +92,7 @@ class Site:
         identity = IdentityStore(config.state_dir).load()
         assert identity is not None
         self.identity = identity
-        entrance = HttpEntrance(
+        entrance = HttpEndpoint(
             CallRouter(
                 sessions=self,  # type: ignore[arg-type]
                 joins=Joins(),  # type: ignore[arg-type]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.facts import CommandFact
 from bettercompute.gateway import fact_writer
-from bettercompute.gateway.fact_writer import FactWriter, Offering
+from bettercompute.gateway.fact_writer import FactWriter, QueuedFacts
 from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.notifier import Notifier
@@ -47,12 +47,12 @@ class GatedIngest(FactWriter):
             metrics=GatewayMetrics(),
             notifier=Notifier(None),  # type: ignore[arg-type] # nothing is sent
         )
-        self.open: list[tuple[Sequence[Offering], asyncio.Event]] = []
+        self.open: list[tuple[Sequence[QueuedFacts], asyncio.Event]] = []
         self.committed: dict[str, list[str]] = defaultdict(list)
         self.most_at_once = 0
         self.in_both: set[str] = set()
 
-    async def _commit(self, batch: Sequence[Offering]) -> dict[tuple[str, str], int]:
+    async def _commit(self, batch: Sequence[QueuedFacts]) -> dict[tuple[str, str], int]:
         gate = asyncio.Event()
         others = {offering.session.node_id for written, _ in self.open for offering in written}
         self.in_both |= others & {offering.session.node_id for offering in batch}
@@ -68,7 +68,7 @@ class GatedIngest(FactWriter):
         gate.set()
 
 
-def ids_of(offering: Offering) -> list[str]:
+def ids_of(offering: QueuedFacts) -> list[str]:
     return [fact.command_id for fact in offering.facts if isinstance(fact, CommandFact)]
 
 

@@ -10,7 +10,7 @@ import pytest
 from bettercompute.errors import Unavailable
 from bettercompute.gateway import lease
 from bettercompute.gateway.fence import LOOP_SILENCE_MS, TRUST_MS, LeaseFence
-from bettercompute.system import SystemDice, SystemIds, system_world
+from bettercompute.system import SystemIds, SystemRandomSource, system_world
 from bettercompute.world import World
 from tests.unit.gateway.test_fence import ManualClock
 
@@ -76,7 +76,7 @@ def rig() -> Rig:
 
     keeper = lease.LeaseKeeper(
         fence=fence,
-        world=World(clock=clock, dice=SystemDice(), ids=SystemIds()),
+        world=World(clock=clock, dice=SystemRandomSource(), ids=SystemIds()),
         row=row,  # type: ignore[arg-type] # a script instead of a database
         streams=lambda: 7,
         changed=note_change,
@@ -187,8 +187,8 @@ async def test_the_thread_renews_while_the_main_loop_is_busy():
 
 
 def test_a_gateway_id_is_drawn_anew_each_time():
-    first = lease.draw_name("gw", system_world())
-    second = lease.draw_name("gw", system_world())
+    first = lease.new_fencing_token("gw", system_world())
+    second = lease.new_fencing_token("gw", system_world())
     assert first.gateway_id.startswith("gw-")
     assert len(first.gateway_id) == len("gw-") + 8
     assert first.gateway_id != second.gateway_id

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, quorum, signatures
-from bettercompute.pki.quorum import HOUR_MS, NO_APPROVERS, Approval, ApproverSet, SetChange, Unbatched
+from bettercompute.pki.quorum import HOUR_MS, NO_APPROVERS, Approval, ApproverSet, SetChange, UnbatchedRuns
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import approver_set_input, approver_set_sha256, batch_approval_input
 from bettercompute.protocol.kinds import KINDS
@@ -50,7 +50,7 @@ def twin(signature: messages.Signature) -> messages.Signature:
 
 
 def judge(offered: ApproverSet, *keys: ec.EllipticCurvePrivateKey, held: ApproverSet = SET) -> SetChange:
-    return quorum.judge_set(held, offered, signed(offered, *keys), trust_domain=DOMAIN)
+    return quorum.check_set_change(held, offered, signed(offered, *keys), trust_domain=DOMAIN)
 
 
 def test_a_leaf_is_made_of_exactly_these():
@@ -74,20 +74,20 @@ def test_the_held_sets_threshold_decides():
 def test_one_approver_counts_once_however_often_he_signs():
     offered = approvers(*KEYS, epoch=2)
     once = signed(offered, KEYS[0])[0]
-    assert quorum.judge_set(SET, offered, [once, once, twin(once)], trust_domain=DOMAIN) is SetChange.NOT_SIGNED
+    assert quorum.check_set_change(SET, offered, [once, once, twin(once)], trust_domain=DOMAIN) is SetChange.NOT_SIGNED
 
 
 def test_a_signature_names_its_domain_its_epoch_and_its_set():
     offered = approvers(*KEYS, epoch=2)
     both = signed(offered, *KEYS[:2])
-    assert quorum.judge_set(SET, offered, both, trust_domain="other") is SetChange.NOT_SIGNED
+    assert quorum.check_set_change(SET, offered, both, trust_domain="other") is SetChange.NOT_SIGNED
     for altered in (
         replace(offered, epoch=3),
         replace(offered, threshold=1),
         replace(offered, tiers=()),
         replace(offered, unbatched_per_hour=5),
     ):
-        assert quorum.judge_set(SET, altered, both, trust_domain=DOMAIN) is SetChange.NOT_SIGNED
+        assert quorum.check_set_change(SET, altered, both, trust_domain=DOMAIN) is SetChange.NOT_SIGNED
 
 
 def test_the_same_set_at_a_higher_epoch_takes_signatures_too():
@@ -213,12 +213,12 @@ def approve(
     one: messages.Command,
     *,
     held: ApproverSet = SET,
-    unbatched: Unbatched = Unbatched("boot"),  # noqa: B008 - frozen
+    unbatched: UnbatchedRuns = UnbatchedRuns("boot"),  # noqa: B008 - frozen
     server_time_ms: int = NOW_MS,
     domain: str = DOMAIN,
 ) -> Approval:
     body = messages.CommandBody.FromString(one.body)
-    return quorum.judge_approval(
+    return quorum.check_approval(
         one,
         body,
         KINDS[body.kind],
@@ -271,12 +271,12 @@ def test_a_few_an_hour_pass_unbatched_and_a_reboot_gives_none_back():
     with pytest.raises(Refused, match="0 of 0 unbatched"):
         approve(bare)
     held = approvers(*KEYS[:3], per_hour=2)
-    used = Unbatched("boot", (2 * HOUR_MS - 1,))
+    used = UnbatchedRuns("boot", (2 * HOUR_MS - 1,))
     assert approve(bare, held=held, unbatched=used) is Approval.UNBATCHED
     twice = used.ran(now_ms=2 * HOUR_MS)
     with pytest.raises(Refused, match="2 of 2 unbatched"):
         approve(bare, held=held, unbatched=twice)
-    assert approve(bare, held=held, unbatched=Unbatched("boot", (HOUR_MS, HOUR_MS - 1))) is Approval.UNBATCHED
+    assert approve(bare, held=held, unbatched=UnbatchedRuns("boot", (HOUR_MS, HOUR_MS - 1))) is Approval.UNBATCHED
     rebooted = twice.after_boot("next")
     assert len(rebooted.recent(now_ms=HOUR_MS - 1)) == 2
     assert not rebooted.recent(now_ms=HOUR_MS)

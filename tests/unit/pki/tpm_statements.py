@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from bettercompute.pki import tpm
 from bettercompute.pki.certificates import CertificateAuthority
-from bettercompute.pki.tpm import BOUND_TO_TPM, CURVE_P256, Algorithm, Attribute, sized
+from bettercompute.pki.tpm import BOUND_TO_TPM, CURVE_P256, Algorithm, Attribute, with_size_prefix
 from bettercompute.protocol import messages
 from tests.swtpm import endorse
 
@@ -25,9 +25,14 @@ def uint16(*numbers: int) -> bytes:
 
 def public_area(key: ec.EllipticCurvePublicKey, attributes: int) -> bytes:
     numbers = key.public_numbers()
-    head = uint16(Algorithm.ECC, Algorithm.SHA256) + attributes.to_bytes(4, "big") + sized(b"")
+    head = uint16(Algorithm.ECC, Algorithm.SHA256) + attributes.to_bytes(4, "big") + with_size_prefix(b"")
     scheme = uint16(Algorithm.NULL, Algorithm.ECDSA, Algorithm.SHA256, CURVE_P256, Algorithm.NULL)
-    return head + scheme + sized(numbers.x.to_bytes(32, "big")) + sized(numbers.y.to_bytes(32, "big"))
+    return (
+        head
+        + scheme
+        + with_size_prefix(numbers.x.to_bytes(32, "big"))
+        + with_size_prefix(numbers.y.to_bytes(32, "big"))
+    )
 
 
 def attested(
@@ -46,14 +51,14 @@ def attested(
     certification = (
         magic.to_bytes(4, "big")
         + uint16(0x8017)
-        + sized(name)
-        + sized(hashlib.sha256(csr).digest())
+        + with_size_prefix(name)
+        + with_size_prefix(hashlib.sha256(csr).digest())
         + bytes(25)
-        + sized(name)
-        + sized(name)
+        + with_size_prefix(name)
+        + with_size_prefix(name)
     )
     r, s = decode_dss_signature(attester.sign(certification, ec.ECDSA(hashes.SHA256())))
-    halves = sized(r.to_bytes(32, "big")) + sized(s.to_bytes(32, "big"))
+    halves = with_size_prefix(r.to_bytes(32, "big")) + with_size_prefix(s.to_bytes(32, "big"))
     return messages.KeyAttestation(
         attestation_public=public_area(attester.public_key(), attester_attributes),
         key_public=public,

@@ -287,5 +287,5 @@ def test_every_list_and_byte_string_of_a_daemons_frame_has_a_bound():
             continue
         validation._checks_of(descriptor)
         rows |= {f"{descriptor.name}.{field.name}" for field in descriptor.fields}
-    unused = (set(validation.COUNTS) | set(validation.EXACT_BYTES) | set(validation.MOST_BYTES)) - rows
+    unused = (set(validation.COUNTS) | set(validation.EXACT_BYTES) | set(validation.MAX_FIELD_BYTES)) - rows
     assert unused <= {"AttestedReportBody.inventory"}

@@ -4,13 +4,13 @@ import pytest
 
 from bettercompute.rollouts.pace import (
     CANARY_RETURN_MS,
-    Ask,
+    FinishRollout,
     Halt,
-    Over,
     Pace,
     Pause,
     Progress,
     RolloutState,
+    StartNodes,
     WaitsFor,
     decide,
 )
@@ -26,9 +26,9 @@ def step(pace=PACE, *, now_ms=NOW_MS, **progress):
 
 
 def test_it_asks_as_many_as_there_is_room_for():
-    assert step(ready=9, waiting=9) == Ask(3)
-    assert step(ready=9, waiting=9, running=2) == Ask(1)
-    assert step(ready=1, waiting=9, running=1) == Ask(1)
+    assert step(ready=9, waiting=9) == StartNodes(3)
+    assert step(ready=9, waiting=9, running=2) == StartNodes(1)
+    assert step(ready=1, waiting=9, running=1) == StartNodes(1)
     assert step(ready=9, waiting=9, running=3) == Pause(WaitsFor.ROOM)
 
 
@@ -37,19 +37,19 @@ def test_nodes_that_are_away_take_no_place():
 
 
 def test_it_halts_at_one_failure_more_than_allowed():
-    assert step(ready=9, waiting=9, failed=1, ever_failed=1) == Ask(3)
+    assert step(ready=9, waiting=9, failed=1, ever_failed=1) == StartNodes(3)
     assert step(ready=9, waiting=9, failed=2, ever_failed=2) == Halt("failures", "2 nodes failed, the limit is 1")
 
 
 def test_it_ends_when_nothing_waits_or_runs():
-    assert step() == Over(RolloutState.SUCCEEDED)
-    assert step(failed=9, ever_failed=9) == Over(RolloutState.FAILED)
-    assert step(ever_failed=3) == Over(RolloutState.FAILED)
-    assert step(running=1) != Over(RolloutState.SUCCEEDED)
+    assert step() == FinishRollout(RolloutState.SUCCEEDED)
+    assert step(failed=9, ever_failed=9) == FinishRollout(RolloutState.FAILED)
+    assert step(ever_failed=3) == FinishRollout(RolloutState.FAILED)
+    assert step(running=1) != FinishRollout(RolloutState.SUCCEEDED)
 
 
 def test_canaries_go_first_and_one_failure_halts():
-    assert step(CANARY, ready=9, waiting=9, canaries_ready=2) == Ask(2, canaries_only=True)
+    assert step(CANARY, ready=9, waiting=9, canaries_ready=2) == StartNodes(2, canaries_only=True)
     assert step(CANARY, ready=7, waiting=7, canaries_running=2, running=2) == Pause(WaitsFor.CANARIES)
     assert step(CANARY, ready=7, waiting=7, canaries_good=1, canaries_failed=1, failed=1) == Halt(
         "canary-failed", "1 canary failed"
@@ -64,7 +64,7 @@ def test_canaries_that_are_all_away_do_not_let_the_others_begin():
 def test_the_others_follow_after_the_soak_time_if_the_canaries_are_still_there():
     ended = {"ready": 7, "waiting": 7, "canaries_good": 2, "last_canary_ended_at_ms": NOW_MS}
     assert step(CANARY, **ended) == Pause(WaitsFor.SOAK, NOW_MS + 60_000)
-    assert step(CANARY, now_ms=NOW_MS + 60_000, **ended) == Ask(3)
+    assert step(CANARY, now_ms=NOW_MS + 60_000, **ended) == StartNodes(3)
     lost = {**ended, "canaries_lost": 1}
     assert step(CANARY, now_ms=NOW_MS + 60_000, **lost).waits_for is WaitsFor.CANARIES
     assert step(CANARY, now_ms=NOW_MS + 60_000 + CANARY_RETURN_MS, **lost) == Halt(
@@ -73,7 +73,7 @@ def test_the_others_follow_after_the_soak_time_if_the_canaries_are_still_there()
 
 
 def test_a_person_who_resumes_has_seen_the_canaries():
-    assert step(CANARY, ready=7, waiting=7, canaries_forgiven=2, ever_failed=2) == Ask(3)
+    assert step(CANARY, ready=7, waiting=7, canaries_forgiven=2, ever_failed=2) == StartNodes(3)
 
 
 def test_time_and_approvers_are_waited_for():
@@ -87,5 +87,5 @@ def test_time_and_approvers_are_waited_for():
 def test_a_node_is_asked_only_if_its_timeout_fits_into_the_window(hours, timeout_min, asks):
     pace = Pace(at_once=1, failures_max=0, window=parse_window(hours), timeout_ms=timeout_min * 60_000)
     decision = step(pace, ready=1, waiting=1)
-    assert isinstance(decision, Ask) == asks
+    assert isinstance(decision, StartNodes) == asks
     assert asks or decision.waits_for is WaitsFor.WINDOW

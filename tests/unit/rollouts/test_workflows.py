@@ -7,12 +7,12 @@ from bettercompute.rollouts.workflows import (
     ANSWER_GRACE_MS,
     CONVERGE_MS,
     SENT_WITHIN_MS,
-    CommandSeen,
+    CommandSnapshot,
     End,
     PutBack,
-    SectionSeen,
-    Seen,
+    SectionSnapshot,
     Wait,
+    WorkflowSnapshot,
     WorkflowState,
     WorkflowType,
     next_step,
@@ -22,11 +22,11 @@ START_MS = 1_000_000
 
 
 def after(state, *, later_ms=0, kind=WorkflowType.COMMAND, timeout_ms=60_000, **command):
-    seen = Seen(
+    seen = WorkflowSnapshot(
         now_ms=START_MS + later_ms,
         started_at_ms=START_MS,
         timeout_ms=timeout_ms,
-        command=CommandSeen(state=state, **command),
+        command=CommandSnapshot(state=state, **command),
     )
     return next_step(kind, seen)
 
@@ -68,22 +68,22 @@ def test_nodes_that_must_not_upgrade_are_skipped():
     ("section", "later_ms", "step"),
     [
         (None, CONVERGE_MS - 1, Wait()),
-        (SectionSeen(converged=True), 0, End(WorkflowState.SUCCEEDED)),
-        (SectionSeen(failed=True, reason="no-room", message="m"), 0, End(WorkflowState.FAILED, "no-room", "m")),
+        (SectionSnapshot(converged=True), 0, End(WorkflowState.SUCCEEDED)),
+        (SectionSnapshot(failed=True, reason="no-room", message="m"), 0, End(WorkflowState.FAILED, "no-room", "m")),
     ],
 )
 def test_a_section_ends_by_the_nodes_report(section, later_ms, step):
-    seen = Seen(now_ms=START_MS + later_ms, started_at_ms=START_MS, timeout_ms=0, section=section)
+    seen = WorkflowSnapshot(now_ms=START_MS + later_ms, started_at_ms=START_MS, timeout_ms=0, section=section)
     assert next_step(WorkflowType.SPEC, seen) == step
 
 
 def test_a_section_has_a_deadline():
-    seen = Seen(now_ms=START_MS + CONVERGE_MS, started_at_ms=START_MS, timeout_ms=0)
+    seen = WorkflowSnapshot(now_ms=START_MS + CONVERGE_MS, started_at_ms=START_MS, timeout_ms=0)
     assert next_step(WorkflowType.SPEC, seen).reason == "no-answer"
 
 
 def test_an_approved_command_that_misses_its_last_turn_is_cancelled():
-    command = CommandSeen(state=CommandState.PENDING, held=True)
-    seen = Seen(now_ms=SENT_WITHIN_MS, started_at_ms=0, timeout_ms=1, last_turn=True, command=command)
+    command = CommandSnapshot(state=CommandState.PENDING, held=True)
+    seen = WorkflowSnapshot(now_ms=SENT_WITHIN_MS, started_at_ms=0, timeout_ms=1, last_turn=True, command=command)
     step = next_step(WorkflowType.COMMAND, seen)
     assert (step.reason, step.cancel) == ("not-taken", True)

@@ -27,7 +27,7 @@ from bettercompute.server.keys import (
     check_serving_files,
     check_writable,
     serving_secrets,
-    warn_of_needless_keys,
+    warn_about_unneeded_keys,
 )
 from bettercompute.services import rotation_files
 from bettercompute.services.pki_setup import initialise, issue_gateway
@@ -80,9 +80,9 @@ def test_a_gateways_bundle_is_all_it_needs_and_no_more(installation: KeyFolder, 
     named = certificates.load_certificate(certificates.chain_from_pem(installation.pem("gateway"))[0])
     assert named.serial_number != bundle.certificate("gateway").serial_number, "the folder's own leaf stays"
     with capture_logs() as logs:
-        warn_of_needless_keys(bundle)
+        warn_about_unneeded_keys(bundle)
         assert not logs
-        warn_of_needless_keys(installation)
+        warn_about_unneeded_keys(installation)
     assert logs[0]["keys"] == [
         "command-root",
         "join-encryption",

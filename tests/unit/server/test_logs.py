@@ -10,7 +10,7 @@ import sys
 import pytest
 import structlog
 
-from bettercompute.logs.libraries import ForeignLogs
+from bettercompute.logs.libraries import LibraryLogHandler
 from bettercompute.server import logs
 
 
@@ -41,7 +41,7 @@ def test_what_a_library_says_is_one_line_of_the_log(monkeypatch: pytest.MonkeyPa
     except TimeoutError:
         logging.getLogger("some.pool").exception("the floor of %d connections; retrying", 3)
     logging.getLogger("some.pool").info("of no interest")
-    ForeignLogs().emit(logging.LogRecord("some.pool", logging.WARNING, __file__, 1, "%d", ("no number",), None))
+    LibraryLogHandler().emit(logging.LogRecord("some.pool", logging.WARNING, __file__, 1, "%d", ("no number",), None))
     failed, odd = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert failed["library"] == "some.pool"
     assert (failed["said"], failed["level"]) == ("the floor of 3 connections; retrying", "error")

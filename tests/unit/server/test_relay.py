@@ -57,7 +57,7 @@ async def site(request, database, tmp_path) -> AsyncIterator[Site]:
     peers = serving_secrets(folder, peers_ca=keyfiles.SERVING_CA)
     config = GatewayConfig(name="gw", advertise_url="https://gw.example.com:8443", internal_url="https://127.0.0.1:0")
     gateway = Gateway(
-        config, database=database, services=Services(), world=world, tls=None, internal_tls=tls.reloading(peers)
+        config, database=database, services=Services(), world=world, tls=None, internal_tls=tls.reloading_context(peers)
     )
     await gateway.start()
     async with asyncio.timeout(WAIT_S):

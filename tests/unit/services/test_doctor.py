@@ -16,7 +16,7 @@ from bettercompute.services.doctor.finding import Check, DiskSpace, DoctorContex
 from bettercompute.services.doctor.service import CHECKS, DoctorService
 from bettercompute.store import doctor, migrations
 from bettercompute.store.database import Database
-from bettercompute.store.doctor import NAMED_MAX, GatewayHealth, NamedCount
+from bettercompute.store.doctor import NAMED_MAX, AffectedNode, GatewayHealth
 from bettercompute.store.migrations import Applied, Migration, MigrationPhase, SchemaStatus
 from bettercompute.store.sessions import SessionKey
 from bettercompute.system import system_world
@@ -54,14 +54,14 @@ GATEWAY = GatewayHealth(
     serving_left_ms=80 * DAY_MS,
 )
 SET = ApproverSet(epoch=2, keys=(b"key",), threshold=1, tiers=())
-NODES = [NamedCount(node_id="n1"), NamedCount(node_id="n2", about="why")]
+NODES = [AffectedNode(node_id="n1"), AffectedNode(node_id="n2", about="why")]
 
 
 def schema(**parts: tuple[object, ...]) -> SchemaStatus:
     return replace(SchemaStatus(applied=(APPLIED,), pending=(), changed=(), newer=()), **parts)  # type: ignore[arg-type] # as named
 
 
-judge = database_checks.judge_migrations
+judge = database_checks.evaluate_migrations
 
 
 def waiting(phase: MigrationPhase) -> tuple[Migration, ...]:
@@ -76,65 +76,68 @@ def waiting(phase: MigrationPhase) -> tuple[Migration, ...]:
         (judge(schema(pending=waiting(MigrationPhase.EXPAND))), FAILED, "1 migrations are missing"),
         (judge(schema(pending=waiting(MigrationPhase.CONTRACT))), WARNING, "1 contract migrations"),
         (judge(schema(newer=(APPLIED,))), WARNING, "a newer release"),
-        (database_checks.judge_clock(1_999), OK, "1999 ms ahead of"),
-        (database_checks.judge_clock(-2_001), WARNING, "2001 ms behind"),
-        (database_checks.judge_clock(-30_001), FAILED, "30001 ms behind"),
-        (database_checks.judge_clock(0, ahead_ms=86_400_000), FAILED, "86400 s ahead of the control plane's hosts"),
-        (database_checks.judge_notify_queue(0.0), OK, "0% full"),
-        (database_checks.judge_notify_queue(0.3), WARNING, "30% full"),
-        (database_checks.judge_notify_queue(0.8), FAILED, "80% full"),
-        (database_checks.judge_outbox(0), OK, "without delay"),
-        (database_checks.judge_outbox(31_000), WARNING, "waited 31 s"),
-        (database_checks.judge_outbox(301_000), FAILED, "waited 301 s"),
-        (database_checks.judge_controllers(None, holder=""), FAILED, "no worker has ever run"),
-        (database_checks.judge_controllers(5_000, holder="w1"), OK, "w1 last checked the fleet 5 s ago"),
-        (database_checks.judge_controllers(31_000, holder="w1"), WARNING, "31 s ago"),
-        (database_checks.judge_controllers(121_000, holder="w1"), FAILED, "121 s ago"),
-        (host.judge_disk(DiskSpace(path="/x", total_bytes=100 << 30, free_bytes=50 << 30)), OK, "50.0 GiB free, 50%"),
-        (host.judge_disk(DiskSpace(path="/x", total_bytes=8 << 30, free_bytes=2 << 30)), OK, "25%"),
-        (host.judge_disk(DiskSpace(path="/x", total_bytes=100 << 30, free_bytes=9 << 30)), WARNING, "9%"),
-        (host.judge_disk(DiskSpace(path="/x", total_bytes=1 << 30, free_bytes=1 << 28)), FAILED, "0.2 GiB"),
-        (gateways.judge_leases([GATEWAY]), OK, "1 holds a lease"),
-        (gateways.judge_leases([]), FAILED, "no gateway holds a lease"),
-        (gateways.judge_leases([replace(GATEWAY, draining=True)]), FAILED, "every gateway is draining"),
-        (gateways.judge_leases([GATEWAY, replace(GATEWAY, name="gw-2", expired_for_ms=1)]), WARNING, "gw-2 let the"),
-        (gateways.judge_clocks([GATEWAY, replace(GATEWAY, name="gw-2", clock_offset_ms=-5_001)]), WARNING, "of gw-2"),
-        (gateways.judge_clocks([replace(GATEWAY, clock_offset_ms=60_001)]), FAILED, "60001 ms"),
-        (gateways.judge_clocks([replace(GATEWAY, clock_offset_ms=None)]), OK, "no gateway has reported"),
-        (gateways.judge_revocation_feed([GATEWAY]), OK, "4000 ms"),
-        (gateways.judge_revocation_feed([replace(GATEWAY, revocations_age_ms=15_001)]), WARNING, "15001 ms"),
-        (gateways.judge_revocation_feed([replace(GATEWAY, revocations_age_ms=60_001)]), FAILED, "60001 ms"),
-        (gateways.judge_certificates([GATEWAY]), OK, "of gw-1 is valid for another 80 days"),
-        (gateways.judge_certificates([replace(GATEWAY, serving_left_ms=10 * DAY_MS)]), WARNING, "10 days"),
-        (gateways.judge_certificates([replace(GATEWAY, serving_left_ms=2 * DAY_MS)]), FAILED, "2 days"),
-        (gateways.judge_certificates([replace(GATEWAY, serving_left_ms=None)]), OK, "no gateway has reported"),
-        (dates.judge_life("it", left_ms=0, life_ms=DAY_MS, cure="renew"), FAILED, "it has expired"),
-        (dates.judge_life("it", left_ms=3_600_000, life_ms=DAY_MS, cure="renew"), WARNING, "1 h"),
-        (dates.judge_life("it", left_ms=91 * DAY_MS, life_ms=3650 * DAY_MS, cure="renew"), OK, "91 days"),
-        (dates.judge_life("it", left_ms=89 * DAY_MS, life_ms=3650 * DAY_MS, cure="renew"), WARNING, "89 days"),
-        (dates.judge_life("it", left_ms=13 * DAY_MS, life_ms=3650 * DAY_MS, cure="renew"), FAILED, "13 days"),
-        (trust.judge_authorities({}), OK, "no CA or signing certificate"),
-        (trust.judge_authorities({"a": (300 * DAY_MS, 365 * DAY_MS), "b": (0, DAY_MS)}), FAILED, "b has expired"),
-        (trust.judge_trust_version([], version=3, published_ms_ago=0), OK, "trust bundle 3"),
-        (trust.judge_trust_version(NODES, version=3, published_ms_ago=599_999), OK, "2 nodes connected without"),
-        (trust.judge_trust_version(NODES, version=3, published_ms_ago=600_000), WARNING, "10 min ago"),
-        (trust.judge_quorum_lag([], approvers=NO_APPROVERS, version=3), OK, "the absence of approvers"),
-        (trust.judge_quorum_lag([(NODES[0], 2)], approvers=SET, version=3), WARNING, "approver set 2 yet"),
-        (trust.judge_quorum_lag([(NODES[0], 2), (NODES[1], 3)], approvers=SET, version=3), FAILED, "1 node connected"),
-        (fleet.judge_certificates([]), OK, "in time"),
-        (fleet.judge_certificates(NODES), FAILED, "2 nodes connected with less than a sixth"),
-        (fleet.judge_rejoin([]), OK, "by itself"),
-        (fleet.judge_rejoin(NODES), WARNING, "all certificates expired"),
-        (fleet.judge_quarantined([]), OK, "no identity"),
-        (fleet.judge_quarantined(NODES), FAILED, "2 nodes in quarantine"),
-        (fleet.judge_clocks([]), OK, "every node's clock agrees"),
-        (fleet.judge_clocks(NODES), WARNING, "more than an hour"),
-        (fleet.judge_unsettled([]), OK, "within 10 min"),
-        (fleet.judge_unsettled(NODES), WARNING, "lost at least 5 sessions"),
-        (fleet.judge_disks([]), OK, "has room"),
-        (fleet.judge_disks(NODES), FAILED, "without room"),
-        (fleet.judge_refusals([]), OK, "no node refuses"),
-        (fleet.judge_refusals(NODES * NAMED_MAX), FAILED, f"more than {NAMED_MAX} nodes"),
+        (database_checks.evaluate_clock(1_999), OK, "1999 ms ahead of"),
+        (database_checks.evaluate_clock(-2_001), WARNING, "2001 ms behind"),
+        (database_checks.evaluate_clock(-30_001), FAILED, "30001 ms behind"),
+        (database_checks.evaluate_clock(0, ahead_ms=86_400_000), FAILED, "86400 s ahead of the control plane's hosts"),
+        (database_checks.evaluate_notify_queue(0.0), OK, "0% full"),
+        (database_checks.evaluate_notify_queue(0.3), WARNING, "30% full"),
+        (database_checks.evaluate_notify_queue(0.8), FAILED, "80% full"),
+        (database_checks.evaluate_outbox(0), OK, "without delay"),
+        (database_checks.evaluate_outbox(31_000), WARNING, "waited 31 s"),
+        (database_checks.evaluate_outbox(301_000), FAILED, "waited 301 s"),
+        (database_checks.evaluate_controllers(None, holder=""), FAILED, "no worker has ever run"),
+        (database_checks.evaluate_controllers(5_000, holder="w1"), OK, "w1 last checked the fleet 5 s ago"),
+        (database_checks.evaluate_controllers(31_000, holder="w1"), WARNING, "31 s ago"),
+        (database_checks.evaluate_controllers(121_000, holder="w1"), FAILED, "121 s ago"),
+        (host.evaluate_disk(DiskSpace(path="/x", total_bytes=100 << 30, free_bytes=50 << 30)),
+         OK, "50.0 GiB free, 50%"),
+        (host.evaluate_disk(DiskSpace(path="/x", total_bytes=8 << 30, free_bytes=2 << 30)), OK, "25%"),
+        (host.evaluate_disk(DiskSpace(path="/x", total_bytes=100 << 30, free_bytes=9 << 30)), WARNING, "9%"),
+        (host.evaluate_disk(DiskSpace(path="/x", total_bytes=1 << 30, free_bytes=1 << 28)), FAILED, "0.2 GiB"),
+        (gateways.evaluate_leases([GATEWAY]), OK, "1 holds a lease"),
+        (gateways.evaluate_leases([]), FAILED, "no gateway holds a lease"),
+        (gateways.evaluate_leases([replace(GATEWAY, draining=True)]), FAILED, "every gateway is draining"),
+        (gateways.evaluate_leases([GATEWAY, replace(GATEWAY, name="gw-2", expired_for_ms=1)]), WARNING, "gw-2 let the"),
+        (gateways.evaluate_clocks([GATEWAY, replace(GATEWAY, name="gw-2", clock_offset_ms=-5_001)]),
+         WARNING, "of gw-2"),
+        (gateways.evaluate_clocks([replace(GATEWAY, clock_offset_ms=60_001)]), FAILED, "60001 ms"),
+        (gateways.evaluate_clocks([replace(GATEWAY, clock_offset_ms=None)]), OK, "no gateway has reported"),
+        (gateways.evaluate_revocation_feed([GATEWAY]), OK, "4000 ms"),
+        (gateways.evaluate_revocation_feed([replace(GATEWAY, revocations_age_ms=15_001)]), WARNING, "15001 ms"),
+        (gateways.evaluate_revocation_feed([replace(GATEWAY, revocations_age_ms=60_001)]), FAILED, "60001 ms"),
+        (gateways.evaluate_certificates([GATEWAY]), OK, "of gw-1 is valid for another 80 days"),
+        (gateways.evaluate_certificates([replace(GATEWAY, serving_left_ms=10 * DAY_MS)]), WARNING, "10 days"),
+        (gateways.evaluate_certificates([replace(GATEWAY, serving_left_ms=2 * DAY_MS)]), FAILED, "2 days"),
+        (gateways.evaluate_certificates([replace(GATEWAY, serving_left_ms=None)]), OK, "no gateway has reported"),
+        (dates.evaluate_lifetime("it", left_ms=0, life_ms=DAY_MS, cure="renew"), FAILED, "it has expired"),
+        (dates.evaluate_lifetime("it", left_ms=3_600_000, life_ms=DAY_MS, cure="renew"), WARNING, "1 h"),
+        (dates.evaluate_lifetime("it", left_ms=91 * DAY_MS, life_ms=3650 * DAY_MS, cure="renew"), OK, "91 days"),
+        (dates.evaluate_lifetime("it", left_ms=89 * DAY_MS, life_ms=3650 * DAY_MS, cure="renew"), WARNING, "89 days"),
+        (dates.evaluate_lifetime("it", left_ms=13 * DAY_MS, life_ms=3650 * DAY_MS, cure="renew"), FAILED, "13 days"),
+        (trust.evaluate_authorities({}), OK, "no CA or signing certificate"),
+        (trust.evaluate_authorities({"a": (300 * DAY_MS, 365 * DAY_MS), "b": (0, DAY_MS)}), FAILED, "b has expired"),
+        (trust.evaluate_trust_version([], version=3, published_ms_ago=0), OK, "trust bundle 3"),
+        (trust.evaluate_trust_version(NODES, version=3, published_ms_ago=599_999), OK, "2 nodes connected without"),
+        (trust.evaluate_trust_version(NODES, version=3, published_ms_ago=600_000), WARNING, "10 min ago"),
+        (trust.evaluate_quorum_lag([], approvers=NO_APPROVERS, version=3), OK, "the absence of approvers"),
+        (trust.evaluate_quorum_lag([(NODES[0], 2)], approvers=SET, version=3), WARNING, "approver set 2 yet"),
+        (trust.evaluate_quorum_lag([(NODES[0], 2), (NODES[1], 3)], approvers=SET, version=3),
+         FAILED, "1 node connected"),
+        (fleet.evaluate_certificates([]), OK, "in time"),
+        (fleet.evaluate_certificates(NODES), FAILED, "2 nodes connected with less than a sixth"),
+        (fleet.evaluate_rejoin([]), OK, "by itself"),
+        (fleet.evaluate_rejoin(NODES), WARNING, "all certificates expired"),
+        (fleet.evaluate_quarantined([]), OK, "no identity"),
+        (fleet.evaluate_quarantined(NODES), FAILED, "2 nodes in quarantine"),
+        (fleet.evaluate_clocks([]), OK, "every node's clock agrees"),
+        (fleet.evaluate_clocks(NODES), WARNING, "more than an hour"),
+        (fleet.evaluate_unsettled([]), OK, "within 10 min"),
+        (fleet.evaluate_unsettled(NODES), WARNING, "lost at least 5 sessions"),
+        (fleet.evaluate_disks([]), OK, "has room"),
+        (fleet.evaluate_disks(NODES), FAILED, "without room"),
+        (fleet.evaluate_refusals([]), OK, "no node refuses"),
+        (fleet.evaluate_refusals(NODES * NAMED_MAX), FAILED, f"more than {NAMED_MAX} nodes"),
     ],
 )  # fmt: skip
 def test_what_is_made_of_the_facts(finding: Finding, level: Level, says: str) -> None:
@@ -207,19 +210,19 @@ async def test_nodes_are_found_by_what_is_wrong_with_them(database: Database, ar
         await seed.connect_node(database, key)
     async with database.transaction() as transaction:
         await transaction.script(TROUBLES)
-    assert await doctor.locked_out(database, comes_back_ms=72 * 3_600_000) == [NamedCount(node_id="gone")]
+    assert await doctor.locked_out(database, comes_back_ms=72 * 3_600_000) == [AffectedNode(node_id="gone")]
     [due] = await doctor.expiring(database, within_ms=fleet.EXPIRING_WITHIN_MS)
     assert due.node_id == "due"
-    assert await doctor.quarantined(database) == [NamedCount(node_id="clone", about="two")]
+    assert await doctor.quarantined(database) == [AffectedNode(node_id="clone", about="two")]
     assert await doctor.conditions(database, types=["ClockUnconfirmed", "JournalFull"]) == [
-        NamedCount(node_id="fine", about="ClockUnconfirmed (ahead)")
+        AffectedNode(node_id="fine", about="ClockUnconfirmed (ahead)")
     ]
     assert await doctor.unsettled(database, within_ms=600_000, ends_min=5, event_type="node.disconnected") == [
-        NamedCount(node_id="fine", about="5 sessions ended")
+        AffectedNode(node_id="fine", about="5 sessions ended")
     ]
-    assert await doctor.behind(database, version=2) == [NamedCount(node_id="due")]
-    assert await doctor.other_set(database, epoch=1, sha256=b"x") == [(NamedCount(node_id="due"), 0)]
-    assert await doctor.other_set(database, epoch=None, sha256=None) == [(NamedCount(node_id="fine"), 2)]
+    assert await doctor.behind(database, version=2) == [AffectedNode(node_id="due")]
+    assert await doctor.other_set(database, epoch=1, sha256=b"x") == [(AffectedNode(node_id="due"), 0)]
+    assert await doctor.other_set(database, epoch=None, sha256=None) == [(AffectedNode(node_id="fine"), 2)]
     [gateway] = await doctor.gateways(database)
     assert (gateway.name, gateway.live, gateway.clock_offset_ms) == (LEASE.gateway_id, True, None)
     found = await levels(around)

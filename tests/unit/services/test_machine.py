@@ -17,7 +17,7 @@ CLAIMS = st.fixed_dictionaries(
 
 @given(CLAIMS, st.dictionaries(st.sampled_from(["hostname", "machine_id"]), NAMES))
 def test_the_same_machine_is_the_same_whatever_runs_on_it(claims, others):
-    expected = machine.expected_of({**claims, **others})
+    expected = machine.identifying_claims({**claims, **others})
     assert set(expected) <= set(machine.FIELDS)
     assert machine.difference(expected, claims) == ""
     shouted = {
@@ -29,7 +29,7 @@ def test_the_same_machine_is_the_same_whatever_runs_on_it(claims, others):
 
 @given(CLAIMS, CLAIMS)
 def test_nothing_that_is_expected_may_be_left_out(expected, claimed):
-    wanted = machine.expected_of(expected)
+    wanted = machine.identifying_claims(expected)
     lacking = {name for name in wanted if not claimed.get(name)}
     if any(str(wanted[name]).strip() for name in lacking if name != "mac_addresses"):
         assert machine.difference(wanted, claimed) != ""

@@ -25,7 +25,7 @@ from bettercompute.services.join import JoinService
 from bettercompute.services.keys import KeyRing
 from bettercompute.services.pki_setup import initialise
 from bettercompute.services.provision import ProvisionService
-from bettercompute.services.rotation import Rotated, RotationService
+from bettercompute.services.rotation import RotationResult, RotationService
 from bettercompute.store import audit, leases
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.database import Database
@@ -50,19 +50,19 @@ class Site:
     rotating: RotationService
     plane: Plane
 
-    async def prepare(self, purpose: Purpose) -> Rotated:
+    async def prepare(self, purpose: Purpose) -> RotationResult:
         new = rotation_files.prepare(self.folder, purpose, world=WORLD)
         return await self.rotating.prepare(
             purpose=purpose, public_der=new.public_der, companion_der=new.companion_der, asked_by="ops"
         )
 
-    async def switch(self, purpose: Purpose, *, excepted: Sequence[str] = ()) -> Rotated:
+    async def switch(self, purpose: Purpose, *, excepted: Sequence[str] = ()) -> RotationResult:
         key_sha256 = rotation_files.next_key_sha256(self.folder, purpose)
         rotated = await self.rotating.switch(purpose=purpose, key_sha256=key_sha256, asked_by="ops", excepted=excepted)
         rotation_files.put_in_place(self.folder, purpose)
         return rotated
 
-    async def retire(self, purpose: Purpose, *, excepted: Sequence[str] = ()) -> Rotated:
+    async def retire(self, purpose: Purpose, *, excepted: Sequence[str] = ()) -> RotationResult:
         await self.database.query("UPDATE trust_keys SET changed_at = changed_at - interval '1 hour'")
         rotated = await self.rotating.retire(purpose=purpose, asked_by="ops", excepted=excepted)
         rotation_files.drop_previous(self.folder, purpose)

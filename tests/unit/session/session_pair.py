@@ -23,7 +23,7 @@ from bettercompute.session.node import clock
 from bettercompute.session.node import effects as node_effects
 from bettercompute.session.node import inputs as node_inputs
 from bettercompute.session.node import state_machine as node_session
-from bettercompute.session.node.authority import ANYBODY
+from bettercompute.session.node.authority import UNRESTRICTED
 from tests.stories import wording
 from tests.stories.control_plane import DAY_MS, ControlPlane
 from tests.stories.disk import WRITES, Disk
@@ -67,7 +67,7 @@ def gateway_facts(**changes):
 class SessionPair:
     """Both ends of one node's sessions. Every method is one thing that a shell or an operator does."""
 
-    authority = ANYBODY
+    authority = UNRESTRICTED
     trust_domain = ""
 
     def __init__(self, *, credits_by_lane=None):
@@ -220,8 +220,8 @@ class SessionPair:
 
     def wait(self, passed_ms):
         """Let a long time pass for a daemon that looks at its clock all along."""
-        for left_ms in range(passed_ms, 0, -clock.UNSEEN_MAX_MS):
-            self.tick(passed_ms=min(left_ms, clock.UNSEEN_MAX_MS))
+        for left_ms in range(passed_ms, 0, -clock.READING_GAP_MAX_MS):
+            self.tick(passed_ms=min(left_ms, clock.READING_GAP_MAX_MS))
 
     def finish(self, command_id, state=CommandState.SUCCEEDED):
         """End a running command."""

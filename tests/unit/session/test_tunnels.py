@@ -6,7 +6,7 @@ import pytest
 
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.session.tunnels import LIFE, TunnelEvent, TunnelState, after_client, after_node
+from bettercompute.session.tunnels import TRANSITIONS, TunnelEvent, TunnelState, after_client, after_node
 
 DATA = messages.TunnelFrame(data=messages.TunnelData(data=b"x"))
 INPUT_END = messages.TunnelFrame(input_end=messages.TunnelInputEnd())
@@ -17,13 +17,13 @@ ENDED = {TunnelState.CLOSED, TunnelState.LOST}
 
 def test_every_life_can_end_and_an_end_is_final():
     for state in TunnelState:
-        assert LIFE[state, TunnelEvent.CUT] in ENDED
-    for (state, _), following in LIFE.items():
+        assert TRANSITIONS[state, TunnelEvent.CUT] in ENDED
+    for (state, _), following in TRANSITIONS.items():
         assert state not in ENDED or following is state
 
 
 def test_only_the_nodes_last_frame_is_an_orderly_end():
-    closing = {event for (state, event), following in LIFE.items() if following is TunnelState.CLOSED != state}
+    closing = {event for (state, event), following in TRANSITIONS.items() if following is TunnelState.CLOSED != state}
     assert closing == {TunnelEvent.CLOSE}
 
 

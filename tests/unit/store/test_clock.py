@@ -6,7 +6,7 @@ import contextlib
 
 import pytest
 
-from bettercompute.services.doctor.database import judge_clock
+from bettercompute.services.doctor.database import evaluate_clock
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import clock, doctor, leases
 from bettercompute.store.database import Database
@@ -59,7 +59,7 @@ async def test_a_server_a_day_ahead_of_its_hosts_is_not_followed(dsn, database):
         assert abs(await off_ms(told) + DAY_MS) < 60_000
         server = await doctor.server(told)
         assert abs(server.clock_ahead_ms - DAY_MS) < 60_000
-        finding = judge_clock(0, ahead_ms=server.clock_ahead_ms)
+        finding = evaluate_clock(0, ahead_ms=server.clock_ahead_ms)
         assert finding.level is Level.FAILED
         assert "the database's clock is wrong" in finding.sentence
 

@@ -32,7 +32,7 @@ def wait_until(true):
 
 @pytest.fixture
 def quick(monkeypatch):
-    monkeypatch.setattr(embedded_keeper, "LOOK_S", 0.01)
+    monkeypatch.setattr(embedded_keeper, "POLL_S", 0.01)
 
 
 def test_a_server_whose_starter_ended_is_taken_over(tmp_path, quick):

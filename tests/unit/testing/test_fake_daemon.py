@@ -17,7 +17,15 @@ from bettercompute.protocol.statuses import Status
 from bettercompute.store.database import Database
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import in_memory
-from bettercompute.testing.profiles import BELOW_MINIMUM, BUSY, N_MINUS_2, NEVER_ACKED, NEVER_ENDS, Answer, Levers
+from bettercompute.testing.profiles import (
+    BELOW_MINIMUM,
+    BUSY,
+    N_MINUS_2,
+    NEVER_ACKED,
+    NEVER_ENDS,
+    Answer,
+    FakeBehaviour,
+)
 from bettercompute.testing.transport.memory import MemoryServer
 from tests.contract.gateway import seed
 from tests.contract.gateway.rig import WAIT_S, Node, Rig, Services, make_gateway, make_world
@@ -83,7 +91,7 @@ async def test_events_are_acked_in_order_and_forgotten(rig: Rig, start: Start) -
 
 async def test_it_comes_back_after_a_lost_connection_with_the_result_it_owes(rig: Rig, start: Start) -> None:
     node = await rig.add_node("n1")
-    daemon = start(node, levers=Levers(answer=NEVER_ENDS))
+    daemon = start(node, levers=FakeBehaviour(answer=NEVER_ENDS))
     await daemon.connected()
     await enqueue(rig, "c1")
     await daemon.until(lambda: "c1" in daemon.commands.held)
@@ -96,7 +104,7 @@ async def test_it_comes_back_after_a_lost_connection_with_the_result_it_owes(rig
 
 
 async def test_what_ends_between_hello_and_welcome_is_told_after_it(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(answer=NEVER_ENDS))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(answer=NEVER_ENDS))
     await daemon.connected()
     await enqueue(rig, "c1")
     await daemon.until(lambda: "c1" in daemon.commands.held)
@@ -113,7 +121,7 @@ async def test_what_ends_between_hello_and_welcome_is_told_after_it(rig: Rig, st
 
 
 async def test_a_restart_forgets_what_ran_and_runs_it_when_it_is_sent_again(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(answer=NEVER_ENDS))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(answer=NEVER_ENDS))
     await daemon.connected()
     await enqueue(rig, "c1")
     await daemon.until(lambda: "c1" in daemon.commands.held)
@@ -125,7 +133,7 @@ async def test_a_restart_forgets_what_ran_and_runs_it_when_it_is_sent_again(rig:
 
 
 async def test_a_lost_journal_has_a_new_name_and_no_memory(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(answer=NEVER_ENDS))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(answer=NEVER_ENDS))
     await daemon.connected()
     before = daemon.state.journal_id
     await enqueue(rig, "c1", kind="gpu.reset")
@@ -137,7 +145,7 @@ async def test_a_lost_journal_has_a_new_name_and_no_memory(rig: Rig, start: Star
 
 
 async def test_busy_is_put_back(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(answers={"inventory.refresh": BUSY}))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(answers={"inventory.refresh": BUSY}))
     await daemon.connected()
     await enqueue(rig, "c1")
     await rig.until_query("SELECT FROM commands WHERE busy_count = 1 AND state = 1")
@@ -145,7 +153,7 @@ async def test_busy_is_put_back(rig: Rig, start: Start) -> None:
 
 
 async def test_never_acked_and_finished_by_hand(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(answer=NEVER_ACKED))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(answer=NEVER_ACKED))
     await daemon.connected()
     await enqueue(rig, "c1")
     await daemon.until(lambda: "c1" in daemon.commands.held)
@@ -162,7 +170,7 @@ async def test_an_older_line_rejects_what_it_lacks(rig: Rig, start: Start) -> No
         return frame.SerializeToString()
 
     profile = N_MINUS_2
-    daemon = start(await rig.add_node("n1"), profile=profile, levers=Levers(rewrite=watch))
+    daemon = start(await rig.add_node("n1"), profile=profile, levers=FakeBehaviour(rewrite=watch))
     await daemon.connected()
     assert sent[0].hello.daemon_version == "0.3.0"
     await enqueue(rig, "c1", kind="logs.collect")
@@ -182,7 +190,7 @@ async def test_without_heartbeats_nothing_is_sent_after_hello(rig: Rig, start: S
         sent.append(frame.WhichOneof("frame") or "")
         return frame.SerializeToString()
 
-    daemon = start(await rig.add_node("n1"), levers=Levers(heartbeats=False, rewrite=watch))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(heartbeats=False, rewrite=watch))
     await daemon.connected()
     beat_now(daemon)
     assert sent == ["hello"]
@@ -197,7 +205,7 @@ def beat_now(daemon: FakeDaemon) -> None:
 
 
 async def test_a_wrong_frame_ends_the_stream_and_is_told(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(redials=False))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(redials=False))
     await daemon.connected()
     daemon.send_bytes(b"\xff\xff")
     await daemon.until(lambda: len(daemon.endings) == 1)
@@ -208,7 +216,7 @@ async def test_a_superseded_one_is_told(rig: Rig, start: Start) -> None:
     node = await rig.add_node("n1")
     first = start(node, boot_id="one")
     await first.connected()
-    second = start(node, boot_id="two", levers=Levers(redials=False))
+    second = start(node, boot_id="two", levers=FakeBehaviour(redials=False))
     await second.connected()
     await first.until(lambda: len(first.endings) == 1)
     assert first.endings[0].status is Status.ABORTED
@@ -226,7 +234,7 @@ async def test_what_it_does_not_read_piles_up_at_the_gateway(rig: Rig, start: St
 
 
 async def test_an_unknown_cancel_is_answered_and_remembered(rig: Rig, start: Start) -> None:
-    daemon = start(await rig.add_node("n1"), levers=Levers(answer=NEVER_ENDS))
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(answer=NEVER_ENDS))
     await daemon.connected()
     await enqueue(rig, "c1")
     await daemon.until(lambda: "c1" in daemon.commands.held)
@@ -237,7 +245,9 @@ async def test_an_unknown_cancel_is_answered_and_remembered(rig: Rig, start: Sta
 
 
 async def test_two_hundred_share_a_process(rig: Rig, start: Start) -> None:
-    daemons = [start(await rig.add_node(f"n{number}"), levers=Levers(obeys_waits=False)) for number in range(200)]
+    daemons = [
+        start(await rig.add_node(f"n{number}"), levers=FakeBehaviour(obeys_waits=False)) for number in range(200)
+    ]
     await asyncio.gather(*(daemon.connected() for daemon in daemons))
     assert rig.gateway.session_count == 200
     assert {daemon.welcomes for daemon in daemons} == {1}

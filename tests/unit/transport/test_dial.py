@@ -26,7 +26,7 @@ from bettercompute.transport.streams import (
     TlsIdentity,
     dial,
     parse_gateway_url,
-    reloading,
+    reloading_context,
     serve,
     server_context,
 )
@@ -317,7 +317,7 @@ async def test_a_pin_of_the_wrong_length_is_named():
 
 async def test_the_server_follows_its_secrets_without_dropping_anybody():
     secrets = PKI.server_secrets
-    source = reloading(lambda: secrets)
+    source = reloading_context(lambda: secrets)
     server = await serve(who, tls=source, world=WORLD)
     old = await dial(target_of(server), world=WORLD)
     assert source() is source()
@@ -335,7 +335,7 @@ async def test_the_server_follows_its_secrets_without_dropping_anybody():
 
 async def test_a_context_that_cannot_be_had_costs_one_connection():
     secrets: ServerSecrets = ServerSecrets(b"", b"", b"")
-    server = await serve(who, tls=reloading(lambda: secrets), world=WORLD)
+    server = await serve(who, tls=reloading_context(lambda: secrets), world=WORLD)
     failure = await refused(target_of(server))
     assert failure.kind is DialKind.CONNECT
     secrets = PKI.server_secrets

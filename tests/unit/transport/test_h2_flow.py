@@ -21,7 +21,7 @@ from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.transport import grpc_call
 from bettercompute.transport.calls import CallEnded, EndKind
 from bettercompute.transport.h2_client import H2Client
-from bettercompute.transport.h2_connection import H2Core, HoldAllowance
+from bettercompute.transport.h2_connection import H2Core, MemoryBudget
 from bettercompute.transport.h2_events import (
     CallDone,
     CallLost,
@@ -173,7 +173,7 @@ def test_incomplete_messages_are_bounded_per_connection():
 
 
 def test_strangers_share_one_allowance_and_give_it_back():
-    allowance = HoldAllowance(bytes_max=300_000)
+    allowance = MemoryBudget(bytes_max=300_000)
     wires = [Wire(allowance=allowance) for _ in range(3)]
     for wire in wires:
         wire.server.treat_as_anonymous()

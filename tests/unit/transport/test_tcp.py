@@ -11,7 +11,7 @@ import pytest
 
 from bettercompute.system import system_world
 from bettercompute.transport.streams import DialTarget, ServerCall, dial, serve, server_context
-from bettercompute.transport.tcp import AddressInfo, NoneAnswered, _interleave_families, connect_first
+from bettercompute.transport.tcp import AddressInfo, AllAddressesFailed, _interleave_families, connect_first
 from tests.contract.transport.authority import shared_pki
 
 
@@ -51,7 +51,7 @@ async def test_the_next_address_is_tried_while_one_is_silent(silent: AddressInfo
 
 
 async def test_what_each_address_said_is_told(refusing: AddressInfo):
-    with pytest.raises(NoneAnswered, match=r"127\.0\.0\.1: Connection refused; nowhere: "):
+    with pytest.raises(AllAddressesFailed, match=r"127\.0\.0\.1: Connection refused; nowhere: "):
         await connect_first([refusing, (999, socket.SOCK_STREAM, 6, "", ("nowhere", 1))])
 
 

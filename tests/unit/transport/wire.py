@@ -8,7 +8,7 @@ from h2.errors import ErrorCodes
 from h2.events import ConnectionTerminated, Event
 from hyperframe.frame import Frame
 
-from bettercompute.transport.h2_connection import HoldAllowance
+from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_events import Event as OurEvent
 from bettercompute.transport.h2_server import H2Server
 from bettercompute.transport.limits import DEFAULT_LIMITS, TransportLimits
@@ -26,7 +26,7 @@ GRPC_HEADERS = [
 class Wire:
     """An `H2Server` and a raw client, joined by hand; `now_ms` is the server's clock."""
 
-    def __init__(self, *, limits: TransportLimits = DEFAULT_LIMITS, allowance: HoldAllowance | None = None) -> None:
+    def __init__(self, *, limits: TransportLimits = DEFAULT_LIMITS, allowance: MemoryBudget | None = None) -> None:
         self.now_ms = 1_000
         self.server = H2Server(limits=limits, now_ms=self.now_ms, allowance=allowance)
         self.client = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))

@@ -32,7 +32,7 @@ class ExecutorParts:
     dependencies: HandlerDependencies
     journal: Journal
     space: str
-    """`process_groups.process_space` of this process."""
+    """Identifies the boot and pid namespace in which process ids are valid (`process_groups.process_space`)."""
     sign: Callable[[CommandKind, str, CommandState, bytes], messages.Signature | None]
     """Signs the terminal update of an attested kind with the node's key."""
     report: Callable[[CommandReport], None]

@@ -47,7 +47,7 @@ def start_ticks(process_id: int) -> int | None:
     return None if fields is None else int(fields[19])
 
 
-def session_lives(session_id: int) -> bool:
+def session_is_alive(session_id: int) -> bool:
     """Return whether any member of the session is alive. A zombie is not."""
     return bool(_live_members(session_id))
 
@@ -56,7 +56,7 @@ def session_started_at(session_id: int, ticks: int) -> bool:
     """Return whether this is the session whose leader, which may have ended, started at `ticks`."""
     found = start_ticks(session_id)
     # Once the leader has ended, the kernel does not reuse its id while a group or session with this id exists.
-    return found == ticks if found is not None else session_lives(session_id)
+    return found == ticks if found is not None else session_is_alive(session_id)
 
 
 async def end_session(

@@ -17,7 +17,7 @@ A handler calls `context.run_program`. A tunnel starts its program itself:
         ),
         owner_id=tunnel_id,
         ending=HANG_UP,
-    ) as running:  # raises OSError, which `program_ends.not_started` explains
+    ) as running:  # raises OSError, which `program_ends.explain_start_failure` explains
         ...  # tasks that call `running.output.read()` until it returns b"", the same with `errors`, and `input.write`
         code = exit_status(await running.finish())
         ...  # wait for the tasks that read: they end after the last byte
@@ -79,15 +79,15 @@ _IUTF8: Final = 0o40000
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class StopPolicy:
     """How a program is asked to end, and how long it may take before it is killed."""
 
     signals: tuple[signal.Signals, ...]
     grace_s: float
 
 
-TERMINATE: Final = Ending((signal.SIGTERM,), TERM_GRACE_S)
-HANG_UP: Final = Ending((signal.SIGHUP,), HANGUP_GRACE_S)
+TERMINATE: Final = StopPolicy((signal.SIGTERM,), TERM_GRACE_S)
+HANG_UP: Final = StopPolicy((signal.SIGHUP,), HANGUP_GRACE_S)
 """For interactive programs, because an interactive shell ignores TERM."""
 
 
@@ -122,12 +122,12 @@ class ProgramStarter:
 
     @contextlib.asynccontextmanager
     async def run(
-        self, program: Program, *, owner_id: str, ending: Ending = TERMINATE
+        self, program: Program, *, owner_id: str, ending: StopPolicy = TERMINATE
     ) -> AsyncIterator[RunningProgram]:
         """Start a program, and end it with its descendants when the block exits. `owner_id` is its command or tunnel.
 
         Raises:
-            OSError: it cannot be started; `program_ends.not_started` explains it.
+            OSError: it cannot be started; `program_ends.explain_start_failure` explains it.
         """
         control, gate_control = socket.socketpair()
         with control:
@@ -295,7 +295,7 @@ class RunningProgram:
     """Standard output. With a terminal, it includes standard error."""
     errors: ProgramOutput | None
     """None with a terminal."""
-    ending: Ending
+    ending: StopPolicy
     _transport: asyncio.SubprocessTransport
     _child: _Child
     _terminal: int | None
@@ -370,7 +370,7 @@ class RunningProgram:
         self._transport.close()
 
 
-async def _spawn(program: Program, control: int, ending: Ending) -> RunningProgram:
+async def _spawn(program: Program, control: int, ending: StopPolicy) -> RunningProgram:
     """Start the gate of a program, in a session of its own."""
     with contextlib.ExitStack() as stack:
 
@@ -522,7 +522,7 @@ class Programs:
             raise HandlerCancelled
         program = Program(argv=argv, environment=environment, user=user, directory=directory, inherited=inherited)
         starter = ProgramStarter(self.space, self.write)
-        ending = Ending(TERMINATE.signals, self.grace_s)
+        ending = StopPolicy(TERMINATE.signals, self.grace_s)
         stdout, stderr = (_CapturedOutput(limit_bytes, last=keep_last) for _ in range(2))
         async with starter.run(program, owner_id=self.command_id, ending=ending) as running:
             assert running.errors is not None, "a command's program has no terminal"
@@ -597,7 +597,7 @@ async def _feed(stream: ProgramInput, data: bytes) -> None:
     await stream.end()
 
 
-async def end_left_running(
+async def stop_leftover_programs(
     marks: Iterable[ProcessMark], *, space: str, grace_s: float = TERM_GRACE_S
 ) -> tuple[ProcessMark, ...]:
     """End the programs that an earlier process of the daemon left running; return the marks of those still alive."""

@@ -13,12 +13,15 @@ from bettercompute.protocol import messages
 from bettercompute.world import World
 
 UNHEALTHY: Final = "DriverUnhealthy"
-# New manifests require a new session. A driver in a crash loop might have another version at each start.
+# The minimum time between reconnects for changed manifests. A crash-looping driver might change them at each start.
 ANNOUNCE_PAUSE_S: Final = 30.0
 
 
 class DriverRegistry:
-    """`announce` begins a new session if the current one has other manifests, and returns whether it did."""
+    """Watches the configured drivers, and calls `announce` when one changes.
+
+    `announce` starts a new session if the manifests have changed since Hello, and returns whether it did.
+    """
 
     def __init__(self, *, world: World, conditions: Conditions, announce: Callable[[], bool]) -> None:
         self.links: dict[str, DriverLink] = {}

@@ -20,10 +20,10 @@ from google.protobuf.message import Message
 
 from bettercompute.daemon.inventory.canonical import CanonicalSection
 from bettercompute.daemon.inventory.facts import FactSettings
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.errors import Bug
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.world import World
 
 if TYPE_CHECKING:
@@ -240,8 +240,8 @@ class HandlerDependencies:
     state_dir: Path
     root: Callable[[], HostRoot]
     """The host's file system, as the collectors of the inventory read it."""
-    inventory: HeldInventory
-    authority: Callable[[], CommandAuthority] = lambda: ANYBODY
+    inventory: InventoryCache
+    authority: Callable[[], CommandAuthority] = lambda: UNRESTRICTED
     """Who may command this node now."""
     releases: Releases | None = None
     """None: this daemon cannot replace its own program."""

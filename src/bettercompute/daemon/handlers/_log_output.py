@@ -114,7 +114,7 @@ async def _follow(
 
 def _read_new_data(tail: _FollowedFile, folders: Sequence[str], stack: contextlib.ExitStack) -> bytes:
     """Return the data added since the last read. At the end of a rotated file, continue with its successor."""
-    if log_sources.was_cut(tail.file):
+    if log_sources.was_truncated(tail.file):
         tail.file.seek(0)
     data = tail.file.read(MAX_OUTPUT_BYTES)
     if not data:

@@ -18,7 +18,7 @@ LoadNvml = Callable[[], Any]
 T = TypeVar("T")
 
 
-async def asked(work: Callable[[], T]) -> T:
+async def run_nvml(work: Callable[[], T]) -> T:
     """Run a read of NVML in a thread. Raises `HandlerFailed` `host-hangs` while too many earlier reads hang."""
     try:
         return await run_blocking(work)
@@ -32,7 +32,7 @@ def load_live() -> Any:
 
 
 @contextlib.contextmanager
-def opened(load: LoadNvml) -> Iterator[Any]:
+def open_nvml(load: LoadNvml) -> Iterator[Any]:
     """Yield NVML. Raises `HandlerFailed`: `no-driver` if there is none, `nvml-failed` for an error."""
     try:
         nvml = load()
@@ -105,7 +105,7 @@ def program_name(pid: int) -> str:
         return ""
 
 
-def described(pids: Iterable[int]) -> str:
+def describe_processes(pids: Iterable[int]) -> str:
     """Return process ids with the names of their programs, for a message."""
     return ", ".join(f"{pid} ({program_name(pid) or 'name unknown'})" for pid in sorted(pids))
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from bettercompute.daemon.access import HostUser, base_environment, check_op, user_for
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
-from bettercompute.daemon.program_ends import exit_status, not_started
+from bettercompute.daemon.program_ends import exit_status, explain_start_failure
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
@@ -64,7 +64,7 @@ class Script:
                     secrets=secrets,
                 )
             except OSError as error:
-                reason, sentence = not_started(error)
+                reason, sentence = explain_start_failure(error)
                 if script is None and isinstance(error, FileNotFoundError):
                     sentence += "; to send a script from your machine, use `script --file`"
                 raise HandlerFailed(reason, sentence) from None

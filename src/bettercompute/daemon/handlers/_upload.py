@@ -24,7 +24,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.addresses import authority_of, plain_host
 from bettercompute.system import environment
 from bettercompute.transport import https
-from bettercompute.transport.tcp import NoneAnswered, connect_first
+from bettercompute.transport.tcp import AllAddressesFailed, connect_first
 
 URL_MAX_CHARS = 8_192
 HEADERS_MAX = 32
@@ -65,7 +65,7 @@ class Target:
     headers: Mapping[str, str]
 
 
-async def judge(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsSettings) -> Target:
+async def resolve_target(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsSettings) -> Target:
     """Validate and resolve an upload URL; raises `HandlerFailed` `upload-not-allowed` or `upload-failed`."""
     try:
         split = urlsplit(url)
@@ -166,7 +166,7 @@ async def _first_reachable(target: Target) -> str:
         async with asyncio.timeout(STEP_TIMEOUT_S):
             with await connect_first(found) as connection:
                 return str(connection.getpeername()[0])
-    except (NoneAnswered, TimeoutError) as error:
+    except (AllAddressesFailed, TimeoutError) as error:
         why = str(error) or "no answer"
         raise HandlerFailed("upload-failed", f"cannot connect to {target.host}:{target.port}: {why}") from None
 

@@ -9,12 +9,12 @@ from typing import Any
 from bettercompute.daemon.handlers import Handler, HandlerContext
 from bettercompute.daemon.handlers._nvml import (
     LoadNvml,
-    asked,
     handle_of,
     load_live,
-    opened,
+    open_nvml,
     processes_of,
     program_name,
+    run_nvml,
 )
 from bettercompute.daemon.inventory.gpus import MAX_GPUS, NVML, kernel_address, nvml_reason
 from bettercompute.daemon.inventory.host import READ_FAILED
@@ -36,11 +36,11 @@ class DiagNvml:
         """Query the GPUs and return the serialized `DiagNvmlResult`."""
         payload = context.payload
         assert isinstance(payload, messages.DiagNvmlPayload), "the kind table names the payload"
-        result = await asked(partial(self._read, list(payload.gpu_uuids), processes=payload.processes))
+        result = await run_nvml(partial(self._read, list(payload.gpu_uuids), processes=payload.processes))
         return encode_result(KINDS[self.kind], result)
 
     def _read(self, uuids: Sequence[str], *, processes: bool) -> messages.DiagNvmlResult:
-        with opened(self._load) as nvml:
+        with open_nvml(self._load) as nvml:
             version = _call_if_supported(nvml, nvml.nvmlSystemGetCudaDriverVersion)
             result = messages.DiagNvmlResult(
                 driver_version=_call_if_supported(nvml, nvml.nvmlSystemGetDriverVersion),

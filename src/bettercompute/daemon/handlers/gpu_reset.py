@@ -15,7 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from bettercompute.daemon.handlers import Handler, HandlerCancelled, HandlerContext, HandlerFailed
-from bettercompute.daemon.handlers._nvml import LoadNvml, asked, described, handle_of, load_live, opened, processes_of
+from bettercompute.daemon.handlers._nvml import (
+    LoadNvml,
+    describe_processes,
+    handle_of,
+    load_live,
+    open_nvml,
+    processes_of,
+    run_nvml,
+)
 from bettercompute.daemon.inventory.gpus import MAX_GPUS, MAX_NVLINKS
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
@@ -28,7 +36,7 @@ _OUTPUT_BYTES = 16 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Linked:
+class ResetGroup:
     """GPUs connected by NVLink, directly or through switches."""
 
     named: list[str]
@@ -53,7 +61,7 @@ class GpuReset:
         if not 0 < len(uuids) <= MAX_GPUS:
             raise HandlerFailed("invalid-payload", f"name from 1 to {MAX_GPUS} GPUs in gpu_uuids")
         result = messages.GpuResetResult()
-        for linked in await asked(partial(self._plan_resets, uuids, force=payload.force)):
+        for linked in await run_nvml(partial(self._plan_resets, uuids, force=payload.force)):
             if context.cancelled.is_set():
                 raise HandlerCancelled
             await context.progress(f"resetting {', '.join(linked.named)}", 100 * len(result.gpus) // len(uuids))
@@ -72,16 +80,18 @@ class GpuReset:
             raise HandlerFailed("reset-failed", f"{count} of {len(uuids)} were not reset: {details}")
         return encode_result(KINDS[self.kind], result)
 
-    def _plan_resets(self, uuids: Sequence[str], *, force: bool) -> list[Linked]:
+    def _plan_resets(self, uuids: Sequence[str], *, force: bool) -> list[ResetGroup]:
         """Group the GPUs, one group per nvidia-smi call. Refuse GPUs that are missing or in use."""
-        with opened(self._load) as nvml:
+        with open_nvml(self._load) as nvml:
             for uuid in uuids:
                 pids = processes_of(nvml, handle_of(nvml, uuid)).memory_bytes
                 if pids and not force:
-                    raise HandlerFailed("gpu-in-use", f"{uuid} is used by process {described(pids)}: stop it first")
-            return linked_by(_link_ends(nvml), uuids)
+                    raise HandlerFailed(
+                        "gpu-in-use", f"{uuid} is used by process {describe_processes(pids)}: stop it first"
+                    )
+            return group_by_nvlink(_link_ends(nvml), uuids)
 
-    async def _reset(self, context: HandlerContext, linked: Linked) -> tuple[bool, str]:
+    async def _reset(self, context: HandlerContext, linked: ResetGroup) -> tuple[bool, str]:
         """Return whether the GPUs were reset and answer again, and the message of nvidia-smi."""
         try:
             outcome = await context.run_program(
@@ -99,22 +109,22 @@ class GpuReset:
         message = output[-MESSAGE_MAX_CHARS:]
         try:
             if outcome.exit_code:
-                why = await asked(partial(self._likely_blockers, linked))
+                why = await run_nvml(partial(self._likely_blockers, linked))
                 return False, "; ".join([message or f"exit code {outcome.exit_code}", *why])
-            await asked(partial(self._plan_resets, linked.named, force=True))
+            await run_nvml(partial(self._plan_resets, linked.named, force=True))
         except HandlerFailed as error:
             return False, f"{message}; it does not answer after the reset: {error.message}"
         return True, message
 
-    def _likely_blockers(self, linked: Linked) -> list[str]:
+    def _likely_blockers(self, linked: ResetGroup) -> list[str]:
         """Return the likely causes of a failed reset: the driver resets no GPU that a process has open."""
         found = []
-        with opened(self._load) as nvml:
+        with open_nvml(self._load) as nvml:
             for uuid in linked.named:
                 handle = handle_of(nvml, uuid)
                 pids = set(processes_of(nvml, handle).memory_bytes) | _holders(nvml, handle)
                 if pids:
-                    found.append(f"{uuid} is used by process {described(pids)}: stop it first")
+                    found.append(f"{uuid} is used by process {describe_processes(pids)}: stop it first")
         if linked.peers:
             found.append(
                 f"NVLink connects it to {', '.join(linked.peers)}: include them if they must be reset together"
@@ -125,7 +135,7 @@ class GpuReset:
 HANDLER: Handler = GpuReset()
 
 
-def linked_by(ends: Mapping[str, frozenset[str]], named: Sequence[str]) -> list[Linked]:
+def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) -> list[ResetGroup]:
     """Group the named GPUs that NVLink joins, directly or through other GPUs."""
     ungrouped, found = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}, []
     for uuid in named:
@@ -136,7 +146,7 @@ def linked_by(ends: Mapping[str, frozenset[str]], named: Sequence[str]) -> list[
             for other in neighbours:
                 reached |= ungrouped.pop(other)
             group += neighbours
-        found.append(Linked([gpu for gpu in named if gpu in group], [gpu for gpu in group if gpu not in named]))
+        found.append(ResetGroup([gpu for gpu in named if gpu in group], [gpu for gpu in group if gpu not in named]))
     return found
 
 

@@ -34,9 +34,9 @@ from bettercompute.daemon.inventory.facts import (
     MAX_REASON_CHARACTERS,
     RunFact,
     collect_facts,
-    keep_facts,
+    store_facts,
 )
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import PROGRAM_FAILED, TIMED_OUT, TOO_LARGE, HostRoot, Unreadable, unreadable
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
@@ -51,7 +51,7 @@ class InventoryRefresh:
 
     kind = "inventory.refresh"
 
-    def __init__(self, *, root: Callable[[], HostRoot], inventory: HeldInventory) -> None:
+    def __init__(self, *, root: Callable[[], HostRoot], inventory: InventoryCache) -> None:
         self._root = root
         self._inventory = inventory
 
@@ -116,7 +116,7 @@ async def _collect(context: HandlerContext, root: HostRoot, name: str) -> Canoni
 
 def _store_facts(state_dir: Path, section: CanonicalSection) -> None:
     try:
-        keep_facts(state_dir, section)
+        store_facts(state_dir, section)
     except OSError:
         # The disk is full. The section stays in memory, and a restarted daemon collects it again.
         return

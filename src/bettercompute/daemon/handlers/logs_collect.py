@@ -24,7 +24,7 @@ from bettercompute.daemon.handlers import (
     _upload,
 )
 from bettercompute.daemon.inventory.host import READ_FAILED, Unreadable
-from bettercompute.daemon.log_sources import LastLines, Packing
+from bettercompute.daemon.log_sources import LastLines, LogSpool
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
@@ -53,12 +53,12 @@ class LogsCollect:
             (header.name, await _secret(context, header.value_ref) if header.value_ref else header.value)
             for header in payload.upload_headers
         ]
-        target = await _upload.judge(payload.upload_url, headers, settings=settings)
+        target = await _upload.resolve_target(payload.upload_url, headers, settings=settings)
         limit_bytes = min(payload.size_max_bytes or settings.size_max_bytes, settings.size_max_bytes)
         result = messages.LogsCollectResult()
         try:
             with tempfile.TemporaryFile(dir=context.state_dir) as spool:
-                packing = Packing(
+                packing = LogSpool(
                     spool,
                     limit_bytes=limit_bytes,
                     compress=payload.compression != messages.LOG_COMPRESSION_NONE,
@@ -115,7 +115,7 @@ def _invalid(message: str) -> HandlerFailed:
 
 
 async def _add_journal(
-    context: HandlerContext, payload: messages.LogsCollectPayload, packing: Packing
+    context: HandlerContext, payload: messages.LogsCollectPayload, packing: LogSpool
 ) -> list[messages.Unreadable]:
     await context.progress("reading the journal", 0)
     with tempfile.TemporaryFile(dir=context.state_dir) as raw:
@@ -126,7 +126,7 @@ async def _add_journal(
 
 
 async def _add_files(
-    context: HandlerContext, payload: messages.LogsCollectPayload, packing: Packing, result: messages.LogsCollectResult
+    context: HandlerContext, payload: messages.LogsCollectPayload, packing: LogSpool, result: messages.LogsCollectResult
 ) -> None:
     folders = context.config.value.logs.folders
     files = await asyncio.to_thread(log_sources.open_together, folders, payload.files)
@@ -139,14 +139,14 @@ async def _add_files(
                 continue
             await context.progress(f"reading {path}", 50 * done // len(payload.files))
             await _read_in_thread(context, packing, partial(packing.add, file))
-            if log_sources.was_cut(file):
+            if log_sources.was_truncated(file):
                 reason = f"{READ_FAILED}: it was truncated while it was read; lines of it may be missing"
                 result.unreadable.add(what=path, reason=reason)
     finally:
         log_sources.close_all(files)
 
 
-async def _read_in_thread(context: HandlerContext, packing: Packing | LastLines, work: Callable[[], None]) -> None:
+async def _read_in_thread(context: HandlerContext, packing: LogSpool | LastLines, work: Callable[[], None]) -> None:
     """Read in a thread. A cancel or the command's timeout stops it at the next line."""
     thread = asyncio.ensure_future(asyncio.to_thread(work))
     cancelled = asyncio.ensure_future(context.cancelled.wait())

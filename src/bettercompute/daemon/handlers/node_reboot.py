@@ -16,7 +16,7 @@ from bettercompute.daemon.handlers import (
     HandlerFailed,
 )
 from bettercompute.daemon.inventory.capabilities import can_reboot
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.protocol import messages
 
 SYSTEMD = ("systemctl", "--no-wall", "reboot")
@@ -32,7 +32,7 @@ class NodeReboot:
 
     kind = "node.reboot"
 
-    def __init__(self, *, inventory: HeldInventory) -> None:
+    def __init__(self, *, inventory: InventoryCache) -> None:
         self._inventory = inventory
 
     async def run(self, context: HandlerContext) -> bytes:

@@ -69,7 +69,7 @@ class TokenEvidence:
 
     def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - interface
         """Refuse: this attestor sends no challenge."""
-        raise unanswerable(self.attestor)
+        raise unsupported_challenge(self.attestor)
 
     def cures(self, error: BetterComputeError) -> bool:  # noqa: ARG002 - interface
         """Return False: the evidence does not depend on the refusal."""
@@ -166,7 +166,7 @@ def required_role(agent_role: messages.AgentRole.ValueType) -> str:
     return role
 
 
-def unanswerable(attestor: str) -> Refused:
+def unsupported_challenge(attestor: str) -> Refused:
     """Return the error for a challenge that this version cannot answer."""
     return refuse(
         Reason.ATTESTATION,

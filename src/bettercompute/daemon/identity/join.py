@@ -24,7 +24,7 @@ from bettercompute.daemon.identity.evidence import (
     TokenEvidence,
     TpmEvidence,
 )
-from bettercompute.daemon.identity.join_attempt import Application, Dial, JoinAttempt, Route
+from bettercompute.daemon.identity.join_attempt import Dial, JoinAttempt, JoinClaims, Route
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity, Machine, PendingRequest, RequestPurpose
 from bettercompute.daemon.identity.tpm import Tpm
 from bettercompute.daemon.identity.tpm_key import TpmKey
@@ -101,7 +101,7 @@ async def join(
         environment=settings.environment,
         websocket=settings.websocket,
     )
-    application = Application(
+    application = JoinClaims(
         role=settings.role,
         node_id=settings.node_id,
         daemon_version=settings.daemon_version,

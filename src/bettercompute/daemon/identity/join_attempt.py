@@ -59,7 +59,7 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Application:
+class JoinClaims:
     """The description of the machine in a join request."""
 
     role: str
@@ -75,7 +75,7 @@ class JoinAttempt:
     def __init__(
         self,
         route: Route,
-        application: Application,
+        application: JoinClaims,
         evidence: Evidence,
         request: PendingRequest,
         *,

@@ -77,11 +77,11 @@ def check_machine(identity: LoadedIdentity, machine: Machine, *, adopt: bool) ->
         f"DMI uuid {record.dmi_uuid} became {machine.dmi_uuid}"
     )
     if change is MachineChange.BOTH and not adopt:
-        raise another_machine(identity.record.node_id, differs)
+        raise copied_identity_error(identity.record.node_id, differs)
     return f"this machine differs from the one that {record.node_id} joined on: {differs}"
 
 
-def another_machine(node_id: str, differs: str) -> Refused:
+def copied_identity_error(node_id: str, differs: str) -> Refused:
     """Return the refusal to run under a copied identity."""
     return refuse(
         Reason.INVALID_CONFIG,
@@ -90,7 +90,7 @@ def another_machine(node_id: str, differs: str) -> Refused:
     )
 
 
-def lost_at_reboot(config: DaemonConfig, *, role: str) -> str:
+def volatile_state_warning(config: DaemonConfig, *, role: str) -> str:
     """Return a warning if the state folder is in memory and the configuration does not say that this is intended."""
     kind = file_system_of(config.state_dir, Path("/proc/self/mountinfo"))
     # A machine that runs from a ramdisk keeps nothing across reboots anyway.

@@ -38,10 +38,10 @@ from bettercompute.pki.identity_file import (
     TRUST_FILE,
     IdentityRecord,
     NewerIdentity,
-    damaged,
+    damaged_error,
 )
 from bettercompute.pki.quorum import NO_APPROVERS
-from bettercompute.pki.trust import TakenTrust, Trust
+from bettercompute.pki.trust import AcceptedTrust, Trust
 from bettercompute.protocol.statuses import Reason, refuse
 
 _FOLDER = "identity.d"
@@ -214,7 +214,9 @@ class IdentityStore:
         with self._lock:
             record = _read_record(self._disk, folder / IDENTITY_FILE)
             if record is None:
-                raise damaged(str(folder / IDENTITY_FILE), "there is no such file: was it made by `nodes provision`?")
+                raise damaged_error(
+                    str(folder / IDENTITY_FILE), "there is no such file: was it made by `nodes provision`?"
+                )
             found = _read_identity(self._disk, folder, record, tpm=self.tpm)
             carried = _carry_marks(record, found.node, self._load_or_none(), found.trust)
             identity = replace(found, record=replace(carried, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid))
@@ -249,7 +251,7 @@ class IdentityStore:
             self._write_record(adopted, current=current)
             return adopted
 
-    def take_trust(self, signed: bytes) -> TakenTrust | None:
+    def take_trust(self, signed: bytes) -> AcceptedTrust | None:
         """Verify a relayed trust bundle against the current one and store it. Return None if it is not newer.
 
         The approver set is stored first. A bundle on disk without its approver set would not be sent again.
@@ -388,13 +390,13 @@ def _read_identity(disk: DurableFiles, folder: Path, record: IdentityRecord, *, 
     with _report_as_damaged(folder / TRUST_FILE):
         stored_trust = trust.read_own(trust_bundle)
     if leaf.public_key() != key.public_key():
-        raise damaged(str(folder / KEY_FILE), f"it is not the key of {CHAIN_FILE}")
+        raise damaged_error(str(folder / KEY_FILE), f"it is not the key of {CHAIN_FILE}")
     expected = (record.certificate_serial, record.trust_domain, record.site, record.node_id, record.role)
     found = (certificates.serial_text(leaf), node.trust_domain, node.site, node.node_id, node.role)
     if expected != found:
-        raise damaged(str(folder / CHAIN_FILE), f"it is not the certificate that {IDENTITY_FILE} describes")
+        raise damaged_error(str(folder / CHAIN_FILE), f"it is not the certificate that {IDENTITY_FILE} describes")
     if stored_trust.content.trust_domain != node.trust_domain:
-        raise damaged(str(folder / TRUST_FILE), f"it is not for the trust domain {node.trust_domain}")
+        raise damaged_error(str(folder / TRUST_FILE), f"it is not for the trust domain {node.trust_domain}")
     return LoadedIdentity(record=record, node=node, key=key, chain_der=chain_der, trust=stored_trust)
 
 
@@ -404,13 +406,13 @@ def _report_as_damaged(path: Path) -> Iterator[None]:
     try:
         yield
     except Refused as refusal:
-        raise damaged(str(path), refusal.message) from refusal
+        raise damaged_error(str(path), refusal.message) from refusal
 
 
 def _required_file(disk: DurableFiles, path: Path) -> bytes:
     data = _read(disk, path)
     if data is None:
-        raise damaged(str(path), "there is no such file")
+        raise damaged_error(str(path), "there is no such file")
     return data
 
 
@@ -423,4 +425,4 @@ def _read(disk: DurableFiles, path: Path) -> bytes | None:
     try:
         return disk.read(path)
     except OSError as error:
-        raise damaged(str(path), error.strerror or "it cannot be read") from error
+        raise damaged_error(str(path), error.strerror or "it cannot be read") from error

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.errors import Refused
-from bettercompute.pki.tpm import BOUND_TO_TPM, CURVE_P256, Algorithm, Attribute, Reader, sized
+from bettercompute.pki.tpm import BOUND_TO_TPM, CURVE_P256, Algorithm, Attribute, Reader, with_size_prefix
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 
@@ -72,7 +72,7 @@ def _uint32(*numbers: int) -> bytes:
     return b"".join(number.to_bytes(4, "big") for number in numbers)
 
 
-_NO_AUTHORIZATION_VALUE = sized(sized(b"") + sized(b""))
+_NO_AUTHORIZATION_VALUE = with_size_prefix(with_size_prefix(b"") + with_size_prefix(b""))
 _NO_PCRS = _uint32(0)
 _AES_128_CFB = _uint16(Algorithm.AES, 128, Algorithm.CFB)
 
@@ -83,10 +83,10 @@ def _signing_key(attributes: Attribute) -> bytes:
         + _uint32(
             BOUND_TO_TPM | Attribute.USER_WITH_AUTH | Attribute.NO_DICTIONARY_ATTACK | Attribute.SIGN | attributes
         )
-        + sized(b"")
+        + with_size_prefix(b"")
         + _uint16(Algorithm.NULL, Algorithm.ECDSA, Algorithm.SHA256, CURVE_P256, Algorithm.NULL)
-        + sized(b"")
-        + sized(b"")
+        + with_size_prefix(b"")
+        + with_size_prefix(b"")
     )
 
 
@@ -102,22 +102,22 @@ _STORAGE_KEY = (
         | Attribute.RESTRICTED
         | Attribute.DECRYPT
     )
-    + sized(b"")
+    + with_size_prefix(b"")
     + _AES_128_CFB
     + _uint16(Algorithm.NULL, CURVE_P256, Algorithm.NULL)
-    + sized(b"")
-    + sized(b"")
+    + with_size_prefix(b"")
+    + with_size_prefix(b"")
 )
 # Template L-1 of the TCG EK Credential Profile, for which the manufacturer made the certificate. Its policy is
 # PolicySecret of the endorsement hierarchy.
 _ENDORSEMENT_KEY = (
     _uint16(Algorithm.RSA, Algorithm.SHA256)
     + _uint32(BOUND_TO_TPM | Attribute.ADMIN_WITH_POLICY | Attribute.RESTRICTED | Attribute.DECRYPT)
-    + sized(bytes.fromhex("837197674484b3f81a90cc8d46a5d724fd52d76e06520b64f2a1da1b331469aa"))
+    + with_size_prefix(bytes.fromhex("837197674484b3f81a90cc8d46a5d724fd52d76e06520b64f2a1da1b331469aa"))
     + _AES_128_CFB
     + _uint16(Algorithm.NULL, 2048)
     + _uint32(0)
-    + sized(bytes(256))
+    + with_size_prefix(bytes(256))
 )
 
 
@@ -141,16 +141,18 @@ class Tpm:
         """Make a P-256 signing key."""
         with self._commands() as commands, commands.primary(OWNER, _STORAGE_KEY) as parent:
             reader = commands.run(
-                _CREATE, [parent.handle], _NO_AUTHORIZATION_VALUE + sized(_NODE_KEY) + sized(b"") + _NO_PCRS
+                _CREATE,
+                [parent.handle],
+                _NO_AUTHORIZATION_VALUE + with_size_prefix(_NODE_KEY) + with_size_prefix(b"") + _NO_PCRS,
             )
             private = reader.sized()
             return KeyBlob(private=private, public=reader.sized())
 
     def sign(self, key: KeyBlob, digest: bytes) -> tuple[int, int]:
         """Sign a SHA-256 and return r and s."""
-        no_ticket = _uint16(_HASH_CHECK) + _uint32(_NULL_HANDLE) + sized(b"")
+        no_ticket = _uint16(_HASH_CHECK) + _uint32(_NULL_HANDLE) + with_size_prefix(b"")
         with self._commands() as commands, commands.loaded(key) as handle:
-            reader = commands.run(_SIGN, [handle], sized(digest) + _uint16(Algorithm.NULL) + no_ticket)
+            reader = commands.run(_SIGN, [handle], with_size_prefix(digest) + _uint16(Algorithm.NULL) + no_ticket)
             reader.expect(Algorithm.ECDSA, Algorithm.SHA256)
             return int.from_bytes(reader.sized(), "big"), int.from_bytes(reader.sized(), "big")
 
@@ -161,7 +163,7 @@ class Tpm:
             commands.loaded(key) as handle,
             commands.primary(ENDORSEMENT, _ATTESTATION_KEY) as attester,
         ):
-            extra = sized(hashlib.sha256(csr_der).digest())
+            extra = with_size_prefix(hashlib.sha256(csr_der).digest())
             reader = commands.run(_CERTIFY, [handle, attester.handle], extra + _uint16(Algorithm.NULL))
             certification = reader.sized()
             return messages.KeyAttestation(
@@ -182,7 +184,7 @@ class Tpm:
             reader = commands.run(
                 _ACTIVATE_CREDENTIAL,
                 [attester.handle, endorsement.handle],
-                sized(credential) + sized(encrypted_seed),
+                with_size_prefix(credential) + with_size_prefix(encrypted_seed),
                 sessions=[_PASSWORD, session],
             )
             return reader.sized()
@@ -240,7 +242,7 @@ class _Commands:
     @contextmanager
     def primary(self, hierarchy: int, template: bytes) -> Iterator[_Primary]:
         """Provide a primary key."""
-        parameters = _NO_AUTHORIZATION_VALUE + sized(template) + sized(b"") + _NO_PCRS
+        parameters = _NO_AUTHORIZATION_VALUE + with_size_prefix(template) + with_size_prefix(b"") + _NO_PCRS
         handle, reader = self._run(_CREATE_PRIMARY, [hierarchy], parameters, returns_handle=True)
         with self._flush_on_exit(handle):
             yield _Primary(handle, reader.sized())
@@ -249,7 +251,7 @@ class _Commands:
     def loaded(self, key: KeyBlob) -> Iterator[int]:
         """Provide the handle of a stored key."""
         with self.primary(OWNER, _STORAGE_KEY) as parent:
-            parameters = sized(key.private) + sized(key.public)
+            parameters = with_size_prefix(key.private) + with_size_prefix(key.public)
             handle, _ = self._run(_LOAD, [parent.handle], parameters, returns_handle=True)
         with self._flush_on_exit(handle):
             yield handle
@@ -257,13 +259,17 @@ class _Commands:
     @contextmanager
     def endorsement_policy(self) -> Iterator[int]:
         """Provide a session that may use the endorsement key."""
-        nonce = sized(os.urandom(16))
-        parameters = nonce + sized(b"") + bytes([_POLICY_SESSION]) + _uint16(Algorithm.NULL, Algorithm.SHA256)
+        nonce = with_size_prefix(os.urandom(16))
+        parameters = (
+            nonce + with_size_prefix(b"") + bytes([_POLICY_SESSION]) + _uint16(Algorithm.NULL, Algorithm.SHA256)
+        )
         session, _ = self._run(
             _START_AUTH_SESSION, [_NULL_HANDLE, _NULL_HANDLE], parameters, sessions=[], returns_handle=True
         )
         with self._flush_on_exit(session):
-            self.run(_POLICY_SECRET, [ENDORSEMENT, session], sized(b"") * 3 + _uint32(0), sessions=[_PASSWORD])
+            self.run(
+                _POLICY_SECRET, [ENDORSEMENT, session], with_size_prefix(b"") * 3 + _uint32(0), sessions=[_PASSWORD]
+            )
             yield session
 
     @contextmanager
@@ -285,7 +291,9 @@ class _Commands:
     ) -> tuple[int, Reader]:
         used = [_PASSWORD] * len(handles) if sessions is None else sessions
         # Each: the session's handle, no nonce, no attributes, no HMAC.
-        authorization = b"".join(_uint32(session) + sized(b"") + b"\0" + sized(b"") for session in used)
+        authorization = b"".join(
+            _uint32(session) + with_size_prefix(b"") + b"\0" + with_size_prefix(b"") for session in used
+        )
         if used:
             authorization = _uint32(len(authorization)) + authorization
         body = _uint32(*handles) + authorization + parameters

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed, encode_ds
 
 from bettercompute.daemon.identity.tpm import OWNER, KeyBlob, Tpm
 from bettercompute.pki import keyfiles
-from bettercompute.pki.identity_file import damaged
-from bettercompute.pki.tpm import Reader, read_public, sized
+from bettercompute.pki.identity_file import damaged_error
+from bettercompute.pki.tpm import Reader, read_public, with_size_prefix
 from bettercompute.protocol import messages
 
 # What `cryptography` signs.
@@ -88,8 +88,8 @@ class TpmKey(ec.EllipticCurvePrivateKey):
             _element(_OBJECT, _LOADABLE_KEY),
             _element(_EMPTY_PASSWORD, _element(_BOOLEAN, b"\xff")),
             _element(_INTEGER, OWNER.to_bytes(4, "big")),
-            _element(_OCTETS, sized(self._blob.public)),
-            _element(_OCTETS, sized(self._blob.private)),
+            _element(_OCTETS, with_size_prefix(self._blob.public)),
+            _element(_OCTETS, with_size_prefix(self._blob.private)),
         )
         text = base64.b64encode(_element(_SEQUENCE, b"".join(parts))).decode("ascii")
         return _BEGIN + "\n".join(textwrap.wrap(text, 64)).encode() + b"\n" + _END
@@ -130,14 +130,18 @@ def read_key(data: bytes, *, name: str, tpm: Tpm) -> ec.EllipticCurvePrivateKey:
         public, private = (Reader(_content(content, _OCTETS)).sized() for _ in range(2))
         return TpmKey(tpm, KeyBlob(public=public, private=private))
     except ValueError as error:
-        raise damaged(name, f"it is not a TPM key: {error}") from None
+        raise damaged_error(name, f"it is not a TPM key: {error}") from None
 
 
 def _element(tag: int, content: bytes) -> bytes:
     """Return one element in DER."""
     if len(content) < 0x80:
         return bytes([tag, len(content)]) + content
-    return bytes([tag, 0x82]) + sized(content) if len(content) > 0xFF else bytes([tag, 0x81, len(content)]) + content
+    return (
+        bytes([tag, 0x82]) + with_size_prefix(content)
+        if len(content) > 0xFF
+        else bytes([tag, 0x81, len(content)]) + content
+    )
 
 
 def _content(reader: Reader, tag: int) -> bytes:

@@ -22,7 +22,7 @@ from bettercompute.daemon.inventory.canonical import (
     bounded_section,
     canonical_section,
 )
-from bettercompute.daemon.inventory.facts import FactSettings, kept_facts
+from bettercompute.daemon.inventory.facts import FactSettings, load_facts
 from bettercompute.daemon.inventory.host import COLLECTOR_FAILED, TIMED_OUT, HostRoot, Reason
 from bettercompute.protocol import messages
 
@@ -74,7 +74,7 @@ def collect_without_programs(
     Blocks: call it in a thread.
     """
     sections = collect_all(root, budget=budget)
-    stored = kept_facts(state_dir) if facts.facts_dir is not None else None
+    stored = load_facts(state_dir) if facts.facts_dir is not None else None
     return sections if stored is None else {**sections, FACTS: stored}
 
 

@@ -95,7 +95,7 @@ async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
     return canonical_section(FACTS, section)
 
 
-def keep_facts(state_dir: Path, section: CanonicalSection) -> None:
+def store_facts(state_dir: Path, section: CanonicalSection) -> None:
     """Store the section for the daemon's next start, which must not run programs before its Hello."""
     with tempfile.NamedTemporaryFile(dir=state_dir, prefix=KEPT_FILE, delete=False) as file:
         try:
@@ -107,7 +107,7 @@ def keep_facts(state_dir: Path, section: CanonicalSection) -> None:
             raise
 
 
-def kept_facts(state_dir: Path) -> CanonicalSection | None:
+def load_facts(state_dir: Path) -> CanonicalSection | None:
     """Return the last stored section, or None if it is missing or cannot be trusted."""
     try:
         body = read_file(state_dir / KEPT_FILE, shown=KEPT_FILE, limit_bytes=MAX_INVENTORY_SECTION_BYTES)

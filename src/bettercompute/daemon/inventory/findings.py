@@ -24,7 +24,7 @@ from bettercompute.daemon.inventory.host import (
 from bettercompute.protocol import messages
 
 # So many gaps must have a common cause, and the first ones are enough to show it.
-MAX_STATED_GAPS = 128
+MAX_REPORTED_GAPS = 128
 # A server with 2,048 processors and one with 4,096 PCI functions still fit.
 MAX_FOLDER_ENTRIES = 16_384
 # The largest uint32, and the largest sector count whose size in bytes fits a uint64.
@@ -87,10 +87,10 @@ class Findings:
     def unreadable(self) -> list[messages.Unreadable]:
         """Return the gaps, sorted and limited. The last entry counts the omitted ones."""
         gaps = [messages.Unreadable(what=what, reason=reason) for what, reason in sorted(self._gaps.items())]
-        left_out = len(gaps) - MAX_STATED_GAPS
+        left_out = len(gaps) - MAX_REPORTED_GAPS
         if left_out > 0:
             rest = messages.Unreadable(what="the rest", reason=f"{TOO_LARGE}: {left_out} more entries are left out")
-            gaps = [*gaps[:MAX_STATED_GAPS], rest]
+            gaps = [*gaps[:MAX_REPORTED_GAPS], rest]
         return gaps
 
     def expected(self, path: str) -> str:

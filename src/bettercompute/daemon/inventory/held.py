@@ -18,7 +18,7 @@ import structlog
 from bettercompute.daemon.blocking import run_blocking
 from bettercompute.daemon.inventory.canonical import CanonicalSection, changed_sections
 from bettercompute.daemon.inventory.collection import collect_all
-from bettercompute.daemon.inventory.facts import kept_facts
+from bettercompute.daemon.inventory.facts import load_facts
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
@@ -26,7 +26,7 @@ from bettercompute.protocol import messages
 log = structlog.get_logger("bcd.inventory")
 
 
-class HeldInventory:
+class InventoryCache:
     """The sections of the last collection. `on_change` is called with the names of those that changed."""
 
     def __init__(self, *, state_dir: Path, root: Callable[[], HostRoot] = HostRoot.live) -> None:
@@ -47,7 +47,7 @@ class HeldInventory:
         except Unavailable as error:
             log.warning("the inventory could not be refreshed", why=error.message)
             return
-        facts = await asyncio.to_thread(kept_facts, self._state_dir)
+        facts = await asyncio.to_thread(load_facts, self._state_dir)
         if facts is not None:
             found[facts.name] = facts
         await self.hold(changed_sections(self.sections, found))

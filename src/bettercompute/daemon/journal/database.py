@@ -18,7 +18,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from bettercompute.daemon.journal import errors, records
-from bettercompute.daemon.journal.files import Seal, companions, keep_aside, never_opens, remove
+from bettercompute.daemon.journal.files import Seal, companion_files, is_permanently_unwritable, keep_aside, remove
 from bettercompute.daemon.journal.records import (
     FORMAT,
     LIMITS,
@@ -73,12 +73,12 @@ class JournalDatabase:
         self._row_deltas: Counter[str] = Counter()  # rows that the current transaction has added, by table
 
     def open(self, *, new_journal_id: Callable[[], str], new_birth: Callable[[], bytes], stamp: str) -> JournalContents:
-        """Open and check the journal, or set a damaged one aside as `stamp` and create a new one.
+        """Open and check the journal, or rename a damaged one with the suffix `stamp` and create a new one.
 
         Raises `Unavailable` if a disk error prevents opening it, and `Refused` if that error is permanent.
         """
         why = ""
-        if any(path.exists() for path in companions(self.path)):
+        if any(path.exists() for path in companion_files(self.path)):
             try:
                 return self.check()
             except JournalUnfinishedError:
@@ -96,7 +96,7 @@ class JournalDatabase:
     def check(self) -> JournalContents:
         """Open an existing journal and check all of it. Raises `JournalDamagedError` with the files unchanged.
 
-        Closing changes them: SQLite then writes the log into the database and removes it. So call `set_aside` first.
+        After that error, call `set_aside` before `close`: on closing, SQLite checkpoints and deletes the WAL.
         """
         try:
             return self._load()
@@ -224,7 +224,7 @@ class JournalDatabase:
         # The seal is created last and atomically. Without one, creation was interrupted or the seal was lost.
         sealed = self._seal.path.exists()
         if not self.path.exists() or not self.path.stat().st_size:  # SQLite would remove the log of an empty database
-            only = [path for path in companions(self.path) if path.exists()] == [self.path]
+            only = [path for path in companion_files(self.path) if path.exists()] == [self.path]
             raise (JournalUnfinishedError if only else JournalDamagedError)("the database is missing or empty")
         self._connect()
         problem = self._connection.execute("PRAGMA quick_check(1)").fetchone()[0]
@@ -325,7 +325,7 @@ class JournalDatabase:
         match write:
             case node_effects.AcceptCommand(entry, command):
                 self._insert("commands", entry_values(entry, command=command))
-            case node_effects.TakeUpCommand(command_id, attempt, process_id, command):
+            case node_effects.AdoptCommand(command_id, attempt, process_id, command):
                 columns: dict[str, Value] = {"attempt": attempt, "process_id": process_id, "command": command}
                 self._change("commands", command_id, columns)
             case node_effects.StartCommand(command_id, boot_id, role, daemon_version):
@@ -356,9 +356,9 @@ class JournalDatabase:
                 if body:
                     self._insert("documents", (name, body))
             case _:
-                self._apply_cursor(write)
+                self._apply_event_or_meta(write)
 
-    def _apply_cursor(self, write: Write) -> None:
+    def _apply_event_or_meta(self, write: Write) -> None:
         meta = self.meta
         match write:
             case records.AppendEvents(events):
@@ -409,6 +409,6 @@ class JournalDatabase:
             errors.cure_of_errno(error.errno) if isinstance(error, OSError) else errors.cure_of(errors.code_of(error))
         )
         message = f"the journal {self.path} cannot be opened: {str(error) or 'out of memory'}: {cure}"
-        if never_opens(self.path):
+        if is_permanently_unwritable(self.path):
             return Refused(message, status=Status.FAILED_PRECONDITION, reason="journal-unwritable")
         return Unavailable(message, reason="journal-unwritable")

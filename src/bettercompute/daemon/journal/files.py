@@ -144,7 +144,7 @@ def reserve(path: Path, size_bytes: int) -> None:
 def occupied_bytes(path: Path) -> int:
     """Return the size of a journal's files, the log included."""
     size_bytes = 0
-    for file in companions(path):
+    for file in companion_files(path):
         with contextlib.suppress(OSError):
             size_bytes += file.stat().st_size
     return size_bytes
@@ -157,13 +157,13 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
     remove the preserved log, which has a new name.
     """
     kept = []
-    for path in companions(database):
+    for path in companion_files(database):
         if path.exists():
             target = path.with_name(f"{path.name}.damaged-{stamp}")
             if path != database or not _try_copy(path, target):
                 path.rename(target)
             kept.append(target)
-    for path in companions(database):
+    for path in companion_files(database):
         old = sorted(path.parent.glob(f"{path.name}.damaged-*"))
         for extra in old[:-KEPT_SET_ASIDE]:
             extra.unlink()
@@ -189,7 +189,7 @@ def _copy(path: Path, target: Path) -> None:
         os.fsync(copy.fileno())
 
 
-def companions(database: Path) -> tuple[Path, ...]:
+def companion_files(database: Path) -> tuple[Path, ...]:
     """Return the files that together are one journal."""
     return (
         database,
@@ -202,7 +202,7 @@ def companions(database: Path) -> tuple[Path, ...]:
 def remove(database: Path) -> None:
     """Remove the files of a failed or interrupted creation, including those that SQLite makes before the log."""
     seal = database.with_name(database.name + "-seal.new")
-    for path in (*companions(database), database.with_name(database.name + "-journal"), seal):
+    for path in (*companion_files(database), database.with_name(database.name + "-journal"), seal):
         with contextlib.suppress(OSError):
             path.unlink()
 
@@ -216,12 +216,12 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def never_opens(database: Path) -> bool:
+def is_permanently_unwritable(database: Path) -> bool:
     """Return whether opening needs a person's help: one of the journal's files is a folder or is not writable.
 
     The daemon waits for a read-only file system, which may be mounted again.
     """
     if os.statvfs(database.parent).f_flag & os.ST_RDONLY:
         return False
-    found = [path for path in (database.parent, *companions(database)) if path.exists()]
+    found = [path for path in (database.parent, *companion_files(database)) if path.exists()]
     return any(path.is_dir() for path in found[1:]) or not all(os.access(path, os.W_OK) for path in found)

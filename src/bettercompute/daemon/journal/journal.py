@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 from bettercompute.daemon.journal.database import JournalDatabase
-from bettercompute.daemon.journal.files import Ballast, companions, occupied_bytes, reserve
+from bettercompute.daemon.journal.files import Ballast, companion_files, occupied_bytes, reserve
 from bettercompute.daemon.journal.records import (
     LIMITS,
     REFUSABLE,
@@ -217,7 +217,7 @@ class Journal:
                 stamp=str(self._world.clock.now_ms()),
             )
             self._with_ballast = self._ballast.take()
-            reserve(companions(self._database.path)[1], self._database.limits.wal_bytes)
+            reserve(companion_files(self._database.path)[1], self._database.limits.wal_bytes)
         except Exception as error:  # noqa: BLE001 - `open` raises it
             self._settle(self._opened, error=error)
             return False

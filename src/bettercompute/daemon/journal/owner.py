@@ -19,7 +19,7 @@ OWNER: Final = "owner"
 log = structlog.get_logger("bcd.journal")
 
 
-async def settle(journal: Journal, *, name: str, new_journal_id: Callable[[], str]) -> None:
+async def ensure_owner(journal: Journal, *, name: str, new_journal_id: Callable[[], str]) -> None:
     """Store `name`, a SPIFFE id, as the journal's owner. If it had another one, give it a new journal id.
 
     Events that were acked under the old name would be a gap under the new one. The old name's desired state is dropped.

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.journal_rules import JOURNAL_BYTES_MAX, JournalEntry
-from bettercompute.pki.quorum import Unbatched
+from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.session.node.effects import AcceptCommand, FinishCommand, JournalWrite
 
 Value: TypeAlias = int | str | bytes
@@ -262,17 +262,17 @@ SPEC_SIGNED_DOCUMENT = "desired-state-signed"
 """The SHA-256 of the last `SPEC_DOCUMENT` that a command root has signed."""
 
 
-def unbatched_body(unbatched: Unbatched) -> bytes:
+def unbatched_body(unbatched: UnbatchedRuns) -> bytes:
     """Return the count of destructive commands without an approval as a document."""
     return json.dumps({"boot_id": unbatched.boot_id, "at_ms": unbatched.at_ms}).encode()
 
 
-def unbatched_of(body: bytes) -> Unbatched | None:
+def unbatched_of(body: bytes) -> UnbatchedRuns | None:
     """Return the count in a document; None for an empty one."""
     if not body:
         return None
     content = json.loads(body)
-    return Unbatched(content["boot_id"], tuple(content["at_ms"]))
+    return UnbatchedRuns(content["boot_id"], tuple(content["at_ms"]))
 
 
 Write: TypeAlias = JournalWrite | NoteProcess | DropProcess | AppendEvents | RenewJournal | PutDocument

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 import structlog
 
 from bettercompute import __version__
-from bettercompute.daemon.identity.evidence import unanswerable
-from bettercompute.daemon.identity.join_attempt import Application, Dial, JoinAttempt, Route
+from bettercompute.daemon.identity.evidence import unsupported_challenge
+from bettercompute.daemon.identity.join_attempt import Dial, JoinAttempt, JoinClaims, Route
 from bettercompute.daemon.identity.server_time import ReportedServerTime
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity, Machine, RequestPurpose
 from bettercompute.daemon.identity.tpm_key import attestation_of
@@ -59,7 +59,7 @@ class X509PopEvidence:
 
     def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - interface
         """Refuse: this attestor sends no challenge."""
-        raise unanswerable(self.attestor)
+        raise unsupported_challenge(self.attestor)
 
     def cures(self, error: BetterComputeError) -> bool:
         """Return whether the proof had a wrong timestamp and the refusal contains the right one."""
@@ -97,7 +97,7 @@ async def rejoin(identity: LoadedIdentity, parts: RejoinParts) -> LoadedIdentity
         environment=settings.environment or {},
         websocket=settings.websocket,
     )
-    application = Application(
+    application = JoinClaims(
         role=record.role, node_id=record.node_id, daemon_version=__version__, hardware=parts.hardware()
     )
     evidence = X509PopEvidence(

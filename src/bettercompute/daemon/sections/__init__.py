@@ -40,7 +40,7 @@ class SpecSection(Protocol):
         ...
 
 
-def require_sound(spec: messages.NodeSpec, section: str) -> None:
+def require_valid(spec: messages.NodeSpec, section: str) -> None:
     """Raise `SectionFailed` for values that this daemon does not accept, even if the control plane did."""
     errors = faults(spec, section)
     if errors:

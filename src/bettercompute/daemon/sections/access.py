@@ -5,7 +5,7 @@ See docs/desired-state.md, "Sections".
 
 from __future__ import annotations
 
-from bettercompute.daemon.sections import SectionFailed, require_sound
+from bettercompute.daemon.sections import SectionFailed, require_valid
 from bettercompute.protocol import messages
 
 
@@ -21,7 +21,7 @@ class AccessSection:
         Tunnels are authorized while this runs in its thread, so the rules are replaced in one step.
         """
         try:
-            require_sound(spec, "access")
+            require_valid(spec, "access")
         except SectionFailed:
             self.current = messages.AccessSection()
             raise

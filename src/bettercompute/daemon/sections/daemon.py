@@ -10,7 +10,7 @@ from collections.abc import Callable
 from bettercompute import __version__
 from bettercompute.daemon import logs
 from bettercompute.daemon.config import LogSettings
-from bettercompute.daemon.sections import require_sound
+from bettercompute.daemon.sections import require_valid
 from bettercompute.protocol import messages
 
 
@@ -27,7 +27,7 @@ class DaemonSection:
 
     def converge(self, spec: messages.NodeSpec) -> str:
         """Apply the values."""
-        require_sound(spec, "daemon")
+        require_valid(spec, "daemon")
         section = spec.daemon
         if section.log_level != self._log_level:
             self._log_level = section.log_level

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import structlog
 
-from bettercompute.daemon.sections import SectionFailed, SectionPending, require_sound
+from bettercompute.daemon.sections import SectionFailed, SectionPending, require_valid
 from bettercompute.protocol import messages
 
 WHOLE_HOST = Path("sys/kernel/mm/hugepages")
@@ -34,7 +34,7 @@ class HostSection:
 
         A size that is not in the section stays as it is; `count` 0 frees its pages.
         """
-        require_sound(spec, "host")
+        require_valid(spec, "host")
         failures: list[SectionFailed] = []
         for entry in spec.host.huge_pages:
             try:

@@ -123,7 +123,7 @@ class Driver:
         """Set the session's clock to the time that JoinService has signed for a join of this node."""
         now_ms = self._world.clock.monotonic_ms()
         self.state = replace(
-            self.state, clock=clock.joined(self.state.clock, server_time_ms=server_time_ms, now_ms=now_ms)
+            self.state, clock=clock.on_join(self.state.clock, server_time_ms=server_time_ms, now_ms=now_ms)
         )
 
     def record_event(self, event_type: str, payload_json: str = "") -> None:

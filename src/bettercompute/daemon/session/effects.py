@@ -10,7 +10,7 @@ import structlog
 
 from bettercompute.daemon.commands.executor import Executor
 from bettercompute.daemon.identity.store import IdentityStore
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.session.relayed import RelayedState
 from bettercompute.daemon.session.secrets import SecretClient
 from bettercompute.daemon.session.stream import SessionStream
@@ -36,7 +36,7 @@ class EffectRunnerParts:
     relayed: RelayedState
     tunnels: Tunnels
     identities: IdentityStore
-    inventory: HeldInventory
+    inventory: InventoryCache
     conditions: Conditions
     secrets: SecretClient
     tokens: WorkloadTokenClient

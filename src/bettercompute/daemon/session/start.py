@@ -11,7 +11,7 @@ from bettercompute.protocol.versions import PROTOCOL_VERSION
 from bettercompute.session.node import state_machine
 from bettercompute.session.node.authority import CommandAuthority
 from bettercompute.session.node.effects import DaemonEffect
-from bettercompute.session.node.state import Advertised, BegunUpgrade, DaemonFacts, DaemonSession, JournalFacts
+from bettercompute.session.node.state import Advertised, DaemonFacts, DaemonSession, JournalFacts, PendingUpgrade
 from bettercompute.world import World
 
 
@@ -22,7 +22,7 @@ def start_session(
     world: World,
     boot_id: str,
     advertised: Advertised,
-    upgrade: BegunUpgrade | None = None,
+    upgrade: PendingUpgrade | None = None,
 ) -> tuple[DaemonSession, tuple[DaemonEffect, ...]]:
     """Return the session's first state and effects, with a verdict on each command that an earlier process left."""
     record, contents = identity.record, journal.contents

@@ -17,11 +17,11 @@ from bettercompute.daemon.sections.access import AccessSection
 from bettercompute.daemon.sections.daemon import DaemonSection
 from bettercompute.daemon.sections.host import HostSection
 from bettercompute.daemon.spec.periodic import Intervals
-from bettercompute.daemon.spec.reconciler import DesiredState, SpecStore
+from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
 from bettercompute.delivery.spec_values import faults
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import HOST_UNITS
-from bettercompute.world import Dice
+from bettercompute.world import RandomSource
 
 if TYPE_CHECKING:
     from bettercompute.daemon.units.runner import UnitRunner
@@ -32,13 +32,13 @@ class NodeSpec:
 
     def __init__(
         self,
-        owner: SpecStore,
+        owner: SpecOwner,
         *,
         documents: Mapping[str, bytes],
         write: Callable[[Write], Awaitable[None]],
         identities: IdentityStore,
         config: Callable[[], DaemonConfig],
-        dice: Dice,
+        dice: RandomSource,
         start_unit: Callable[[str], UnitRunner] | None = None,
     ) -> None:
         self.on_change: Callable[[], None] = lambda: None

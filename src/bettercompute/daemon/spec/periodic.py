@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from bettercompute.world import Dice
+from bettercompute.world import RandomSource
 
 # The largest random change of an interval, so that the timers of a fleet do not fire together.
 JITTER: Final = 0.1
@@ -15,7 +15,7 @@ JITTER: Final = 0.1
 class Intervals:
     """Runs periodic tasks, and wakes them when their intervals may have changed."""
 
-    def __init__(self, dice: Dice) -> None:
+    def __init__(self, dice: RandomSource) -> None:
         self._dice = dice
         self._changed = asyncio.Event()
 

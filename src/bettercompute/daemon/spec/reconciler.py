@@ -20,8 +20,8 @@ from google.protobuf.message import DecodeError
 
 from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT, PutDocument, Write
 from bettercompute.daemon.sections import SectionFailed, SectionPending, SpecSection
-from bettercompute.delivery.desired_state import ASK_FOR_FULL, HeldSpec, SpecVerdict, judge, of_another
-from bettercompute.delivery.spec_generations import SECTIONS, merged, spec_sha256
+from bettercompute.delivery.desired_state import ASK_FOR_FULL, HeldSpec, SpecVerdict, recipient_mismatch, spec_verdict
+from bettercompute.delivery.spec_generations import SECTIONS, merge, spec_sha256
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki.intent import check_desired_state
 from bettercompute.pki.trust import CommandRoot
@@ -38,7 +38,7 @@ log = structlog.get_logger("bcd.desired")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SpecStore:
+class SpecOwner:
     """The node that a spec must be for, and the highest generation that was ever applied here."""
 
     node_id: str
@@ -51,7 +51,7 @@ class DesiredState:
 
     def __init__(
         self,
-        owner: SpecStore,
+        owner: SpecOwner,
         *,
         kept: bytes,
         signed_sha256: bytes = b"",
@@ -79,7 +79,7 @@ class DesiredState:
         """Whether a command root has signed all of the stored spec. A spec may be older than the first root."""
         self._due = asyncio.Event()
         names = {"node_id": self._body.node_id, "trust_domain": self._body.trust_domain}
-        if of_another(owner.node_id, owner.trust_domain, **names) is not None:
+        if recipient_mismatch(owner.node_id, owner.trust_domain, **names) is not None:
             # It is for the name that this machine had before it joined again.
             self._body = messages.DesiredStateBody()
         if 0 < self._body.generation < owner.floor_generation:
@@ -188,7 +188,7 @@ class DesiredState:
         return changed
 
     def _evaluate(self, body: messages.DesiredStateBody) -> SpecVerdict:
-        return judge(
+        return spec_verdict(
             HeldSpec(
                 node_id=self._owner.node_id,
                 trust_domain=self._owner.trust_domain,
@@ -208,7 +208,7 @@ class DesiredState:
         """Apply a patch. The result must have the hash that the sender computed."""
         patched = messages.DesiredStateBody()
         patched.CopyFrom(body)
-        patched.full.CopyFrom(merged(self._body.full, body.patch))
+        patched.full.CopyFrom(merge(self._body.full, body.patch))
         if body.spec_sha256 and spec_sha256(patched.full) != body.spec_sha256:
             return body, SpecVerdict.HASH_MISMATCH
         return patched, SpecVerdict.TAKE

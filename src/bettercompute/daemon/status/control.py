@@ -23,9 +23,9 @@ from bettercompute.protocol.statuses import Reason, refuse
 SOCKET_NAME = "control.sock"
 REQUEST_BYTES_MAX = 256 * 1024  # a token, an assertion, a few names
 ANSWER_BYTES_MAX = 64 * 1024
-ASKED_TIMEOUT_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 # How long a client may take to read its answer when bcd stops.
-FAREWELL_S = 2.0
+CLOSE_TIMEOUT_S = 2.0
 # How long the client waits: longer than a join takes.
 ANSWER_TIMEOUT_S = 11 * 60.0
 
@@ -75,7 +75,7 @@ class ControlServer:
         for join_task in list(self._join_tasks):
             join_task.cancel()
         if self._client_tasks:
-            _, pending = await asyncio.wait(set(self._client_tasks), timeout=FAREWELL_S)
+            _, pending = await asyncio.wait(set(self._client_tasks), timeout=CLOSE_TIMEOUT_S)
             for task in pending:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
@@ -88,7 +88,7 @@ class ControlServer:
         self._client_tasks.add(task)
         try:
             with contextlib.suppress(ConnectionError, TimeoutError, ValueError):
-                async with asyncio.timeout(ASKED_TIMEOUT_S):
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     line = await reader.readuntil()
                 writer.write(json.dumps(await self._handle_request(line, reader)).encode() + b"\n")
                 await writer.drain()
@@ -141,7 +141,7 @@ def ask(state_dir: Path, request: RejoinRequest) -> Rejoined:
     try:
         with local_socket.connect(state_dir, SOCKET_NAME, timeout_s=ANSWER_TIMEOUT_S) as connection:
             connection.sendall(json.dumps({"rejoin": asdict(request)}).encode() + b"\n")
-            answer = json.loads(local_socket.received(connection, limit=ANSWER_BYTES_MAX))
+            answer = json.loads(local_socket.read_all(connection, limit=ANSWER_BYTES_MAX))
             if "error" in answer:
                 raise Refused(str(answer["error"]), status=int(answer["status"]), reason=str(answer["reason"]))
             return Rejoined(**answer)

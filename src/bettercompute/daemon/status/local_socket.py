@@ -43,7 +43,7 @@ def connect(state_dir: Path, name: str, *, timeout_s: float) -> Iterator[socket.
         yield connection
 
 
-def received(asking: socket.socket, *, limit: int) -> bytes:
+def read_all(asking: socket.socket, *, limit: int) -> bytes:
     """Read until the other side closes the connection. Raises ValueError after more than `limit` bytes."""
     pieces: list[bytes] = []
     size_bytes = 0

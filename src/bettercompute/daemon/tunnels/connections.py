@@ -10,7 +10,7 @@ from typing import Final
 
 from bettercompute.daemon.access import AccessSettings, check_tcp
 from bettercompute.daemon.tunnels.stream import TunnelStream
-from bettercompute.daemon.tunnels.tasks import run_beside
+from bettercompute.daemon.tunnels.tasks import run_with_background
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.addresses import authority_of
@@ -124,7 +124,7 @@ async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.Tu
         return messages.TunnelClosed()
 
     try:
-        closed = await run_beside(send_output(), send_input())
+        closed = await run_with_background(send_output(), send_input())
     except BaseException:
         # Reset the connection, so that the server does not mistake partial input for complete input.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -14,9 +14,9 @@ from bettercompute.daemon.commands.programs import (
     ProgramStarter,
     RunningProgram,
 )
-from bettercompute.daemon.program_ends import exit_status, not_started
+from bettercompute.daemon.program_ends import exit_status, explain_start_failure
 from bettercompute.daemon.tunnels.stream import TunnelStream
-from bettercompute.daemon.tunnels.tasks import run_all, run_beside
+from bettercompute.daemon.tunnels.tasks import run_all, run_with_background
 from bettercompute.delivery.access_section import EXEC_ENVIRONMENT
 from bettercompute.protocol import messages
 from bettercompute.protocol.tunnel_requests import SIZE_MAX, ExecRequest, TerminalSize
@@ -69,8 +69,8 @@ async def tunnel_exec(
         try:
             running = await stack.enter_async_context(starter.run(program, owner_id=tunnel_id, ending=HANG_UP))
         except OSError as error:
-            raise refuse_tunnel(*not_started(error)) from error
-        await run_beside(_send_output(stream, running), _receive_input(stream, running))
+            raise refuse_tunnel(*explain_start_failure(error)) from error
+        await run_with_background(_send_output(stream, running), _receive_input(stream, running))
         return messages.TunnelClosed(exit_code=exit_status(running.returncode))
 
 

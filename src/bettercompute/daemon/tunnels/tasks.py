@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-async def run_beside(work: Coroutine[None, None, T], endless: Coroutine[None, None, None]) -> T:
+async def run_with_background(work: Coroutine[None, None, T], endless: Coroutine[None, None, None]) -> T:
     """Return the result of `work`. `endless` runs beside it, and its error ends both."""
     main, background = asyncio.ensure_future(work), asyncio.ensure_future(endless)
     try:

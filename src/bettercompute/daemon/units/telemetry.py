@@ -62,7 +62,7 @@ class Telemetry:
     async def _post(self, url: str, body: bytes) -> int:
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                target = await upload.judge(url, (), settings=_ALLOWED)
+                target = await upload.resolve_target(url, (), settings=_ALLOWED)
                 target = replace(target, headers={**self._headers, "content-type": "application/x-protobuf"})
                 return await upload.send(
                     "POST", target, body, size_bytes=len(body), ca_file=None, cure="add it to the host's CAs"

@@ -20,7 +20,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.attestors.port import Deferral, Moment
+from bettercompute.services.attestors.port import Deferral, JoinContext
 from bettercompute.services.issuing import Request
 from bettercompute.services.keys import KeySource
 from bettercompute.store import replay
@@ -92,7 +92,7 @@ class Challenges:
             about=about,
         )
 
-    async def use(self, transaction: Transaction, answered: JoinChallenge, moment: Moment) -> None:
+    async def use(self, transaction: Transaction, answered: JoinChallenge, moment: JoinContext) -> None:
         """Mark a challenge as used. Refuse one that has expired or was used."""
         if answered.expires_at_ms <= moment.now_ms:
             late_ms = moment.now_ms - answered.expires_at_ms

@@ -20,8 +20,8 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors.challenges import Challenges
 from bettercompute.services.attestors.join_token import granted
-from bettercompute.services.attestors.port import Grant, Moment
-from bettercompute.services.issuing import IssuedIdentity, Request, answered_before
+from bettercompute.services.attestors.port import Grant, JoinContext
+from bettercompute.services.issuing import IssuedIdentity, Request, find_previous_identity
 from bettercompute.store import nodes, replay, tokens
 from bettercompute.store.database import Transaction
 from bettercompute.store.tokens import RedeemedToken
@@ -41,13 +41,13 @@ class CloudClaim:
     role: str
     sealed_to: ec.EllipticCurvePublicKey
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity:
         """Redeem the document and its account's token."""
         node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
         remedy = f"join it with a token from `better-compute token create --node-id {node_id}`"
         # This comes first: a second join of the instance waits here for the transaction of the first.
         first_use = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
-        issued = await answered_before(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
+        issued = await find_previous_identity(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
         if issued is not None:
             return issued
         redeemed = await self._redeem_token(transaction, moment)
@@ -60,7 +60,7 @@ class CloudClaim:
             )
         return granted(redeemed)
 
-    async def _redeem_token(self, transaction: Transaction, moment: Moment) -> RedeemedToken:
+    async def _redeem_token(self, transaction: Transaction, moment: JoinContext) -> RedeemedToken:
         try:
             return await tokens.redeem(
                 transaction,

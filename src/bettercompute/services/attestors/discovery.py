@@ -19,7 +19,7 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.pki import discovery
-from bettercompute.pki.discovery import Discovered
+from bettercompute.pki.discovery import VerifiedAssertion
 from bettercompute.pki.identity import ROLE_RAMDISK
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import SignaturePurpose, part
@@ -27,8 +27,8 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import certificate_lookup
 from bettercompute.services.attestors import machine
 from bettercompute.services.attestors.challenges import Challenges, SealedSecret
-from bettercompute.services.attestors.port import Deferral, Grant, Moment
-from bettercompute.services.issuing import IssuedIdentity, Issuer, Request, answered_before, check_still_good
+from bettercompute.services.attestors.port import Deferral, Grant, JoinContext
+from bettercompute.services.issuing import IssuedIdentity, Issuer, Request, check_still_valid, find_previous_identity
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store import nodes, replay
 from bettercompute.store.database import Transaction
@@ -53,7 +53,7 @@ class DiscoveryClaim:
         """The join-encryption key that the boot script pins."""
         return self.sealed.sealed_to
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Verify the assertion, challenge the machine, and admit it once."""
         assertion = discovery.verify_assertion(
             self.evidence,
@@ -74,7 +74,9 @@ class DiscoveryClaim:
             expires_at_ms=assertion.not_after_ms,
         )
         if not first_use:
-            issued = await answered_before(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
+            issued = await find_previous_identity(
+                transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms
+            )
             if issued is None:
                 raise refuse(Reason.ATTESTATION, "the discovery assertion was used before: boot the machine again")
             return issued
@@ -90,7 +92,7 @@ class DiscoveryClaim:
             granted_by=f"node/{assertion.site_agent.node_id}",
         )
 
-    def _check_machine(self, assertion: Discovered) -> None:
+    def _check_machine(self, assertion: VerifiedAssertion) -> None:
         if not hmac.compare_digest(hashlib.sha256(self.sealed.secret).digest(), assertion.nonce_sha256):
             raise refuse(Reason.BAD_PROOF, "the secret does not match the boot script in the assertion")
         addresses = [str(address).lower() for address in self.hardware.get("mac_addresses", ())]
@@ -130,7 +132,7 @@ class DiscoveryAttestor:
         )
 
 
-async def _check_agent(transaction: Transaction, assertion: Discovered, *, now_ms: int) -> None:
+async def _check_agent(transaction: Transaction, assertion: VerifiedAssertion, *, now_ms: int) -> None:
     """Refuse a site agent that is quarantined, revoked or replaced, or that has an older identity."""
     agent_id = assertion.site_agent.node_id
     agent = await nodes.get(transaction, node_id=agent_id)
@@ -143,7 +145,7 @@ async def _check_agent(transaction: Transaction, assertion: Discovered, *, now_m
         raise refuse(Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, is not known here")
     if agent.quarantined_at_ms is not None:
         raise refuse(Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, is quarantined")
-    check_still_good(certificate, identity_generation=agent.identity_generation, now_ms=now_ms)
+    check_still_valid(certificate, identity_generation=agent.identity_generation, now_ms=now_ms)
 
 
 def discovered_node_id(*, site: str, mac_address: str) -> str:

@@ -10,8 +10,8 @@ from bettercompute.errors import Refused
 from bettercompute.pki import join_token
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.attestors.port import Grant, Moment
-from bettercompute.services.issuing import IssuedIdentity, Request, answered_before
+from bettercompute.services.attestors.port import Grant, JoinContext
+from bettercompute.services.issuing import IssuedIdentity, Request, find_previous_identity
 from bettercompute.services.keys import KeySource
 from bettercompute.store import tokens
 from bettercompute.store.database import Transaction
@@ -30,7 +30,7 @@ class JoinTokenClaim:
     sealed_to: ec.EllipticCurvePublicKey
     """The join-encryption key in the token. The join-signing key that belongs to it signs the answer."""
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity:
         """Use the token, or refuse: unknown, used, expired, revoked, for another role or another node."""
         redeemed = await tokens.redeem(
             transaction,
@@ -59,7 +59,7 @@ class JoinTokenClaim:
             )
             raise refuse(Reason.TOKEN_NODE, why)
         if redeemed.again:
-            return await answer_again(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
+            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
         return granted(redeemed)
 
 
@@ -76,9 +76,11 @@ def granted(redeemed: RedeemedToken) -> Grant:
     )
 
 
-async def answer_again(transaction: Transaction, node_id: str, request: Request, *, now_ms: int) -> IssuedIdentity:
+async def require_previous_identity(
+    transaction: Transaction, node_id: str, request: Request, *, now_ms: int
+) -> IssuedIdentity:
     """Return the identity that the same request got before."""
-    issued = await answered_before(transaction, node_id=node_id, request=request, now_ms=now_ms)
+    issued = await find_previous_identity(transaction, node_id=node_id, request=request, now_ms=now_ms)
     if issued is None:
         raise refuse(Reason.TOKEN_USED, f"node {node_id}, which used this token, was forgotten: make another token")
     return issued

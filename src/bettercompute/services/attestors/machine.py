@@ -32,7 +32,7 @@ def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
     return {name: value for name, value in claims.items() if value}
 
 
-def kept_of(claims: Mapping[str, Any]) -> dict[str, Any]:
+def claims_to_store(claims: Mapping[str, Any]) -> dict[str, Any]:
     """Return the claims to store. A long list of hardware addresses is truncated, with a count of those omitted."""
     left_out = len(claims.get(_ADDRESSES, ())) - MAC_ADDRESSES_KEPT
     if left_out <= 0:
@@ -40,7 +40,7 @@ def kept_of(claims: Mapping[str, Any]) -> dict[str, Any]:
     return {**claims, _ADDRESSES: claims[_ADDRESSES][:MAC_ADDRESSES_KEPT], f"{_ADDRESSES}_left_out": left_out}
 
 
-def expected_of(claims: Mapping[str, Any]) -> dict[str, Any]:
+def identifying_claims(claims: Mapping[str, Any]) -> dict[str, Any]:
     """Return the stored claims that identify a machine."""
     return {name: claims[name] for name in FIELDS if claims.get(name)}
 

@@ -46,7 +46,7 @@ class Deferral:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Moment:
+class JoinContext:
     """The context of a Join transaction, apart from the evidence."""
 
     now_ms: int
@@ -65,7 +65,7 @@ class VerifiedEvidence(Protocol):
         """The key to which the secret was sealed. It selects the key that signs the answer. None: no secret."""
         ...
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Consume the evidence, or refuse with the reason.
 
         A repeated request changes nothing, and returns the `IssuedIdentity` that it got before.

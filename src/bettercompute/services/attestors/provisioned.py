@@ -18,8 +18,8 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors import machine
 from bettercompute.services.attestors.challenges import Challenges, SealedSecret
-from bettercompute.services.attestors.join_token import answer_again, granted
-from bettercompute.services.attestors.port import Deferral, Grant, Moment
+from bettercompute.services.attestors.join_token import granted, require_previous_identity
+from bettercompute.services.attestors.port import Deferral, Grant, JoinContext
 from bettercompute.services.issuing import IssuedIdentity, Request
 from bettercompute.store import nodes, tokens
 from bettercompute.store.database import Transaction
@@ -49,7 +49,7 @@ class ProvisionedClaim:
         """The join-encryption key that the credential pins."""
         return self.sealed.sealed_to
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Challenge and check the machine, defer while the node has a live session, then redeem the credential."""
         secret_sha256 = bytes.fromhex(join_token.secret_sha256(self.sealed.secret))
         expected = await tokens.expected(transaction, secret_sha256=secret_sha256, attestor=NAME)
@@ -76,11 +76,13 @@ class ProvisionedClaim:
             attestor=NAME,
         )
         if redeemed.again:
-            return await answer_again(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
+            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
         return granted(redeemed)
 
     def _check_machine(self, node_id: str, named: Mapping[str, Any], node: Node | None) -> None:
-        expected = machine.expected_of(named) or machine.expected_of({} if node is None else node.hardware_claims)
+        expected = machine.identifying_claims(named) or machine.identifying_claims(
+            {} if node is None else node.hardware_claims
+        )
         if not expected:
             raise refuse(
                 Reason.ATTESTATION,

@@ -23,9 +23,9 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason
 from bettercompute.services.attestors.challenges import REASON_CHALLENGE, Challenges
-from bettercompute.services.attestors.join_token import answer_again, granted
-from bettercompute.services.attestors.port import Deferral, Grant, Moment
-from bettercompute.services.issuing import IssuedIdentity, Request, answered_before
+from bettercompute.services.attestors.join_token import granted, require_previous_identity
+from bettercompute.services.attestors.port import Deferral, Grant, JoinContext
+from bettercompute.services.issuing import IssuedIdentity, Request, find_previous_identity
 from bettercompute.store import tokens
 from bettercompute.store.database import Transaction
 
@@ -45,7 +45,7 @@ class TpmClaim:
     sealed_to: ec.EllipticCurvePublicKey
     challenges: Challenges
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Find the token for this TPM, challenge the TPM, and use the token."""
         digest = tpm.endorsement_sha256(self.endorsement_key)
         try:
@@ -61,7 +61,7 @@ class TpmClaim:
             return self._challenge(now_ms=moment.now_ms)
         await self.challenges.use(transaction, self.answered, moment)
         # All machines share one join string, so a machine may repeat the same request under a new token.
-        issued = await answered_before(
+        issued = await find_previous_identity(
             transaction, node_id=expected.node_id, request=self.request, now_ms=moment.now_ms
         )
         if issued is not None:
@@ -77,7 +77,7 @@ class TpmClaim:
             attestor=NAME,
         )
         if redeemed.again:
-            return await answer_again(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
+            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
         return replace(granted(redeemed), attestation_key_sha256=self.attestation_key.sha256.hex())
 
     def _challenge(self, *, now_ms: int) -> Deferral:

@@ -20,7 +20,7 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import certificate_lookup
-from bettercompute.services.attestors.port import Grant, Moment
+from bettercompute.services.attestors.port import Grant, JoinContext
 from bettercompute.services.issuing import REASON_REJOINED, IssuedIdentity, Issuer, Request, issued_before
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store.certificates import StoredCertificate
@@ -44,7 +44,7 @@ class X509PopClaim:
     issuer: Issuer
     sealed_to: None = None
 
-    async def redeem(self, transaction: Transaction, moment: Moment) -> Grant | IssuedIdentity:
+    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity:
         """Let the node rejoin, or refuse. Takes the same lock as Hello, Renew and revocation."""
         self._check_times(moment.now_ms)
         found = await certificate_lookup.look_up(transaction, self.shown)
@@ -72,7 +72,7 @@ class X509PopClaim:
         )
 
     def _check_times(self, now_ms: int) -> None:
-        possession.check_dated(self.client_time_ms, now_ms=now_ms)
+        possession.check_clock_skew(self.client_time_ms, now_ms=now_ms)
         if now_ms < self.shown.not_after_ms - EARLY_MS:
             raise refuse(
                 Reason.CONFLICT,
@@ -129,7 +129,7 @@ class X509PopAttestor:
         chain_der = list(evidence.certificate_chain)
         if not chain_der:
             raise refuse(Reason.ATTESTATION, f"the evidence of {NAME} holds no certificate: send the chain, leaf first")
-        proof = possession.shown(
+        proof = possession.verify_presented_chain(
             chain_der,
             roots=[authority.certificate for authority in self.issuer.keys.node_cas],
             trust_domain=self.issuer.installation.trust_domain,

@@ -141,7 +141,7 @@ async def enqueue_in(context: ServiceContext, transaction: Transaction, request:
 async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     """Check a request and choose its nodes, as `enqueue` does first, with the same refusals."""
     kind = kind_named(request.kind)
-    scripts.check_right(kind, request)
+    scripts.check_script_access(kind, request)
     check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=request.not_after_in_ms)
     payload = payloads.read(kind, request.payload)
     nodes = await choose(queries, kind, request.targets)

@@ -19,10 +19,10 @@ START_WORKER = "start a worker (`better-compute serve --role worker`), or see it
 
 async def check_migrations(around: DoctorContext) -> Finding:
     """Whether the schema is the one that this release needs."""
-    return judge_migrations(await migrations.status(around.dsn))
+    return evaluate_migrations(await migrations.status(around.dsn))
 
 
-def judge_migrations(status: migrations.SchemaStatus) -> Finding:
+def evaluate_migrations(status: migrations.SchemaStatus) -> Finding:
     """Fail for a changed or missing migration. Warn of a pending contract step, or one from a newer release."""
     missing = [migration for migration in status.pending if migration.phase is MigrationPhase.EXPAND]
     if status.changed:
@@ -51,10 +51,10 @@ async def check_clock(around: DoctorContext) -> Finding:
     server = await doctor.server(around.database)
     # Take the middle of the round trip, so that latency does not count as clock skew.
     middle_ms = (before_ms + around.world.clock.now_ms()) // 2
-    return judge_clock(server.now_ms - middle_ms, ahead_ms=server.clock_ahead_ms)
+    return evaluate_clock(server.now_ms - middle_ms, ahead_ms=server.clock_ahead_ms)
 
 
-def judge_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
+def evaluate_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
     """Rate the clock skew.
 
     `offset_ms` is how far the time of record is ahead of the API's clock. `ahead_ms` is how far the database's clock is
@@ -75,10 +75,10 @@ def judge_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
 
 async def check_notify_queue(around: DoctorContext) -> Finding:
     """Whether all listeners keep up with their notifications."""
-    return judge_notify_queue((await doctor.server(around.database)).notify_queue_share)
+    return evaluate_notify_queue((await doctor.server(around.database)).notify_queue_share)
 
 
-def judge_notify_queue(share: float) -> Finding:
+def evaluate_notify_queue(share: float) -> Finding:
     """A full queue makes every commit that notifies fail."""
     sentence = f"the notification queue is {share:.0%} full"
     cure = (
@@ -92,10 +92,10 @@ def judge_notify_queue(share: float) -> Finding:
 
 async def check_outbox(around: DoctorContext) -> Finding:
     """Whether published events get their position in the stream."""
-    return judge_outbox(await doctor.oldest_unnumbered_ms(around.database))
+    return evaluate_outbox(await doctor.oldest_unnumbered_ms(around.database))
 
 
-def judge_outbox(waits_ms: int) -> Finding:
+def evaluate_outbox(waits_ms: int) -> Finding:
     """Judge how long the oldest event has waited."""
     if waits_ms <= UNNUMBERED_WARNS_MS:
         return ok("published events are numbered without delay")
@@ -106,12 +106,12 @@ def judge_outbox(waits_ms: int) -> Finding:
 async def check_controllers(around: DoctorContext) -> Finding:
     """Whether a worker runs."""
     run = await controller_runs.get(around.database, name=WATCHED_CONTROLLER)
-    return judge_controllers(
+    return evaluate_controllers(
         None if run is None else run.now_ms - run.ran_at_ms, holder="" if run is None else run.holder
     )
 
 
-def judge_controllers(since_ms: int | None, *, holder: str) -> Finding:
+def evaluate_controllers(since_ms: int | None, *, holder: str) -> Finding:
     """Judge how long ago the controllers last ran; None: never."""
     if since_ms is None:
         return failed("no worker has ever run", cure=START_WORKER)

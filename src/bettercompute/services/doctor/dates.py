@@ -13,7 +13,7 @@ WARNS_MAX_MS = 90 * DAY_MS
 FAILS_MAX_MS = 14 * DAY_MS
 
 
-def judge_life(what: str, *, left_ms: int, life_ms: int, cure: str) -> Finding:
+def evaluate_lifetime(what: str, *, left_ms: int, life_ms: int, cure: str) -> Finding:
     """Rate a certificate's remaining lifetime."""
     if left_ms <= 0:
         return failed(f"{what} has expired", cure=cure)

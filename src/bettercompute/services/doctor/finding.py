@@ -12,7 +12,7 @@ from enum import IntEnum
 from cryptography import x509
 
 from bettercompute.store.database import Database
-from bettercompute.store.doctor import NAMED_MAX, NamedCount
+from bettercompute.store.doctor import NAMED_MAX, AffectedNode
 from bettercompute.world import World
 
 
@@ -33,7 +33,7 @@ class Finding:
     level: Level
     sentence: str
     cure: str = ""
-    nodes: tuple[NamedCount, ...] = ()
+    nodes: tuple[AffectedNode, ...] = ()
     """The first `NAMED_MAX` affected nodes."""
 
 
@@ -72,17 +72,17 @@ def ok(sentence: str) -> Finding:
     return Finding(level=Level.OK, sentence=sentence)
 
 
-def warning(sentence: str, *, cure: str, nodes: Sequence[NamedCount] = ()) -> Finding:
+def warning(sentence: str, *, cure: str, nodes: Sequence[AffectedNode] = ()) -> Finding:
     """Return a finding about something that still works, but needs attention."""
     return Finding(level=Level.WARNING, sentence=sentence, cure=cure, nodes=tuple(nodes[:NAMED_MAX]))
 
 
-def failed(sentence: str, *, cure: str, nodes: Sequence[NamedCount] = ()) -> Finding:
+def failed(sentence: str, *, cure: str, nodes: Sequence[AffectedNode] = ()) -> Finding:
     """Return a finding about something that does not work."""
     return Finding(level=Level.FAILED, sentence=sentence, cure=cure, nodes=tuple(nodes[:NAMED_MAX]))
 
 
-def count_of(named: Sequence[NamedCount]) -> str:
+def count_of(named: Sequence[AffectedNode]) -> str:
     """Format the number of affected nodes. Counting stops at `NAMED_MAX`."""
     if len(named) > NAMED_MAX:
         return f"more than {NAMED_MAX} nodes"

@@ -8,13 +8,13 @@ from bettercompute import telemetry
 from bettercompute.services.attestors.x509pop import EXPIRED_MAX_MS
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.store import doctor, rollouts
-from bettercompute.store.doctor import NamedCount
+from bettercompute.store.doctor import AffectedNode
 from bettercompute.store.rollouts import HaltedRollout
 
-# A node renews at two thirds of 24 h. One with less than a sixth left has tried for four hours.
+# A node starts to renew its 24 h certificate with 8 h left. With 4 h left, renewal has been failing for 4 h.
 EXPIRING_WITHIN_MS = 4 * 3_600_000
-UNSETTLED_WITHIN_MS = 600_000
-UNSETTLED_ENDS_MIN = 5
+FLAPPING_WITHIN_MS = 600_000
+FLAPPING_DISCONNECTS_MIN = 5
 
 CLOCKS = ("ClockUnconfirmed", "HostClockOff")
 DISKS = ("JournalFull", "JournalDiskFull")
@@ -23,10 +23,10 @@ REFUSALS = ("TrustBundleRefused", "ApproverSetRefused", "SpecRefused")
 
 async def check_certificates(around: DoctorContext) -> Finding:
     """Whether connected nodes renew their certificates."""
-    return judge_certificates(await doctor.expiring(around.database, within_ms=EXPIRING_WITHIN_MS))
+    return evaluate_certificates(await doctor.expiring(around.database, within_ms=EXPIRING_WITHIN_MS))
 
 
-def judge_certificates(expiring: Sequence[NamedCount]) -> Finding:
+def evaluate_certificates(expiring: Sequence[AffectedNode]) -> Finding:
     """Judge the nodes in the last sixth of their certificate's life."""
     if not expiring:
         return ok("every connected node has renewed in time")
@@ -40,11 +40,11 @@ def judge_certificates(expiring: Sequence[NamedCount]) -> Finding:
 
 async def check_rejoin(around: DoctorContext) -> Finding:
     """Whether offline nodes can still rejoin by themselves."""
-    return judge_rejoin(await doctor.locked_out(around.database, comes_back_ms=EXPIRED_MAX_MS))
+    return evaluate_rejoin(await doctor.locked_out(around.database, comes_back_ms=EXPIRED_MAX_MS))
 
 
-def judge_rejoin(locked_out: Sequence[NamedCount]) -> Finding:
-    """Judge the nodes whose `bcd status` says NeedsRejoin, as far as it is known here."""
+def evaluate_rejoin(locked_out: Sequence[AffectedNode]) -> Finding:
+    """Report the offline nodes that have no certificate left to reconnect with (NeedsRejoin in `bcd status`)."""
     if not locked_out:
         return ok("every offline node can rejoin by itself")
     return warning(
@@ -56,10 +56,10 @@ def judge_rejoin(locked_out: Sequence[NamedCount]) -> Finding:
 
 async def check_quarantined(around: DoctorContext) -> Finding:
     """Whether identities are in quarantine."""
-    return judge_quarantined(await doctor.quarantined(around.database))
+    return evaluate_quarantined(await doctor.quarantined(around.database))
 
 
-def judge_quarantined(quarantined: Sequence[NamedCount]) -> Finding:
+def evaluate_quarantined(quarantined: Sequence[AffectedNode]) -> Finding:
     """Report the identities that two machines have claimed."""
     if not quarantined:
         return ok("no identity is in quarantine")
@@ -72,10 +72,10 @@ def judge_quarantined(quarantined: Sequence[NamedCount]) -> Finding:
 
 async def check_clocks(around: DoctorContext) -> Finding:
     """Whether nodes could confirm the control plane's time."""
-    return judge_clocks(await doctor.conditions(around.database, types=CLOCKS))
+    return evaluate_clocks(await doctor.conditions(around.database, types=CLOCKS))
 
 
-def judge_clocks(unconfirmed: Sequence[NamedCount]) -> Finding:
+def evaluate_clocks(unconfirmed: Sequence[AffectedNode]) -> Finding:
     """Judge the nodes whose clock is far from the control plane's."""
     if not unconfirmed:
         return ok("every node's clock agrees with the control plane's")
@@ -89,23 +89,23 @@ def judge_clocks(unconfirmed: Sequence[NamedCount]) -> Finding:
 
 async def check_unsettled(around: DoctorContext) -> Finding:
     """Whether sessions keep ending because nodes reject what their gateway sends, above all its time."""
-    return judge_unsettled(
+    return evaluate_unsettled(
         await doctor.unsettled(
             around.database,
-            within_ms=UNSETTLED_WITHIN_MS,
-            ends_min=UNSETTLED_ENDS_MIN,
+            within_ms=FLAPPING_WITHIN_MS,
+            ends_min=FLAPPING_DISCONNECTS_MIN,
             event_type=telemetry.EVENT_NODE_DISCONNECTED,
         )
     )
 
 
-def judge_unsettled(unsettled: Sequence[NamedCount]) -> Finding:
+def evaluate_unsettled(unsettled: Sequence[AffectedNode]) -> Finding:
     """Report the nodes whose sessions end often."""
-    minutes = UNSETTLED_WITHIN_MS // 60_000
+    minutes = FLAPPING_WITHIN_MS // 60_000
     if not unsettled:
-        return ok(f"no node has lost {UNSETTLED_ENDS_MIN} sessions within {minutes} min")
+        return ok(f"no node has lost {FLAPPING_DISCONNECTS_MIN} sessions within {minutes} min")
     return warning(
-        f"{count_of(unsettled)} lost at least {UNSETTLED_ENDS_MIN} sessions within {minutes} min",
+        f"{count_of(unsettled)} lost at least {FLAPPING_DISCONNECTS_MIN} sessions within {minutes} min",
         cure="`bcd status` on the node says why: a rejected server time (server-time-backwards: `bcd clock reset`, "
         "once db.clock is green), another machine with its identity, a network that cuts connections",
         nodes=unsettled,
@@ -114,10 +114,10 @@ def judge_unsettled(unsettled: Sequence[NamedCount]) -> Finding:
 
 async def check_disks(around: DoctorContext) -> Finding:
     """Whether nodes have room for their journals."""
-    return judge_disks(await doctor.conditions(around.database, types=DISKS))
+    return evaluate_disks(await doctor.conditions(around.database, types=DISKS))
 
 
-def judge_disks(full: Sequence[NamedCount]) -> Finding:
+def evaluate_disks(full: Sequence[AffectedNode]) -> Finding:
     """Report the nodes that accept no new work."""
     if not full:
         return ok("every node has room for its journal")
@@ -130,10 +130,10 @@ def judge_disks(full: Sequence[NamedCount]) -> Finding:
 
 async def check_refusals(around: DoctorContext) -> Finding:
     """Whether nodes accept what the control plane signs."""
-    return judge_refusals(await doctor.conditions(around.database, types=REFUSALS))
+    return evaluate_refusals(await doctor.conditions(around.database, types=REFUSALS))
 
 
-def judge_refusals(refusing: Sequence[NamedCount]) -> Finding:
+def evaluate_refusals(refusing: Sequence[AffectedNode]) -> Finding:
     """Report the nodes that keep an older spec, trust bundle or approver set."""
     if not refusing:
         return ok("no node refuses a spec, a trust bundle or an approver set")
@@ -147,10 +147,10 @@ def judge_refusals(refusing: Sequence[NamedCount]) -> Finding:
 
 async def check_rollouts(around: DoctorContext) -> Finding:
     """Whether a rollout waits for a person."""
-    return judge_rollouts(await rollouts.halted(around.database))
+    return evaluate_rollouts(await rollouts.halted(around.database))
 
 
-def judge_rollouts(halted: Sequence[HaltedRollout]) -> Finding:
+def evaluate_rollouts(halted: Sequence[HaltedRollout]) -> Finding:
     """Report the newest of the halted rollouts."""
     if not halted:
         return ok("no rollout has halted")

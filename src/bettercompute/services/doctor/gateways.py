@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from bettercompute.services.doctor.dates import judge_life
+from bettercompute.services.doctor.dates import evaluate_lifetime
 from bettercompute.services.doctor.finding import DoctorContext, Finding, Level, failed, ok, warning
 from bettercompute.store import doctor
 from bettercompute.store.doctor import GatewayHealth
@@ -21,10 +21,10 @@ SERVING_LIFE_MS = 90 * 86_400_000
 
 async def check_leases(around: DoctorContext) -> Finding:
     """Whether there is a gateway that takes sessions, and none that was lost."""
-    return judge_leases(await doctor.gateways(around.database))
+    return evaluate_leases(await doctor.gateways(around.database))
 
 
-def judge_leases(gateways: Sequence[GatewayHealth]) -> Finding:
+def evaluate_leases(gateways: Sequence[GatewayHealth]) -> Finding:
     """A lost gateway is only a warning until the worker retires it, two minutes after its lease expires."""
     live = [gateway for gateway in gateways if gateway.live]
     lost = [gateway.name for gateway in gateways if not gateway.live]
@@ -48,10 +48,10 @@ def judge_leases(gateways: Sequence[GatewayHealth]) -> Finding:
 
 async def check_clocks(around: DoctorContext) -> Finding:
     """Whether the gateways' clocks agree with the database's."""
-    return judge_clocks(await doctor.gateways(around.database))
+    return evaluate_clocks(await doctor.gateways(around.database))
 
 
-def judge_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
+def evaluate_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the gateway with the largest clock skew."""
     return _judge_worst(
         gateways,
@@ -65,10 +65,10 @@ def judge_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
 
 async def check_revocation_feed(around: DoctorContext) -> Finding:
     """Whether every gateway receives revocations and locks."""
-    return judge_revocation_feed(await doctor.gateways(around.database))
+    return evaluate_revocation_feed(await doctor.gateways(around.database))
 
 
-def judge_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
+def evaluate_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the gateway with the stalest view of revocations."""
     return _judge_worst(
         gateways,
@@ -84,16 +84,16 @@ def judge_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
 
 async def check_certificates(around: DoctorContext) -> Finding:
     """Whether the gateways' serving certificates are valid for long enough."""
-    return judge_certificates(await doctor.gateways(around.database))
+    return evaluate_certificates(await doctor.gateways(around.database))
 
 
-def judge_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
+def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the certificate that expires first."""
     known = [gateway for gateway in gateways if gateway.live and gateway.serving_left_ms is not None]
     if not known:
         return ok("no gateway has reported its certificate's expiry yet")
     first = min(known, key=lambda gateway: gateway.serving_left_ms or 0)
-    return judge_life(
+    return evaluate_lifetime(
         f"the serving certificate of {first.name}",
         left_ms=first.serving_left_ms or 0,
         life_ms=SERVING_LIFE_MS,

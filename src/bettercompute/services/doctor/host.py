@@ -12,10 +12,10 @@ WARNS_BYTES, WARNS_SHARE = 10 * GIB, 0.10
 
 async def check_disk(around: DoctorContext) -> Finding:
     """Check that the state folder's file system has room."""
-    return judge_disk(around.disk())
+    return evaluate_disk(around.disk())
 
 
-def judge_disk(disk: DiskSpace) -> Finding:
+def evaluate_disk(disk: DiskSpace) -> Finding:
     """Return the finding for this much free space."""
     share = disk.free_bytes / max(1, disk.total_bytes)
     sentence = f"{disk.path} has {disk.free_bytes / GIB:.1f} GiB free, {share:.0%}"

@@ -47,7 +47,7 @@ CHECKS: tuple[Check, ...] = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Examined:
+class CheckResult:
     """A check and its finding."""
 
     name: str
@@ -63,7 +63,7 @@ class DoctorService:
         self._checks = checks
         self._lock = asyncio.Lock()
 
-    async def examine(self, names: Sequence[str] = ()) -> list[Examined]:
+    async def examine(self, names: Sequence[str] = ()) -> list[CheckResult]:
         """Run all checks, or the named ones. Refuse an unknown name with BAD_REQUEST."""
         unknown = sorted(set(names) - {check.name for check in self._checks})
         if unknown:
@@ -72,7 +72,7 @@ class DoctorService:
         async with self._lock:
             return [await self._run_check(check) for check in self._checks if not names or check.name in names]
 
-    async def _run_check(self, check: Check) -> Examined:
+    async def _run_check(self, check: Check) -> CheckResult:
         clock = self._context.world.clock
         began_ms = clock.monotonic_ms()
         try:
@@ -91,4 +91,4 @@ class DoctorService:
             finding = failed(
                 f"it failed: {type(error).__name__}: {error}", cure="report this bug: the API's log has details"
             )
-        return Examined(name=check.name, finding=finding, took_ms=clock.monotonic_ms() - began_ms)
+        return CheckResult(name=check.name, finding=finding, took_ms=clock.monotonic_ms() - began_ms)

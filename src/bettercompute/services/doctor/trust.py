@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from bettercompute.pki import certificates, trust
 from bettercompute.pki.quorum import ApproverSet
-from bettercompute.services.doctor.dates import judge_life
+from bettercompute.services.doctor.dates import evaluate_lifetime
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.store import doctor
 from bettercompute.store import trust as stored_trust
-from bettercompute.store.doctor import NamedCount
+from bettercompute.store.doctor import AffectedNode
 
 # A node gets a new bundle with its next Welcome, at the latest when it renews. No node counts as behind until the
 # bundle is this old.
@@ -21,7 +21,7 @@ ROTATE = "rotate it: docs/operations.md has the steps for each key"
 async def check_authorities(around: DoctorContext) -> Finding:
     """Whether CAs, root and worker key are valid for long enough."""
     now_ms = around.world.clock.now_ms()
-    return judge_authorities(
+    return evaluate_authorities(
         {
             name: (
                 certificates.not_after_ms(certificate) - now_ms,
@@ -32,10 +32,10 @@ async def check_authorities(around: DoctorContext) -> Finding:
     )
 
 
-def judge_authorities(lives: Mapping[str, tuple[int, int]]) -> Finding:
+def evaluate_authorities(lives: Mapping[str, tuple[int, int]]) -> Finding:
     """Judge each certificate by its remaining and its total lifetime, in ms. Report the worst."""
     findings = [
-        judge_life(f"{name}", left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
+        evaluate_lifetime(f"{name}", left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
         for name, (left_ms, life_ms) in lives.items()
     ]
     return max(
@@ -50,10 +50,10 @@ async def check_trust_version(around: DoctorContext) -> Finding:
         return failed("no trust bundle is published", cure="start the API: it publishes one")
     now_ms = (await doctor.server(around.database)).now_ms
     behind = await doctor.behind(around.database, version=bundle.version)
-    return judge_trust_version(behind, version=bundle.version, published_ms_ago=now_ms - bundle.created_at_ms)
+    return evaluate_trust_version(behind, version=bundle.version, published_ms_ago=now_ms - bundle.created_at_ms)
 
 
-def judge_trust_version(behind: Sequence[NamedCount], *, version: int, published_ms_ago: int) -> Finding:
+def evaluate_trust_version(behind: Sequence[AffectedNode], *, version: int, published_ms_ago: int) -> Finding:
     """Report the nodes that are behind. They catch up by themselves with their next session."""
     if not behind:
         return ok(f"every connected node holds trust bundle {version}")
@@ -78,10 +78,10 @@ async def check_quorum_lag(around: DoctorContext) -> Finding:
     approvers = trust.read_own(bundle.signed_bundle).content.approvers
     epoch, sha256 = (approvers.epoch, approvers.sha256) if approvers.keys else (None, None)
     others = await doctor.other_set(around.database, epoch=epoch, sha256=sha256)
-    return judge_quorum_lag(others, approvers=approvers, version=bundle.version)
+    return evaluate_quorum_lag(others, approvers=approvers, version=bundle.version)
 
 
-def judge_quorum_lag(others: Sequence[tuple[NamedCount, int]], *, approvers: ApproverSet, version: int) -> Finding:
+def evaluate_quorum_lag(others: Sequence[tuple[AffectedNode, int]], *, approvers: ApproverSet, version: int) -> Finding:
     """Fail for nodes that have the bundle but refused its approver set. Warn of nodes that lack the bundle."""
     name = f"approver set {approvers.epoch}" if approvers.keys else "the absence of approvers"
     if not others:

@@ -31,7 +31,7 @@ from bettercompute.services.secrets.references import (
     VaultReference,
     parse_reference,
 )
-from bettercompute.services.secrets.rules import check_reach
+from bettercompute.services.secrets.rules import check_node_access
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.services.secrets.vault import Vault
 from bettercompute.services.signed_specs import verified_spec
@@ -108,7 +108,7 @@ class SecretBroker:
             raise NoSecret(SecretError.NOT_BOUND, f"host.{unit} of the node's spec does not name this reference")
         try:
             # Unlike a command, a spec lasts for years: it may be older than the rules.
-            await check_reach(self._database, [ref], node_ids=[node_id], allowed=self._allowed_references)
+            await check_node_access(self._database, [ref], node_ids=[node_id], allowed=self._allowed_references)
         except Refused as refused:
             error = SecretError.NOT_FOUND if refused.reason == Reason.NOT_FOUND else SecretError.ACCESS_DENIED
             raise NoSecret(error, refused.message) from refused

@@ -40,7 +40,7 @@ async def check_references(
             Reason.CONFLICT,
             "secrets reach only signed commands, and this installation signs none: set pki.command_signing",
         )
-    await check_reach(queries, references, node_ids=node_ids, allowed=context.allowed_references)
+    await check_node_access(queries, references, node_ids=node_ids, allowed=context.allowed_references)
 
 
 async def check_host_units(
@@ -80,7 +80,7 @@ def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSectio
             )
 
 
-async def check_reach(
+async def check_node_access(
     queries: Queries, references: Sequence[str], *, node_ids: Sequence[str], allowed: Sequence[str]
 ) -> None:
     """Refuse a reference that these nodes may not get. `allowed` are the patterns of `[secrets] allow`."""

@@ -40,7 +40,7 @@ HELD_S = 5
 
 A daemon waits 60 s for its Welcome, so a gateway at a tenth of its rate still admits all of them.
 """
-HELD_LOOK_MS = 10
+HELD_POLL_MS = 10
 """How often a held stream polls for a free Hello slot, since a Hello's duration is unpredictable."""
 BEYOND_HORIZON_MS = (30_000, 60_000)
 ROOM_ELSEWHERE_MS = (1_000, 5_000)
@@ -55,7 +55,7 @@ SOURCES_MAX = 4_096
 HELLOS_PUSHBACK_MIN_MS = 500
 HELLO_EVERY_MS = 1_000
 """One Hello a second per node and gateway; a second Hello is delayed, not refused."""
-OPENING_PER_NODE_MAX = 8
+PENDING_STREAMS_PER_NODE_MAX = 8
 """Pending streams of one node. A daemon has one, and some lost ones on a bad network. More would take the tokens, the
 held places and the streams of other nodes."""
 ROLES: Mapping[int, str] = {
@@ -170,7 +170,7 @@ def _wait_ms(state: AdmissionState, condition: GatewayCondition, *, waited: bool
     """Return how long a stream waits for a place among the pending Hellos and for a token; 0: both are free."""
     reserved = 0 if waited else condition.hellos_max // RESERVED_SHARE
     if condition.hellos_pending >= condition.hellos_max - reserved:
-        return HELD_LOOK_MS
+        return HELD_POLL_MS
     lent = state.rate_per_s / RESERVED_SHARE if waited else 0.0
     return max(0, math.ceil((1 - state.tokens - lent) * 1000 / state.rate_per_s))
 
@@ -230,17 +230,17 @@ def hello_time_ms(*, took_ms: int, pending: int) -> float:
     return took_ms / max(1, pending)
 
 
-def admit_opening(*, node_id: str, opening: int, drawn: float) -> None:
+def admit_pending_stream(*, node_id: str, opening: int, drawn: float) -> None:
     """Refuse a stream of a node that has `opening` pending streams, before it costs a token.
 
     The gateway serves one Hello per node and second, so the pushback is the time needed for all pending streams.
     """
-    if opening < OPENING_PER_NODE_MAX:
+    if opening < PENDING_STREAMS_PER_NODE_MAX:
         return
     wait_ms = int(opening * HELLO_EVERY_MS * (1 + drawn))
     raise refuse(
         Reason.HELLOS,
-        f"{opening} streams of node {node_id} are waiting for their session, at most {OPENING_PER_NODE_MAX} are "
+        f"{opening} streams of node {node_id} wait for their session, at most {PENDING_STREAMS_PER_NODE_MAX} are "
         f"allowed; end the others, or retry in {wait_ms} ms",
         pushback_ms=wait_ms,
     )

@@ -16,7 +16,7 @@ from bettercompute.delivery import lanes
 from bettercompute.delivery.commands import OutgoingCommand
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.versions import UPGRADE_KIND
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.gateway.effects import GatewayEffect, PokeDispatch, SendFrame
 from bettercompute.session.gateway.hello_records import HeldCommand
 from bettercompute.session.gateway.inputs import CommandsMarked
@@ -101,12 +101,12 @@ def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], 
         if lane is None or not lane.available:
             held.append(HeldCommand.of(command))
             continue
-        lane_states[command.lane] = lanes.sent(lane, command.command_id)
+        lane_states[command.lane] = lanes.on_sent(lane, command.command_id)
         sent[command.command_id] = command.lane
         effects.append(SendFrame(command_frame(command)))
     held += [command for command in state.held if command.command_id not in handled_ids]
     held.sort(key=attrgetter("seq"))
-    return changed(state, lanes=lane_states, sent=sent, held=tuple(held)), tuple(effects)
+    return fast_replace(state, lanes=lane_states, sent=sent, held=tuple(held)), tuple(effects)
 
 
 def marks_found(state: GatewaySession, commands: Iterable[HeldCommand]) -> Outcome:
@@ -119,7 +119,7 @@ def marks_found(state: GatewaySession, commands: Iterable[HeldCommand]) -> Outco
     if not missed:
         return state, ()
     held = sorted((*state.held, *missed), key=attrgetter("seq"))
-    return changed(state, held=tuple(held)), (PokeDispatch(),)
+    return fast_replace(state, held=tuple(held)), (PokeDispatch(),)
 
 
 def back_off_over(state: GatewaySession, command: HeldCommand) -> Outcome:

@@ -36,7 +36,7 @@ class HelloIdentity:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Judgement:
+class DuplicateVerdict:
     """The result of comparing the machine that sent a Hello with the one in the node's session row."""
 
     forked: bool
@@ -71,7 +71,7 @@ def was_live(row: SessionRow, *, now_ms: int) -> bool:
     )
 
 
-def judge(row: SessionRow, claim: HelloIdentity, gateway: GatewayFacts, *, now_ms: int) -> Judgement:
+def detect_duplicate(row: SessionRow, claim: HelloIdentity, gateway: GatewayFacts, *, now_ms: int) -> DuplicateVerdict:
     """Compare a Hello with the row. A Hello that a proxy could have written never counts as an alternation."""
     forked = has_forked(row.hello_nonce, claim)
     boot_changed = bool(row.boot_id) and claim.boot_id != row.boot_id
@@ -85,7 +85,7 @@ def judge(row: SessionRow, claim: HelloIdentity, gateway: GatewayFacts, *, now_m
         since_ms = now_ms if since_ms is None else since_ms
     past_limit = duplicate and alternations > gateway.duplicate_hellos_max
     quarantine = past_limit and (forked or _two_machines(row, claim, window_start_ms))
-    return Judgement(
+    return DuplicateVerdict(
         forked=forked,
         boot_changed=boot_changed,
         duplicate=duplicate,

@@ -13,7 +13,7 @@ from bettercompute.delivery.commands import TERMINAL
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session import busy
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.gateway.effects import (
     AskSecret,
     AskWorkloadToken,
@@ -62,14 +62,14 @@ def heartbeat(state: GatewaySession, beat: messages.Heartbeat) -> Outcome:
     for reported in beat.lanes:
         lane = lane_states.get(reported.lane)
         if lane is not None:
-            lane_states[reported.lane] = lanes.resynchronized(lane, free=reported.free, received=reported.received)
+            lane_states[reported.lane] = lanes.resynchronize(lane, free=reported.free, received=reported.received)
     new_facts: list[facts.Fact] = []
     if beat.applied_generation != state.applied_generation:
         new_facts.append(facts.AppliedGenerationFact(beat.applied_generation))
     if beat.inventory_hashes:
         new_facts.append(facts.InventoryHashesFact(dict(beat.inventory_hashes)))
     credits_gained = any(lane.available > state.lanes[key].available for key, lane in lane_states.items())
-    state = changed(
+    state = fast_replace(
         state,
         lanes=lane_states,
         load=beat.load if beat.HasField("load") else state.load,
@@ -100,7 +100,7 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
             continue
         new_facts.append(fact)
         if fact.command_id in state.busy:
-            state = changed(state, busy=busy.settled(state.busy, fact.command_id))
+            state = fast_replace(state, busy=busy.on_settled(state.busy, fact.command_id))
         if fact.state in TERMINAL:
             freed = freed or fact.command_id in state.sent
             ended.append(fact.command_id)
@@ -116,7 +116,7 @@ def _mark_ended(state: GatewaySession, command_ids: Collection[str]) -> GatewayS
     """Return the state after these commands were reported as ended; their ends are not committed yet."""
     if not command_ids:
         return state
-    return changed(
+    return fast_replace(
         without(state, command_ids),
         ending=state.ending.union(command_ids),
         cancels_told=state.cancels_told.difference(command_ids),
@@ -127,8 +127,8 @@ def _requeue_busy(state: GatewaySession, update: messages.CommandUpdate) -> Outc
     """Requeue a command that this session sent; the store compares the attempt."""
     if update.command_id not in state.sent:
         return state, ()
-    counts, back_off_ms = busy.refused(state.busy, update.command_id)
-    state = changed(without(state, (update.command_id,)), busy=counts)
+    counts, back_off_ms = busy.on_refused(state.busy, update.command_id)
+    state = fast_replace(without(state, (update.command_id,)), busy=counts)
     return state, (PutBack(update.command_id, update.attempt, back_off_ms),)
 
 
@@ -138,22 +138,22 @@ def without(state: GatewaySession, command_ids: Collection[str]) -> GatewaySessi
     for command_id in command_ids:
         key = sent.pop(command_id, None)
         if key is not None and key in lane_states:
-            lane_states[key] = lanes.freed(lane_states[key], command_id)
+            lane_states[key] = lanes.on_freed(lane_states[key], command_id)
     if held:
         held = tuple(command for command in held if command.command_id not in command_ids)
-    return changed(state, lanes=lane_states, sent=sent, held=held)
+    return fast_replace(state, lanes=lane_states, sent=sent, held=held)
 
 
 def event_batch(state: GatewaySession, batch: messages.EventBatch) -> Outcome:
     """Record a batch of events. A gap or another journal ends the session with INVALID_ARGUMENT."""
     fact = facts.events_fact(batch)
     next_seq = events.checked_batch(fact, journal_id=state.journal_id, next_seq=state.next_event_seq)
-    return changed(state, next_event_seq=next_seq), (RecordFacts((fact,)),)
+    return fast_replace(state, next_event_seq=next_seq), (RecordFacts((fact,)),)
 
 
 def status(state: GatewaySession, report: messages.StatusReport) -> Outcome:
     """Record a status report and remember its generations and its trust version."""
-    state = changed(
+    state = fast_replace(
         state,
         observed_generation=max(state.observed_generation, report.observed_generation),
         applied_generation=report.applied_generation,

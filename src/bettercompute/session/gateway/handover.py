@@ -27,17 +27,17 @@ SETTLED = 1.1
 """A rebalance ends at this factor. The gap to `TOLERANCE` provides hysteresis."""
 EXCESS_MIN = 5
 """A smaller excess is random noise."""
-LOOKS_BEFORE = 2
+IMBALANCED_CHECKS_MIN = 2
 """A rebalance begins after this many checks, because a restart of a gateway also looks like an imbalance."""
-LOOK_EVERY_MS = 60_000
-GIVEN_SHARE_MAX = 0.05
+CHECK_EVERY_MS = 60_000
+SHED_SHARE_MAX = 0.05
 """The share of a gateway's sessions that may leave until the next check."""
-GIVEN_MAX = 300
+SHED_MAX = 300
 """The number that may leave until the next check: 5 a second, a fortieth of the handshake rate."""
 RETURNED_SHARE = 0.8
-RETURNED_OF_MIN = 5
+RETURN_SAMPLE_MIN = 5
 """The smallest sample from which to conclude that sessions come back."""
-PAUSE_MAX_LOOKS = 60
+PAUSE_CHECKS_MAX = 60
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +74,9 @@ def drain_per_s(handshakes_per_s: float) -> float:
     return handshakes_per_s * DRAIN_SHARE
 
 
-def look(state: Rebalance, *, own: GatewayLoad, others: Sequence[GatewayLoad], returned: int) -> tuple[Rebalance, int]:
+def plan_rebalance(
+    state: Rebalance, *, own: GatewayLoad, others: Sequence[GatewayLoad], returned: int
+) -> tuple[Rebalance, int]:
     """Return the new state, and the number of sessions to send away until the next check.
 
     `others` are the live gateways that do not drain. `returned` is the number of sessions that the last check sent away
@@ -91,7 +93,7 @@ def look(state: Rebalance, *, own: GatewayLoad, others: Sequence[GatewayLoad], r
     else:
         imbalanced = excess >= EXCESS_MIN and own.fill > TOLERANCE * emptiest
         imbalanced_checks = state.looks_beyond + 1 if imbalanced else 0
-        shedding = imbalanced_checks >= LOOKS_BEFORE
+        shedding = imbalanced_checks >= IMBALANCED_CHECKS_MIN
     count = _sessions_to_shed(own, excess=excess) if shedding else 0
     return replace(state, giving=shedding, looks_beyond=imbalanced_checks, asked=state.asked + count), count
 
@@ -105,15 +107,15 @@ def _excess(own: GatewayLoad, others: Sequence[GatewayLoad]) -> float:
 
 def _sessions_to_shed(own: GatewayLoad, *, excess: float) -> int:
     """Return a bounded part of the excess: other gateways may rebalance too, and the counts are seconds old."""
-    bounded = min(math.ceil(excess / 2), math.ceil(own.sessions * GIVEN_SHARE_MAX), GIVEN_MAX)
+    bounded = min(math.ceil(excess / 2), math.ceil(own.sessions * SHED_SHARE_MAX), SHED_MAX)
     return min(max(bounded, 1), math.floor(excess))
 
 
 def _update_pause(state: Rebalance) -> Rebalance:
     """Pause when nearly all sessions came back; forget the pauses once most of them stay away."""
-    if state.asked < RETURNED_OF_MIN:
+    if state.asked < RETURN_SAMPLE_MIN:
         return state
     if state.returned < RETURNED_SHARE * state.asked:
         return replace(state, asked=0, returned=0, pause_looks=0)
-    pause_checks = min(PAUSE_MAX_LOOKS, max(1, 2 * state.pause_looks))
+    pause_checks = min(PAUSE_CHECKS_MAX, max(1, 2 * state.pause_looks))
     return replace(state, asked=0, returned=0, pause_looks=pause_checks, paused_left=pause_checks)

@@ -17,7 +17,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import Negotiated, ProtocolRange, negotiate
 from bettercompute.session import epochs, node_locks, resume
 from bettercompute.session.gateway import duplicates, hello_events
-from bettercompute.session.gateway.hello_events import JournalSeen
+from bettercompute.session.gateway.hello_events import JournalComparison
 from bettercompute.session.gateway.hello_records import (
     HelloFacts,
     HelloPlan,
@@ -55,7 +55,7 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
         return HelloRefusal(
             node_locks.refuse_locked(hello.node_id, lock, now_ms=facts.now_ms, drawn=facts.gateway.drawn)
         )
-    judgement = duplicates.judge(
+    judgement = duplicates.detect_duplicate(
         row,
         duplicates.HelloIdentity(
             boot_id=hello.boot_id,
@@ -116,7 +116,9 @@ def _refused_certificate(facts: HelloFacts) -> HelloRefusal | None:
 # The plan
 
 
-def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.Judgement) -> HelloPlan:
+def _plan(
+    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.DuplicateVerdict
+) -> HelloPlan:
     gateway = facts.gateway
     journal = _journal(row, hello, forked=judgement.forked)
     negotiated = negotiate(
@@ -155,7 +157,7 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: 
         first_use=facts.certificate.recorded and not facts.certificate.used,
         results=results,
         replay=replayed,
-        events=hello_events.published(facts, row, hello, judgement, journal, epoch),
+        events=hello_events.events_to_publish(facts, row, hello, judgement, journal, epoch),
         capability_labels=capabilities.labels(hello.capabilities)
         | capabilities.driver_labels({driver.name: driver.version for driver in hello.drivers}),
         inventory_hashes=reported,
@@ -179,7 +181,7 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: 
     )
 
 
-def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalSeen:
+def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalComparison:
     """Compare the journal with the row. A fork, or an ack past the journal's end, shows that it was rolled back.
 
     The row then keeps the id with the `ROLLED_BACK` mark, and the next Hello with the same id counts as rolled back
@@ -192,13 +194,13 @@ def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> Journal
         or (same and row.acked_event_seq > hello.last_event_seq)
     )
     if rolled_back:
-        return JournalSeen(changed=True, rolled_back=True, cursor=events.Cursor(acked_seq=0, gap=None))
+        return JournalComparison(changed=True, rolled_back=True, cursor=events.Cursor(acked_seq=0, gap=None))
     cursor = events.cursor_at_hello(
         row_acked_seq=row.acked_event_seq if same else 0,
         first_unacked_seq=hello.first_unacked_event_seq,
         last_seq=hello.last_event_seq,
     )
-    return JournalSeen(changed=bool(row.journal_id) and not same, rolled_back=False, cursor=cursor)
+    return JournalComparison(changed=bool(row.journal_id) and not same, rolled_back=False, cursor=cursor)
 
 
 def _results(hello: messages.Hello, *, authenticated_only: bool) -> tuple[CommandFact, ...]:
@@ -214,8 +216,8 @@ def _results(hello: messages.Hello, *, authenticated_only: bool) -> tuple[Comman
 def _row_values(
     facts: HelloFacts,
     hello: messages.Hello,
-    judgement: duplicates.Judgement,
-    journal: JournalSeen,
+    judgement: duplicates.DuplicateVerdict,
+    journal: JournalComparison,
     *,
     epoch: int,
     negotiated: Negotiated,
@@ -252,8 +254,8 @@ def _reconnect(
     facts: HelloFacts,
     row: SessionRow,
     hello: messages.Hello,
-    judgement: duplicates.Judgement,
-    journal: JournalSeen,
+    judgement: duplicates.DuplicateVerdict,
+    journal: JournalComparison,
     *,
     results: frozenset[str],
 ) -> resume.Reconnect:

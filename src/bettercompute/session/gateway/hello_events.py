@@ -28,7 +28,7 @@ QUARANTINE_REASON = "duplicate-identity"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JournalSeen:
+class JournalComparison:
     """The daemon's journal compared with the one in the row."""
 
     changed: bool
@@ -38,12 +38,12 @@ class JournalSeen:
     cursor: events.Cursor
 
 
-def published(
+def events_to_publish(
     facts: HelloFacts,
     row: SessionRow,
     hello: messages.Hello,
-    judgement: duplicates.Judgement,
-    journal: JournalSeen,
+    judgement: duplicates.DuplicateVerdict,
+    journal: JournalComparison,
     epoch: epochs.NextEpoch,
 ) -> tuple[HelloEvent, ...]:
     """Return the events of a Hello that commits."""
@@ -84,7 +84,7 @@ def superseded_certificate(facts: HelloFacts) -> HelloEvent:
 
 
 def _duplicate_event(
-    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.Judgement
+    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.DuplicateVerdict
 ) -> HelloEvent:
     node_id = facts.certificate.node_id
     return HelloEvent(
@@ -102,7 +102,7 @@ def _duplicate_event(
     )
 
 
-def conditions(facts: HelloFacts, judgement: duplicates.Judgement) -> tuple[ConditionChange, ...]:
+def conditions(facts: HelloFacts, judgement: duplicates.DuplicateVerdict) -> tuple[ConditionChange, ...]:
     """Raise the conditions that this Hello proves; clear them after a window without an alternation."""
     changes: list[ConditionChange] = []
     if judgement.duplicate:
@@ -125,7 +125,7 @@ def _duplicate_condition(message: str) -> ConditionChange:
 
 
 def quarantined(
-    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.Judgement
+    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.DuplicateVerdict
 ) -> HelloRefusal:
     """Refuse the Hello that trips the quarantine. Revocation, events and counter commit; the epoch stays."""
     node_id = facts.certificate.node_id

@@ -55,7 +55,7 @@ class Tick:
 class CommandsMarked:
     """The dispatch transaction committed: these rows are dispatched (or re-sent) in this session's epoch, in seq order.
 
-    Every command whose mark committed is here; those above the credits are held back.
+    It lists every command marked as dispatched. The session holds back those for which it has no credits.
     """
 
     commands: tuple[OutgoingCommand, ...]
@@ -64,7 +64,7 @@ class CommandsMarked:
 
 
 @dataclass(frozen=True, slots=True)
-class MarksFound:
+class MarkedCommandsFound:
     """The rows marked for this session, read after a dispatch transaction whose outcome is unknown."""
 
     commands: tuple[HeldCommand, ...]
@@ -95,7 +95,7 @@ class FactsCommitted:
     """Commands with a terminal fact in the batch, including late or unknown ones and those of other nodes."""
     journal_id: str = ""
     acked_event_seq: int = 0
-    """The row's ack after the commit; 0: the batch held no events of this session."""
+    """The acked event seq in the session row after the commit; 0: the batch held no events of this session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Superseded:
 
 @dataclass(frozen=True, slots=True)
 class ZombieFound:
-    """The flush, or a fenced write, matched no row: a newer session lives on another gateway."""
+    """The last-seen flush or a fenced write matched no row: a newer session lives on another gateway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +220,7 @@ GatewayInput = (
     | FrameRefused
     | Tick
     | CommandsMarked
-    | MarksFound
+    | MarkedCommandsFound
     | PutBackCommitted
     | BackOffOver
     | FactsCommitted

@@ -15,7 +15,7 @@ from bettercompute.session.gateway.hello_records import HeldCommand
 class GatewaySession:
     """One live session at the gateway. Times are on the monotonic clock of the process.
 
-    Without slots, for `fast_replace.changed`.
+    Without slots, for `fast_replace.fast_replace`.
     """
 
     node_id: str

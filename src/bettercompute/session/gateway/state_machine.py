@@ -16,7 +16,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.validation import validate_for_store
 from bettercompute.session import liveness
 from bettercompute.session.causes import Cause
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.gateway import closing, inputs
 from bettercompute.session.gateway.dispatch import (
     answered,
@@ -37,7 +37,7 @@ __all__ = ["DispatchDemand", "GatewaySession", "LaneDemand", "answered", "open_s
 DRAIN_GRACE_MS = 10_000
 """How long a draining daemon may stay past its time before the gateway ends the stream."""
 
-CANCELS_TOLD_MAX = MAX_RUNNING_COMMANDS
+CANCELS_SENT_MAX = MAX_RUNNING_COMMANDS
 """More than a node ever has in flight."""
 
 
@@ -68,7 +68,7 @@ def open_session(
         lane_states[lane] = lanes.open_gateway_lane(granted=granted, running=running)
     for command in plan.replay.resent:
         sent[command.command_id] = command.lane
-        lane_states[command.lane] = lanes.sent(lane_states[command.lane], command.command_id)
+        lane_states[command.lane] = lanes.on_sent(lane_states[command.lane], command.command_id)
     state = GatewaySession(
         node_id=plan.node_id,
         session_id=plan.row.session_id,
@@ -111,7 +111,7 @@ def step(state: GatewaySession, given: inputs.GatewayInput, now_ms: int) -> Outc
     except Refused as error:
         effects = (closing.close_refused(error),)
     if effects and isinstance(effects[-1], Close):
-        state = changed(state, closed=True)
+        state = fast_replace(state, closed=True)
     return state, effects
 
 
@@ -119,12 +119,12 @@ def _route(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Ou
     match event:
         case inputs.FrameReceived(frame):
             validate_for_store(frame)
-            return frame_received(changed(state, last_heard_ms=now_ms), frame)
+            return frame_received(fast_replace(state, last_heard_ms=now_ms), frame)
         case inputs.CommandsMarked(commands, settled):
             return commands_marked(state, commands, settled)
         case inputs.FactsCommitted():
             return _on_facts_committed(state, event)
-        case inputs.MarksFound(commands):
+        case inputs.MarkedCommandsFound(commands):
             return marks_found(state, commands)
         case inputs.PutBackCommitted():
             return state, (PokeDispatch(),)
@@ -136,7 +136,7 @@ def _route(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Ou
             return _on_spec_published(state, spec, requested=requested)
         case inputs.DrainRequested(reconnect_after_ms, reason):
             drain = messages.Drain(reconnect_after_ms=reconnect_after_ms, reason=reason)
-            draining = changed(state, drain_at_ms=now_ms + reconnect_after_ms)
+            draining = fast_replace(state, drain_at_ms=now_ms + reconnect_after_ms)
             return draining, (SendFrame(messages.ServerFrame(drain=drain)),)
         case inputs.TunnelRequested(tunnel_id, ticket):
             request = messages.OpenTunnel(tunnel_id=tunnel_id, ticket=ticket)
@@ -185,7 +185,7 @@ def _on_facts_committed(state: GatewaySession, event: inputs.FactsCommitted) -> 
     if not event.command_ids and not event.acked_event_seq:
         return state, ()
     if event.command_ids:
-        state = changed(state, ending=state.ending.difference(event.command_ids))
+        state = fast_replace(state, ending=state.ending.difference(event.command_ids))
     ack = messages.Ack(
         journal_id=event.journal_id, acked_event_seq=event.acked_event_seq, command_ids=event.command_ids
     )
@@ -203,8 +203,8 @@ def _on_cancel_requested(state: GatewaySession, command_id: str, reason: str) ->
         return state, ()
     # Some commands end without a report on this session, so the set is cleared when it is full. Each cancel is then
     # sent once more, which is harmless.
-    sent = state.cancels_told if len(state.cancels_told) < CANCELS_TOLD_MAX else frozenset[str]()
-    return changed(state, cancels_told=sent | {command_id}), (SendFrame(cancel_frame(command_id, reason=reason)),)
+    sent = state.cancels_told if len(state.cancels_told) < CANCELS_SENT_MAX else frozenset[str]()
+    return fast_replace(state, cancels_told=sent | {command_id}), (SendFrame(cancel_frame(command_id, reason=reason)),)
 
 
 def _on_spec_published(state: GatewaySession, spec: StoredSpec, *, requested: bool) -> Outcome:
@@ -220,7 +220,7 @@ def _on_spec_published(state: GatewaySession, spec: StoredSpec, *, requested: bo
     )
     if offered is None:
         return state, ()
-    return changed(state, offered_generation=max(spec.generation, state.offered_generation)), (
+    return fast_replace(state, offered_generation=max(spec.generation, state.offered_generation)), (
         SendFrame(desired_frame(offered)),
     )
 

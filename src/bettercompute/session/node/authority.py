@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from bettercompute.errors import Refused
 from bettercompute.pki import intent, quorum
-from bettercompute.pki.quorum import NO_APPROVERS, Approval, ApproverSet, Unbatched
+from bettercompute.pki.quorum import NO_APPROVERS, Approval, ApproverSet, UnbatchedRuns
 from bettercompute.pki.trust import CommandRoot, TrustContent
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import CommandKind
@@ -40,11 +40,11 @@ class CommandAuthority:
         return CommandAuthority(command_roots=content.command_roots, approvers=approvers)
 
 
-ANYBODY = CommandAuthority()
+UNRESTRICTED = CommandAuthority()
 """No signature or approval is required: any gateway with a session may send commands."""
 
 
-def judge_signature(
+def check_signature(
     frame: messages.Command, body: messages.CommandBody, authority: CommandAuthority, *, server_time_ms: int
 ) -> CommandRefusal | None:
     """Return the refusal of a command with a bad signature; None if it is valid or not required."""
@@ -61,20 +61,20 @@ def judge_signature(
     return None
 
 
-def judge_approval(
+def check_approval(
     frame: messages.Command,
     body: messages.CommandBody,
     kind: CommandKind,
     authority: CommandAuthority,
     *,
     trust_domain: str,
-    unbatched: Unbatched,
+    unbatched: UnbatchedRuns,
     server_time_ms: int,
     now_ms: int,
 ) -> CommandRefusal | Approval:
     """Return the approval that allows a command to start, or the refusal of one that lacks it."""
     try:
-        return quorum.judge_approval(
+        return quorum.check_approval(
             frame,
             body,
             kind,

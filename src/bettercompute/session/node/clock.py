@@ -20,13 +20,13 @@ AHEAD_ALLOWED_MS = 3_600_000
 AGREEMENT_MS = 3_600_000
 LEAF_SLACK_MS = 5 * 60_000
 STORE_EVERY_MS = 60_000
-UNSEEN_MAX_MS = 60_000
+READING_GAP_MAX_MS = 60_000
 """The longest gap between two clock readings that counts as elapsed time.
 
 A daemon reads the clock at each input, and ticks every five seconds. A shorter jump goes unnoticed, but several of them
 fit into `BACKWARDS_ALLOWED_MS`.
 """
-LOOK_EVERY_MS = 1_000
+READ_EVERY_MS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,12 +59,12 @@ class TimeRefused:
     message: str
 
 
-def restored(*, mark_ms: int, confirmed_ms: int | None, now_ms: int) -> NodeClock:
+def restore(*, mark_ms: int, confirmed_ms: int | None, now_ms: int) -> NodeClock:
     """Return the clock at process start. The time since the last process is unknown and counts as 0."""
     return NodeClock(mark_ms=mark_ms, confirmed_ms=confirmed_ms, confirmed_at_ms=now_ms, looked_at_ms=now_ms)
 
 
-def looked(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
+def record_reading(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
     """Record a reading of the clock. Also return the time since the last reading if it was too long, otherwise 0.
 
     Such a gap counts as 0, like the time of a restart, and session time becomes unknown. A suspend, a SIGSTOP and a
@@ -73,16 +73,16 @@ def looked(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
     honest gateway.
     """
     gap_ms = 0 if clock.looked_at_ms is None else now_ms - clock.looked_at_ms
-    if clock.looked_at_ms is not None and 0 <= gap_ms < LOOK_EVERY_MS:
+    if clock.looked_at_ms is not None and 0 <= gap_ms < READ_EVERY_MS:
         return clock, 0
     clock = replace(clock, looked_at_ms=now_ms)
-    if gap_ms <= UNSEEN_MAX_MS:
+    if gap_ms <= READING_GAP_MAX_MS:
         return clock, 0
     counted_at_ms = clock.confirmed_at_ms + gap_ms
     return replace(clock, confirmed_at_ms=counted_at_ms, session_ms=None, unconfirmed=False), gap_ms
 
 
-def joined(clock: NodeClock, *, server_time_ms: int, now_ms: int) -> NodeClock:
+def on_join(clock: NodeClock, *, server_time_ms: int, now_ms: int) -> NodeClock:
     """Return the clock after Join, or after an operator's reset: this server time is confirmed."""
     return replace(
         clock,
@@ -107,7 +107,7 @@ def session_time(clock: NodeClock, *, now_ms: int) -> int:
     return max(clock.mark_ms, confirmed_time(clock, now_ms=now_ms) or 0)
 
 
-def welcomed(
+def on_welcome(
     clock: NodeClock,
     *,
     server_time_ms: int,
@@ -137,7 +137,7 @@ def welcomed(
     return _advance_mark(clock, wall_ms=wall_ms, now_ms=now_ms)
 
 
-def ticked(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
+def on_tick(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
     """Return the clock at a heartbeat: the mark rises, and the host's clock may have been corrected."""
     if clock.session_ms is None:
         return clock
@@ -154,7 +154,7 @@ def store_due(clock: NodeClock, *, now_ms: int) -> bool:
     return clock.stored_at_ms is None or now_ms - clock.stored_at_ms >= STORE_EVERY_MS
 
 
-def stored(clock: NodeClock, *, now_ms: int) -> NodeClock:
+def on_stored(clock: NodeClock, *, now_ms: int) -> NodeClock:
     """Return the clock after its mark was written to the journal."""
     return replace(clock, stored_at_ms=now_ms)
 

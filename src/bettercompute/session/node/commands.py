@@ -22,18 +22,18 @@ from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session import busy, resume
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import authority, clock, refusals, updates
 from bettercompute.session.node.authority import CommandRefusal
 from bettercompute.session.node.effects import (
     AcceptCommand,
+    AdoptCommand,
     CountUnbatched,
     DaemonEffect,
     RememberCancelled,
     StartCommand,
     StartHandler,
     StopHandler,
-    TakeUpCommand,
     Warn,
 )
 from bettercompute.session.node.inputs import HandlerFinished, HandlerProgressed
@@ -60,18 +60,18 @@ class _Delivery:
 # Delivery
 
 
-def delivered(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> Outcome:
+def on_delivery(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> Outcome:
     """Count a command frame; then answer from the journal, reject the command, or accept and start it."""
     try:
         body = decode_message(messages.CommandBody, frame.body, limit=MAX_COMMAND_BODY_BYTES)
     except Refused as error:
         message = f"ignored a command from the gateway that cannot be decoded: {error.message}"
-        return refusals.counted(state, Relayed.COMMAND, "unreadable"), (Warn("bad-command", message),)
+        return refusals.count_refusal(state, Relayed.COMMAND, "unreadable"), (Warn("bad-command", message),)
     delivery = _Delivery(frame=frame, body=body, kind=KINDS.get(body.kind))
     if body.lane in state.lanes:
-        state = updates.with_lane(state, body.lane, lanes.received(state.lanes[body.lane]))
+        state = updates.with_lane(state, body.lane, lanes.on_received(state.lanes[body.lane]))
     server_time_ms = clock.session_time(state.clock, now_ms=now_ms)
-    refusal = authority.judge_signature(frame, body, state.authority, server_time_ms=server_time_ms)
+    refusal = authority.check_signature(frame, body, state.authority, server_time_ms=server_time_ms)
     if refusal is not None:
         return _reject(state, delivery, refusal.reason, refusal.message, now_ms=now_ms)
     command_id = delivery.command_id
@@ -85,7 +85,7 @@ def delivered(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> 
     )
     if verdict in (AtDelivery.DONE, AtDelivery.RUNNING):
         # An honest gateway repeats a command after a lost answer, too. Only a number that keeps rising shows a replay.
-        state = refusals.counted(state, Relayed.COMMAND, "repeated")
+        state = refusals.count_refusal(state, Relayed.COMMAND, "repeated")
     if verdict is AtDelivery.DONE and entry is not None:
         return state, updates.stored_result(state, entry)
     if verdict is AtDelivery.RUNNING and entry is not None:
@@ -156,7 +156,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
     body, frame, facts = delivery.body, delivery.frame, state.facts
     time_ms = clock.session_time(state.clock, now_ms=now_ms)
     if busy.too_early(not_before_ms=body.not_before_ms, time_ms=time_ms):
-        state = refusals.counted(state, Relayed.COMMAND, busy.WhyBusy.NOT_BEFORE.value)
+        state = refusals.count_refusal(state, Relayed.COMMAND, busy.BusyReason.NOT_BEFORE.value)
         message = f"not_before is {body.not_before_ms} ms, but the session time is {time_ms} ms: try again later"
         return _reject(state, delivery, messages.COMMAND_REJECT_REASON_BUSY, message, now_ms=now_ms)
     done_unacked, ids = _journal_counts(state)
@@ -178,7 +178,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
     count_writes: tuple[DaemonEffect, ...] = ()
     if approval is Approval.UNBATCHED:
         before = (body.command_id, state.unbatched)
-        state = changed(state, unbatched=state.unbatched.ran(now_ms=now_ms), uncounted=before)
+        state = fast_replace(state, unbatched=state.unbatched.ran(now_ms=now_ms), uncounted=before)
         count_writes = (CountUnbatched(state.unbatched),)
     started = JournalEntry(
         command_id=body.command_id,
@@ -201,8 +201,8 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
         )
         journal_write = AcceptCommand(accepted, serialized)
     else:
-        journal_write = TakeUpCommand(body.command_id, frame.attempt, facts.process_id, serialized)
-    state = changed(state, entries={**state.entries, body.command_id: started})
+        journal_write = AdoptCommand(body.command_id, frame.attempt, facts.process_id, serialized)
+    state = fast_replace(state, entries={**state.entries, body.command_id: started})
     state = updates.with_lane(state, body.lane, lanes.held(state.lanes[body.lane], body.command_id))
     update = updates.update_of(state, body.command_id, frame.attempt, CommandState.RUNNING, now_ms=now_ms)
     update.started_at_ms = update.at_ms
@@ -221,7 +221,7 @@ def _approval_for(
     """Return the approval that allows a command to start. A command that started before is not counted again."""
     if entry is not None and entry.started:
         return Approval.NOT_NEEDED
-    return authority.judge_approval(
+    return authority.check_approval(
         delivery.frame,
         delivery.body,
         KINDS[delivery.body.kind],
@@ -233,7 +233,7 @@ def _approval_for(
     )
 
 
-def journal_refused(state: DaemonSession, command_id: str, *, now_ms: int) -> Outcome:
+def on_journal_refusal(state: DaemonSession, command_id: str, *, now_ms: int) -> Outcome:
     """Undo an acceptance for which the journal had no room, and answer BUSY. The command has not begun.
 
     A command that `_fail_lost_command` has ended still reports its result.
@@ -242,14 +242,14 @@ def journal_refused(state: DaemonSession, command_id: str, *, now_ms: int) -> Ou
     if entry is None:
         return state, ()
     if state.uncounted is not None and state.uncounted[0] == command_id:
-        state = changed(state, unbatched=state.uncounted[1], uncounted=None)
+        state = fast_replace(state, unbatched=state.uncounted[1], uncounted=None)
     entries = {other: kept for other, kept in state.entries.items() if other != command_id}
-    state = updates.let_go(changed(state, entries=entries, journal_full=True), entry)
+    state = updates.release_credit(fast_replace(state, entries=entries, journal_full=True), entry)
     if entry.done:
         return state, updates.stored_result(state, entry)
     update = updates.update_of(state, command_id, entry.attempt, CommandState.REJECTED, now_ms=now_ms)
     update.reject_reason = messages.COMMAND_REJECT_REASON_BUSY
-    update.message = f"{busy.WhyBusy.JOURNAL_FULL.value}: try again later"
+    update.message = f"{busy.BusyReason.JOURNAL_FULL.value}: try again later"
     return state, updates.answer(state, update)
 
 
@@ -302,14 +302,14 @@ def _reject(
     update.reject_reason = reason
     update.message = message
     if reason != messages.COMMAND_REJECT_REASON_BUSY:
-        state = refusals.counted(state, Relayed.COMMAND, rejection_reason(reason).removeprefix("rejected-"))
+        state = refusals.count_refusal(state, Relayed.COMMAND, rejection_reason(reason).removeprefix("rejected-"))
     return state, updates.answer(state, update)
 
 
 # Cancel
 
 
-def cancelled(state: DaemonSession, frame: messages.Cancel, *, now_ms: int) -> Outcome:
+def on_cancel(state: DaemonSession, frame: messages.Cancel, *, now_ms: int) -> Outcome:
     """Handle a cancel frame as `delivery.cancel` specifies."""
     command_id = frame.command_id
     entry = state.entries.get(command_id) or state.settled.get(command_id)
@@ -322,19 +322,21 @@ def cancelled(state: DaemonSession, frame: messages.Cancel, *, now_ms: int) -> O
         attempt, started = entry.attempt, entry.started
         update = updates.cancelled_update(state, command_id, attempt, now_ms=now_ms, started=started)
         return _finish(state, entry, update)
-    if action is DaemonCancel.REMEMBER and not journal_rules.may_remember(command_id, cancelled=len(state.cancelled)):
-        return refusals.counted(state, Relayed.CANCEL, "not-remembered"), ()
+    if action is DaemonCancel.REMEMBER and not journal_rules.may_remember_cancel(
+        command_id, cancelled=len(state.cancelled)
+    ):
+        return refusals.count_refusal(state, Relayed.CANCEL, "not-remembered"), ()
     update = updates.cancelled_update(state, command_id, 0, now_ms=now_ms)
     if action is DaemonCancel.ANSWER_CANCELLED:
         return state, updates.answer(state, update)
-    state = changed(state, cancelled={**state.cancelled, command_id: state.clock.mark_ms})
+    state = fast_replace(state, cancelled={**state.cancelled, command_id: state.clock.mark_ms})
     return state, (RememberCancelled(command_id, state.clock.mark_ms), *updates.answer(state, update))
 
 
 # Progress and end
 
 
-def progressed(state: DaemonSession, given: HandlerProgressed, *, now_ms: int) -> Outcome:
+def on_progress(state: DaemonSession, given: HandlerProgressed, *, now_ms: int) -> Outcome:
     """Report progress of a running command. It is not kept: without a stream it is lost."""
     entry = state.entries.get(given.command_id)
     if entry is None or entry.done or state.phase is not StreamPhase.LIVE:
@@ -347,7 +349,7 @@ def progressed(state: DaemonSession, given: HandlerProgressed, *, now_ms: int) -
     return state, updates.answer(state, update)
 
 
-def handler_finished(state: DaemonSession, given: HandlerFinished, *, now_ms: int) -> Outcome:
+def on_handler_finished(state: DaemonSession, given: HandlerFinished, *, now_ms: int) -> Outcome:
     """Write a result to the journal, then send it, which frees the credit."""
     entry = state.entries.get(given.command_id)
     if entry is None or entry.done:

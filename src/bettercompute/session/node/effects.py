@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.journal_rules import JournalEntry
-from bettercompute.pki.quorum import Unbatched
+from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.protocol import messages
 
 # Writes to the journal
@@ -26,7 +26,7 @@ class AcceptCommand:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeUpCommand:
+class AdoptCommand:
     """Take over a command that an earlier process left unfinished and that was delivered again."""
 
     command_id: str
@@ -49,7 +49,7 @@ class StartCommand:
 class CountUnbatched:
     """Store the count of destructive commands without an approval, before the next one starts."""
 
-    unbatched: Unbatched
+    unbatched: UnbatchedRuns
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class TakeNewJournalId:
 
 JournalWrite = (
     AcceptCommand
-    | TakeUpCommand
+    | AdoptCommand
     | CountUnbatched
     | StartCommand
     | FinishCommand

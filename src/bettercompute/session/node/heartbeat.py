@@ -10,7 +10,7 @@ from dataclasses import replace
 from bettercompute.delivery import events, journal_rules
 from bettercompute.protocol import messages
 from bettercompute.session import liveness
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import clock, refusals, updates
 from bettercompute.session.node.effects import (
     DaemonEffect,
@@ -29,12 +29,12 @@ WELCOME_WITHIN_MS = 60_000
 TICK_MAX_MS = 5_000
 
 
-def ticked(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
+def on_tick(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
     """Return the state and the effects after a tick."""
-    state = changed(state, last_heard_ms=max(state.last_heard_ms, given.last_heard_ms))
+    state = fast_replace(state, last_heard_ms=max(state.last_heard_ms, given.last_heard_ms))
     ending = _reason_to_end(state, now_ms=now_ms)
     if ending is not None:
-        return changed(state, phase=StreamPhase.ENDING), (ending,)
+        return fast_replace(state, phase=StreamPhase.ENDING), (ending,)
     if state.phase is not StreamPhase.LIVE or state.next_heartbeat_at_ms is None or now_ms < state.next_heartbeat_at_ms:
         return state, ()
     return _send_heartbeat(state, given, now_ms=now_ms)
@@ -79,7 +79,7 @@ def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> O
         inventory_hashes=state.advertised.inventory_hashes if with_hashes else {},
     )
     before = state.clock
-    new_clock = clock.ticked(before, wall_ms=tick.wall_ms, now_ms=now_ms)
+    new_clock = clock.on_tick(before, wall_ms=tick.wall_ms, now_ms=now_ms)
     state = replace(
         state,
         clock=new_clock,
@@ -115,7 +115,7 @@ def _store_time(state: DaemonSession, *, now_ms: int) -> Outcome:
     if expired_ids:
         effects.append(ForgetCommands(expired_ids))
         state = updates.forgotten(state, expired_ids)
-    return changed(state, clock=clock.stored(state.clock, now_ms=now_ms)), tuple(effects)
+    return fast_replace(state, clock=clock.on_stored(state.clock, now_ms=now_ms)), tuple(effects)
 
 
 # Events
@@ -131,16 +131,16 @@ def events_due(state: DaemonSession) -> Outcome:
     if due is None:
         return state, ()
     after_seq, through_seq = due
-    return changed(state, sending_events=True), (
+    return fast_replace(state, sending_events=True), (
         SendEvents(state.session_id, state.journal_id, after_seq, through_seq),
     )
 
 
-def events_sent(state: DaemonSession, *, session_id: str, last_seq: int) -> Outcome:
+def on_events_sent(state: DaemonSession, *, session_id: str, last_seq: int) -> Outcome:
     """Continue after a batch was queued. A batch of an earlier session is ignored."""
     if session_id != state.session_id:
         return state, ()
-    return events_due(changed(state, sent_event_seq=max(state.sent_event_seq, last_seq), sending_events=False))
+    return events_due(fast_replace(state, sent_event_seq=max(state.sent_event_seq, last_seq), sending_events=False))
 
 
 # Status
@@ -159,5 +159,5 @@ def report_status(state: DaemonSession) -> Outcome:
         report.approver_set_epoch = state.authority.approvers.epoch
         report.approver_set_sha256 = state.authority.approvers.sha256
     report.refusals.extend(refusals.reported(state.refused))
-    state = changed(state, trust_reported=True, refused_reported=True)
+    state = fast_replace(state, trust_reported=True, refused_reported=True)
     return state, (SendAgentFrame(messages.AgentFrame(status=report)),)

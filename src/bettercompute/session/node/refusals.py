@@ -12,7 +12,7 @@ from enum import StrEnum
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_RELAY_REFUSALS
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node.state import DaemonSession
 
 OTHER = "other"
@@ -35,13 +35,13 @@ class Relayed(StrEnum):
     """The ticket of a tunnel, which was not opened."""
 
 
-def counted(state: DaemonSession, what: Relayed, reason: str) -> DaemonSession:
+def count_refusal(state: DaemonSession, what: Relayed, reason: str) -> DaemonSession:
     """Return the state after one more refusal; the next heartbeat reports it."""
     key = (what.value, reason)
     if key not in state.refused and len(state.refused) >= MAX_RELAY_REFUSALS - 1:
         key = (OTHER, OTHER)
     refused = {**state.refused, key: state.refused.get(key, 0) + 1}
-    return changed(state, refused=refused, refused_reported=False)
+    return fast_replace(state, refused=refused, refused_reported=False)
 
 
 def reported(refused: Mapping[tuple[str, str], int]) -> list[messages.RelayRefusal]:

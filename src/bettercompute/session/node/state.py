@@ -8,9 +8,9 @@ from enum import StrEnum
 
 from bettercompute.delivery.journal_rules import JournalEntry
 from bettercompute.delivery.lanes import DaemonLane
-from bettercompute.pki.quorum import Unbatched
+from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.protocol import messages
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.session.node.backoff import Backoff
 from bettercompute.session.node.clock import NodeClock
 from bettercompute.session.node.effects import DaemonEffect
@@ -60,12 +60,12 @@ class JournalFacts:
     mark_ms: int
     confirmed_ms: int | None
     full: bool = False
-    unbatched: Unbatched | None = None
+    unbatched: UnbatchedRuns | None = None
     """The stored count of destructive commands without an approval; None: there was none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BegunUpgrade:
+class PendingUpgrade:
     """A `daemon.upgrade` that an earlier process has begun, as the daemon's launcher knows it."""
 
     command_id: str
@@ -91,16 +91,16 @@ class DaemonSession:
     """Everything that the daemon's rules remember. Times are on the host's monotonic clock unless named otherwise.
 
     It lives as long as the process: between two streams it keeps results and events that the gateway has not acked.
-    Without slots, for `fast_replace.changed`.
+    Without slots, for `fast_replace.fast_replace`.
     """
 
     facts: DaemonFacts
     advertised: Advertised
     clock: NodeClock
-    unbatched: Unbatched
-    uncounted: tuple[str, Unbatched] | None = None
+    unbatched: UnbatchedRuns
+    uncounted: tuple[str, UnbatchedRuns] | None = None
     """The last command that was counted in `unbatched`, and the count before it."""
-    authority: CommandAuthority = ANYBODY
+    authority: CommandAuthority = UNRESTRICTED
     # the journal as this process knows it
     journal_id: str
     journal_full: bool

@@ -10,18 +10,19 @@ from dataclasses import replace
 
 from bettercompute.delivery import inventory
 from bettercompute.delivery.commands import CommandState
-from bettercompute.pki.quorum import Unbatched
+from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
 from bettercompute.protocol.statuses import Status
 from bettercompute.session import resume
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import clock, commands, heartbeat, inputs, refusals, updates
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.session.node.backoff import Backoff, StreamEnd, next_wait
 from bettercompute.session.node.effects import (
     AckCommands,
     AckEvents,
+    AdoptCommand,
     ApplyDesired,
     DaemonEffect,
     DeliverSecret,
@@ -33,7 +34,6 @@ from bettercompute.session.node.effects import (
     SendInventory,
     SetCondition,
     StoreNonces,
-    TakeUpCommand,
     WaitThenDial,
     Warn,
 )
@@ -41,11 +41,11 @@ from bettercompute.session.node.hello import new_hello
 from bettercompute.session.node.refusals import Relayed
 from bettercompute.session.node.state import (
     Advertised,
-    BegunUpgrade,
     DaemonFacts,
     DaemonSession,
     JournalFacts,
     Outcome,
+    PendingUpgrade,
     StreamPhase,
 )
 from bettercompute.session.node.welcome import apply_welcome
@@ -64,21 +64,22 @@ def start(
     advertised: Advertised,
     journal: JournalFacts,
     *,
-    authority: CommandAuthority = ANYBODY,
-    upgrade: BegunUpgrade | None = None,
+    authority: CommandAuthority = UNRESTRICTED,
+    upgrade: PendingUpgrade | None = None,
     now_ms: int,
 ) -> Outcome:
     """Return the state of a new process, and the first effects.
 
-    The processes that an earlier daemon left running have been ended. The resume rules settle each of its
-    unfinished commands, and then the daemon dials. The new version of an `upgrade` takes its command over.
+    The caller has already ended the processes that the previous daemon left running. The resume rules settle that
+    daemon's unfinished commands, and then this one dials. After an `upgrade`, the new version adopts the upgrade
+    command.
     """
     state = DaemonSession(
         facts=facts,
         advertised=advertised,
-        clock=clock.restored(mark_ms=journal.mark_ms, confirmed_ms=journal.confirmed_ms, now_ms=now_ms),
+        clock=clock.restore(mark_ms=journal.mark_ms, confirmed_ms=journal.confirmed_ms, now_ms=now_ms),
         authority=authority,
-        unbatched=(journal.unbatched or Unbatched(facts.boot_id)).after_boot(facts.boot_id),
+        unbatched=(journal.unbatched or UnbatchedRuns(facts.boot_id)).after_boot(facts.boot_id),
         journal_id=journal.journal_id,
         journal_full=journal.full,
         entries={name: entry for name, entry in journal.entries.items() if not (entry.done and entry.acked)},
@@ -103,8 +104,8 @@ def start(
         if upgrade is not None and upgrade.command_id == entry.command_id:
             if verdict is AtStart.SUCCEEDED and not upgrade.failure:
                 adopted = replace(entry, process_id=facts.process_id)
-                state = changed(state, entries={**state.entries, entry.command_id: adopted})
-                effects.append(TakeUpCommand(entry.command_id, entry.attempt, facts.process_id, entry.command))
+                state = fast_replace(state, entries={**state.entries, entry.command_id: adopted})
+                effects.append(AdoptCommand(entry.command_id, entry.attempt, facts.process_id, entry.command))
                 continue
             if verdict is AtStart.NO_EFFECT and upgrade.failure:
                 reason, message = resume.ROLLED_BACK, upgrade.failure
@@ -138,20 +139,20 @@ def step(state: DaemonSession, given: inputs.DaemonInput, now_ms: int) -> Outcom
 
 
 def _check_clock(state: DaemonSession, *, now_ms: int) -> Outcome:
-    """End a session when this process has not run for a while: the time of its Welcome is not known any more.
+    """End a session when this process has not run for a while: it has lost track of server time.
 
-    Its frames may have waited as long. The next Welcome brings the time again.
+    Frames that arrived meanwhile may be stale. The next Welcome brings the server time again.
     """
-    new_clock, gap_ms = clock.looked(state.clock, now_ms=now_ms)
+    new_clock, gap_ms = clock.record_reading(state.clock, now_ms=now_ms)
     if new_clock is not state.clock:
-        state = changed(state, clock=new_clock)
+        state = fast_replace(state, clock=new_clock)
     if not gap_ms or state.phase not in (StreamPhase.AWAITING_WELCOME, StreamPhase.LIVE):
         return state, ()
     message = (
         f"{gap_ms} ms passed between two clock readings: the process was paused, the host was suspended, or its "
         "clock jumped. Reconnecting to get the server time"
     )
-    return changed(state, phase=StreamPhase.ENDING), (EndSession("time-unseen", message),)
+    return fast_replace(state, phase=StreamPhase.ENDING), (EndSession("time-unseen", message),)
 
 
 def _route(state: DaemonSession, event: inputs.DaemonInput, *, now_ms: int) -> Outcome:
@@ -161,31 +162,31 @@ def _route(state: DaemonSession, event: inputs.DaemonInput, *, now_ms: int) -> O
         case inputs.Dialed():
             return _on_dialed(state, event, now_ms=now_ms)
         case inputs.GatewayProven(not_before_ms, not_after_ms):
-            return changed(state, serving_not_before_ms=not_before_ms, serving_not_after_ms=not_after_ms), ()
+            return fast_replace(state, serving_not_before_ms=not_before_ms, serving_not_after_ms=not_after_ms), ()
         case inputs.StreamEnded():
             return _on_stream_end(state, event)
         case inputs.DaemonTick():
-            return heartbeat.ticked(state, event, now_ms=now_ms)
+            return heartbeat.on_tick(state, event, now_ms=now_ms)
         case inputs.RelayRefused(what, reason):
-            return refusals.counted(state, what, reason), ()
+            return refusals.count_refusal(state, what, reason), ()
         case inputs.HandlerProgressed():
-            return commands.progressed(state, event, now_ms=now_ms)
+            return commands.on_progress(state, event, now_ms=now_ms)
         case inputs.HandlerFinished():
-            return commands.handler_finished(state, event, now_ms=now_ms)
+            return commands.on_handler_finished(state, event, now_ms=now_ms)
         case inputs.JournalRefused(command_id):
-            return commands.journal_refused(state, command_id, now_ms=now_ms)
+            return commands.on_journal_refusal(state, command_id, now_ms=now_ms)
         case inputs.JournalRoom(full):
-            return changed(state, journal_full=full), ()
+            return fast_replace(state, journal_full=full), ()
         case inputs.JournalRenewed(journal_id, last_event_seq):
-            return changed(state, journal_id=journal_id, last_event_seq=last_event_seq, acked_event_seq=0), ()
+            return fast_replace(state, journal_id=journal_id, last_event_seq=last_event_seq, acked_event_seq=0), ()
         case inputs.EventsJournaled(last_event_seq):
-            return heartbeat.events_due(changed(state, last_event_seq=max(state.last_event_seq, last_event_seq)))
+            return heartbeat.events_due(fast_replace(state, last_event_seq=max(state.last_event_seq, last_event_seq)))
         case inputs.EventsSent(session_id, last_seq):
-            return heartbeat.events_sent(state, session_id=session_id, last_seq=last_seq)
+            return heartbeat.on_events_sent(state, session_id=session_id, last_seq=last_seq)
         case inputs.InventoryCollected(hashes):
             return _on_inventory(state, hashes)
         case inputs.StatusChanged(report):
-            return heartbeat.report_status(changed(state, status=report))
+            return heartbeat.report_status(fast_replace(state, status=report))
         case inputs.SpecHeld(observed_generation, applied_generation, spec_sha256):
             advertised = replace(
                 state.advertised,
@@ -193,11 +194,11 @@ def _route(state: DaemonSession, event: inputs.DaemonInput, *, now_ms: int) -> O
                 applied_generation=applied_generation,
                 spec_sha256=spec_sha256,
             )
-            return changed(state, advertised=advertised), ()
+            return fast_replace(state, advertised=advertised), ()
         case inputs.TrustHeld(trust_version, authority):
             advertised = replace(state.advertised, trust_version=trust_version)
             return heartbeat.report_status(
-                changed(state, advertised=advertised, authority=authority, trust_reported=False)
+                fast_replace(state, advertised=advertised, authority=authority, trust_reported=False)
             )
 
 
@@ -205,10 +206,10 @@ def _route(state: DaemonSession, event: inputs.DaemonInput, *, now_ms: int) -> O
 
 
 def _on_dialed(state: DaemonSession, event: inputs.Dialed, *, now_ms: int) -> Outcome:
-    """Send Hello: with a fresh nonce if the last Welcome was applied, otherwise with the same pair again."""
+    """Send Hello: with a fresh nonce if the last Welcome was applied, otherwise with the last Hello's nonces."""
     effects: tuple[DaemonEffect, ...] = ()
     if not state.hello_nonce:
-        state = changed(state, hello_nonce=event.fresh_nonce)
+        state = fast_replace(state, hello_nonce=event.fresh_nonce)
         effects = (StoreNonces(state.hello_nonce, state.previous_hello_nonce),)
     hello, result_ids = new_hello(state)
     state = replace(
@@ -249,28 +250,28 @@ def _on_frame(state: DaemonSession, event: inputs.ServerFrameReceived, *, now_ms
     """Route one frame. Before Welcome no other frame is handled, except the revocation of this identity."""
     frame = event.frame
     case = frame.WhichOneof("frame")
-    state = changed(state, last_heard_ms=now_ms)
+    state = fast_replace(state, last_heard_ms=now_ms)
     if state.phase is StreamPhase.AWAITING_WELCOME:
         if case == "welcome":
             return _on_welcome(state, frame.welcome, wall_ms=event.wall_ms, now_ms=now_ms)
         if case == "revoked":
             return _on_revoked(state, frame.revoked)
         message = f"the gateway's first frame is {case or 'unknown'}, it must be welcome; the frame was ignored"
-        state = refusals.counted(state, Relayed.WELCOME, "not-welcome")
-        return changed(state, phase=StreamPhase.ENDING), (EndSession("not-welcome", message),)
+        state = refusals.count_refusal(state, Relayed.WELCOME, "not-welcome")
+        return fast_replace(state, phase=StreamPhase.ENDING), (EndSession("not-welcome", message),)
     if state.phase is not StreamPhase.LIVE:
         return state, ()
     match case:
         case "command":
-            return commands.delivered(state, frame.command, now_ms=now_ms)
+            return commands.on_delivery(state, frame.command, now_ms=now_ms)
         case "cancel":
-            return commands.cancelled(state, frame.cancel, now_ms=now_ms)
+            return commands.on_cancel(state, frame.cancel, now_ms=now_ms)
         case "ack":
             return _on_ack(state, frame.ack)
         case "desired":
             return state, () if state.upgrade_only else (ApplyDesired(frame.desired),)
         case "drain":
-            return changed(state, drain_at_ms=now_ms + frame.drain.reconnect_after_ms), ()
+            return fast_replace(state, drain_at_ms=now_ms + frame.drain.reconnect_after_ms), ()
         case "revoked":
             return _on_revoked(state, frame.revoked)
         case "open_tunnel":
@@ -280,7 +281,7 @@ def _on_frame(state: DaemonSession, event: inputs.ServerFrameReceived, *, now_ms
         case "workload_token":
             return state, (DeliverWorkloadToken(frame.workload_token),)
         case "welcome":
-            return refusals.counted(state, Relayed.WELCOME, "second-welcome"), ()
+            return refusals.count_refusal(state, Relayed.WELCOME, "second-welcome"), ()
         case _:
             return state, ()
 
@@ -293,7 +294,7 @@ def _on_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int
     # Each section once: it is up to a MiB, and a gateway could repeat its name a thousand times.
     sections = tuple(dict.fromkeys(welcome.request_sections))
     requested: tuple[DaemonEffect, ...] = (SendInventory(sections),) if sections else ()
-    results = updates.owed_results(state)
+    results = updates.unsent_results(state)
     state, batch = heartbeat.events_due(state)
     state, status = heartbeat.report_status(state)
     return state, (*effects, *requested, *results, *batch, *status)
@@ -302,12 +303,12 @@ def _on_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int
 def _on_ack(state: DaemonSession, ack: messages.Ack) -> Outcome:
     """Mark results and events as stored by the control plane. An ack for another journal's events is ignored."""
     effects: list[DaemonEffect] = []
-    state, acked_ids = updates.acked(state, ack.command_ids)
+    state, acked_ids = updates.on_ack(state, ack.command_ids)
     if acked_ids:
         effects.append(AckCommands(acked_ids))
     seq = min(ack.acked_event_seq, state.last_event_seq)
     if ack.journal_id == state.journal_id and seq > state.acked_event_seq:
-        state = changed(state, acked_event_seq=seq, sent_event_seq=max(seq, state.sent_event_seq))
+        state = fast_replace(state, acked_event_seq=seq, sent_event_seq=max(seq, state.sent_event_seq))
         effects.append(AckEvents(seq))
     state, batch = heartbeat.events_due(state)
     return state, (*effects, *batch)
@@ -323,9 +324,9 @@ def _on_revoked(state: DaemonSession, notice: messages.RevocationNotice) -> Outc
 
 
 def _on_inventory(state: DaemonSession, hashes: inputs.Hashes) -> Outcome:
-    """Send changed sections, and the hashes with the next heartbeat: an inventory counts once both agree."""
+    """Send changed sections, and the hashes with the next heartbeat: the inventory is complete when both match."""
     sections = inventory.changed_sections(before=state.advertised.inventory_hashes, after=hashes)
-    state = changed(state, advertised=replace(state.advertised, inventory_hashes=dict(hashes)))
+    state = fast_replace(state, advertised=replace(state.advertised, inventory_hashes=dict(hashes)))
     if not sections or state.phase is not StreamPhase.LIVE:
         return state, ()
-    return changed(state, hashes_due=True), (SendInventory(sections),)
+    return fast_replace(state, hashes_due=True), (SendInventory(sections),)

@@ -15,7 +15,7 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.journal_rules import JournalEntry
 from bettercompute.protocol import messages
 from bettercompute.session import resume
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import clock
 from bettercompute.session.node.effects import DaemonEffect, FinishCommand, ResendResult, SendAgentFrame
 from bettercompute.session.node.state import DaemonSession, StreamPhase
@@ -29,11 +29,11 @@ def journal_end(
     ended = CommandState(update.state)
     mark_ms = state.clock.mark_ms
     done = replace(entry, state=ended, update=serialized, done_mark_ms=mark_ms, command=b"")
-    state = let_go(changed(state, entries={**state.entries, entry.command_id: done}), entry)
+    state = release_credit(fast_replace(state, entries={**state.entries, entry.command_id: done}), entry)
     return state, FinishCommand(entry.command_id, ended, serialized, mark_ms)
 
 
-def owed_results(state: DaemonSession) -> tuple[SendAgentFrame, ...]:
+def unsent_results(state: DaemonSession) -> tuple[SendAgentFrame, ...]:
     """Return the frames of results that this stream's Hello did not carry, oldest first."""
     unsent = [entry for entry in state.entries.values() if entry.done and entry.command_id not in state.hello_results]
     unsent.sort(key=attrgetter("done_mark_ms"))
@@ -103,7 +103,7 @@ def cancelled_update(
 # State
 
 
-def acked(state: DaemonSession, command_ids: Iterable[str]) -> tuple[DaemonSession, tuple[str, ...]]:
+def on_ack(state: DaemonSession, command_ids: Iterable[str]) -> tuple[DaemonSession, tuple[str, ...]]:
     """Return the state after the gateway stored these results, and the ids that the journal has as done."""
     acked_entries = {}
     for command_id in command_ids:
@@ -113,7 +113,7 @@ def acked(state: DaemonSession, command_ids: Iterable[str]) -> tuple[DaemonSessi
     if not acked_entries:
         return state, ()
     entries = {name: entry for name, entry in state.entries.items() if name not in acked_entries}
-    return changed(state, entries=entries, settled={**state.settled, **acked_entries}), tuple(acked_entries)
+    return fast_replace(state, entries=entries, settled={**state.settled, **acked_entries}), tuple(acked_entries)
 
 
 def forgotten(state: DaemonSession, command_ids: Iterable[str]) -> DaemonSession:
@@ -124,15 +124,15 @@ def forgotten(state: DaemonSession, command_ids: Iterable[str]) -> DaemonSession
         return {name: entry for name, entry in held.items() if name not in removed_ids}
 
     cancelled_ids = {name: mark for name, mark in state.cancelled.items() if name not in removed_ids}
-    return changed(state, entries=keep(state.entries), settled=keep(state.settled), cancelled=cancelled_ids)
+    return fast_replace(state, entries=keep(state.entries), settled=keep(state.settled), cancelled=cancelled_ids)
 
 
-def let_go(state: DaemonSession, entry: JournalEntry) -> DaemonSession:
+def release_credit(state: DaemonSession, entry: JournalEntry) -> DaemonSession:
     """Return the state in which the command holds no credit."""
     lane = state.lanes.get(entry.lane)
-    return state if lane is None else with_lane(state, entry.lane, lanes.let_go(lane, entry.command_id))
+    return state if lane is None else with_lane(state, entry.lane, lanes.release_credit(lane, entry.command_id))
 
 
 def with_lane(state: DaemonSession, key: int, lane: lanes.DaemonLane) -> DaemonSession:
     """Return the state with one lane changed."""
-    return changed(state, lanes={**state.lanes, key: lane})
+    return fast_replace(state, lanes={**state.lanes, key: lane})

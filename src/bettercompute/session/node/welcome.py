@@ -40,7 +40,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     On a live session the caller then sends sections, results, events and status.
     """
     before = state.clock
-    new_clock = clock.welcomed(
+    new_clock = clock.on_welcome(
         before,
         server_time_ms=welcome.server_time_ms,
         wall_ms=wall_ms,
@@ -49,13 +49,13 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
         leaf_not_after_ms=state.serving_not_after_ms,
     )
     if isinstance(new_clock, clock.TimeRefused):
-        ended = replace(refusals.counted(state, Relayed.WELCOME, new_clock.reason), phase=StreamPhase.ENDING)
+        ended = replace(refusals.count_refusal(state, Relayed.WELCOME, new_clock.reason), phase=StreamPhase.ENDING)
         return ended, (Warn(new_clock.reason, new_clock.message), EndSession(new_clock.reason, new_clock.message))
     if not epochs.is_possible(welcome.epoch):
-        state = refusals.counted(state, Relayed.WELCOME, "epoch-out-of-range")
+        state = refusals.count_refusal(state, Relayed.WELCOME, "epoch-out-of-range")
     state = replace(
         state,
-        clock=clock.stored(new_clock, now_ms=now_ms),
+        clock=clock.on_stored(new_clock, now_ms=now_ms),
         last_epoch=epochs.remembered(state.last_epoch, told=welcome.epoch),
         hello_nonce=b"",
         previous_hello_nonce=state.hello_nonce,
@@ -85,7 +85,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
 
 def _live(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: int, now_ms: int) -> DaemonSession:
     """Return the state at the beginning of a live session."""
-    interval_ms = liveness.heartbeat_interval_obeyed(welcome.heartbeat_interval_ms)
+    interval_ms = liveness.clamp_heartbeat_interval(welcome.heartbeat_interval_ms)
     running: defaultdict[int, list[str]] = defaultdict(list)
     for entry in state.entries.values():
         if not entry.done and entry.process_id == state.facts.process_id:

@@ -34,7 +34,7 @@ from bettercompute.daemon.status.systemd import SystemdNotifier
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates
 from bettercompute.protocol.statuses import Reason
-from bettercompute.testing.sim.bcd_parts import FullableDisk, PlayedHandler
+from bettercompute.testing.sim.bcd_parts import FillableDisk, SimulatedHandler
 from bettercompute.testing.sim.machine import SimulatedClock, make_world
 from bettercompute.testing.sim.node import DURATIONS_S, EVENT_TYPE, SimulatedNodeParts
 from bettercompute.testing.sim.process import SimulatedProcess
@@ -67,7 +67,7 @@ class BcdNode:
     has_disk: bool = True
     process: SimulatedProcess | None = None
     agent: Agent | None = None
-    disk: FullableDisk | None = None
+    disk: FillableDisk | None = None
     """Its journal, while the daemon has it open."""
     failure: str = ""
     """Why the daemon last ended by itself."""
@@ -201,7 +201,7 @@ class BcdNode:
                 rules.began(self.node_id, context.command_id, context.kind, who=process.name)
                 rules.durability.began(self.name, context.command_id)
 
-        handlers: dict[str, Handler] = {kind: PlayedHandler(kind, began) for kind in DURATIONS_S}
+        handlers: dict[str, Handler] = {kind: SimulatedHandler(kind, began) for kind in DURATIONS_S}
         world = make_world(f"{self.parts.seed} {process.name}", clock=self.clock)
         parts = DaemonParts(
             world=world,
@@ -219,7 +219,7 @@ class BcdNode:
             open_journal=functools.partial(Journal.open, limits=LIMITS, database=self._open_disk, in_thread=False),
         )
 
-    def _open_disk(self, folder: Path, *, limits: JournalLimits) -> FullableDisk:
+    def _open_disk(self, folder: Path, *, limits: JournalLimits) -> FillableDisk:
         if any(other is not None and other.disk is not None for other in (self.beside, self.rival)):
             assert self.parts.rules is not None, "only faults start a second daemon"
             self.parts.rules.opened_twice(self.node_id)
@@ -228,7 +228,7 @@ class BcdNode:
             durability = self.parts.rules.durability
             durability.runs_on(self.name, disk=self._disk_name)
             wrote = functools.partial(durability.wrote, self._disk_name)
-        self.disk = FullableDisk(folder, limits=limits, full=lambda: self.disk_full, wrote=wrote)
+        self.disk = FillableDisk(folder, limits=limits, full=lambda: self.disk_full, wrote=wrote)
         return self.disk
 
     async def _dial(self, clock: Clock, target: DialTarget) -> Connection:

@@ -14,7 +14,7 @@ from bettercompute.protocol.kinds import KINDS
 from bettercompute.testing.sim.node import DURATIONS_S
 
 
-class FullableDisk(JournalDatabase):
+class FillableDisk(JournalDatabase):
     """The production journal on a disk that can be full. `wrote` is called with every commit."""
 
     def __init__(
@@ -39,7 +39,7 @@ class FullableDisk(JournalDatabase):
 
 
 @dataclass(frozen=True, slots=True)
-class PlayedHandler:
+class SimulatedHandler:
     """A handler that only waits for the command's duration."""
 
     kind: str

@@ -28,7 +28,7 @@ from bettercompute.world import World
 RESTART_S = 10.0
 
 
-class ServicesThatMayBeAway:
+class FaultableServices:
     """The production services of a gateway. They refuse every call while the fault `services-away` lasts."""
 
     def __init__(self, services: GatewayServices, *, away: Callable[[], bool]) -> None:
@@ -119,7 +119,7 @@ class Cluster:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=GATEWAY_LIMITS)
         services_database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
-        services = ServicesThatMayBeAway(
+        services = FaultableServices(
             self._registrar.services(services_database, world=world), away=lambda: self._registrar.away
         )
         gateway = Gateway(host.config, database=database, services=services, world=world, tls=None)

@@ -12,7 +12,7 @@ from bettercompute.store.pending_reasons import ABANDONED_REASON
 from bettercompute.testing.sim.context import SimulationContext
 from bettercompute.testing.sim.invariants import TERMINAL_FROM
 
-LOOK_EVERY_S = 5.0
+POLL_INTERVAL_S = 5.0
 
 
 async def settle(context: SimulationContext, *, after: str) -> float | None:
@@ -24,7 +24,7 @@ async def settle(context: SimulationContext, *, after: str) -> float | None:
     began_s = loop.time()
     pending: list[tuple[str, str]] = []
     while loop.time() - began_s < context.scenario.phases.settle_s:
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         if context.violations.found:
             return None
         pending = unsettled(context)

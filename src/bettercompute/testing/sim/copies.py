@@ -19,7 +19,7 @@ SELECT c.relname AS name, array_agg(a.attname::text ORDER BY a.attnum) AS column
  WHERE n.nspname = 'public' AND c.relkind = 'r'
  GROUP BY c.relname ORDER BY c.relname
 """
-# Without the sequence that numbers the reports of the ledger's triggers.
+# Skip sim_changes_seq: it belongs to the simulator, which numbers row-change notifications with it.
 _SEQUENCES = """
 SELECT sequencename::text AS name, last_value FROM pg_sequences
  WHERE schemaname = 'public' AND sequencename <> 'sim_changes_seq' ORDER BY sequencename

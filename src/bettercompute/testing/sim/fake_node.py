@@ -10,7 +10,7 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.session.resume import INTERRUPTED
 from bettercompute.testing.fake_daemon import FakeDaemon
-from bettercompute.testing.profiles import Answer, Levers
+from bettercompute.testing.profiles import Answer, FakeBehaviour
 from bettercompute.testing.sim.fleet import Joined
 from bettercompute.testing.sim.machine import SimulatedClock, make_world
 from bettercompute.testing.sim.node import DURATIONS_S, EVENT_TYPE, SimulatedNodeParts
@@ -89,7 +89,7 @@ class FakeNode:
                 self.node_id,
                 dial=functools.partial(self._dial, world.clock),
                 world=world,
-                levers=Levers(answers=dict(ANSWERS)),
+                levers=FakeBehaviour(answers=dict(ANSWERS)),
             )
 
         daemon = self.daemon = process.run(make)

@@ -31,7 +31,7 @@ DRAINED_WITHIN_S = 30.0
 SILENT_WITHIN_S = 45.0
 # A minute of silence, a dial that times out, and the back-off after it.
 ELSEWHERE_WITHIN_S = 120.0
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 DONE, CANCELLED = "diag.nvml", "logs.collect"
 # Long enough for sessions that still use a time from when the database's clock was wrong.
@@ -125,7 +125,7 @@ async def _until(
             if sent is not None and not cancel_sent and row is not None and row["state"] == CommandState.RUNNING:
                 sent.cancelled[command_id] = True
                 await cancel(context.services, command_id=command_id, cancelled_by=OPERATOR)
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return []
 
 

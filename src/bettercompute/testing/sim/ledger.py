@@ -18,7 +18,7 @@ Values: TypeAlias = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class WatchedTable:
     """A table whose changes are reported, with its key and the reported columns."""
 
     table: str
@@ -34,13 +34,13 @@ class Watched:
 
 
 WATCHED = (
-    Watched(
+    WatchedTable(
         "node_sessions",
         ("node_id",),
         ("gateway_id", "session_id", "session_epoch", "journal_id", "acked_event_seq", "cert_serial"),
         ("disconnected_at",),
     ),
-    Watched(
+    WatchedTable(
         "nodes",
         ("node_id",),
         (
@@ -53,18 +53,18 @@ WATCHED = (
         ),
         ("locked_at", "locked_until", "revoked_at", "quarantined_at"),
     ),
-    Watched(
+    WatchedTable(
         "commands",
         ("id",),
         ("node_id", "kind", "lane", "seq", "state", "session_id", "session_epoch", "attempt", "reason", "batch_id"),
         ("cancel_requested_at", "not_after", "asked_not_before"),
     ),
-    Watched("node_events", ("node_id", "journal_id", "seq"), ("event_id", "recovered")),
-    Watched("node_event_gaps", ("node_id", "journal_id", "first_seq"), ("last_seq",)),
-    Watched("leases", ("name",), ("draining",), ("expires_at", "retired_at")),
-    Watched("node_certs", ("serial",), ("node_id",), ("revoked_at", "superseded_at", "not_after")),
-    Watched("rollouts", ("rollout_id",), ("state", "at_once", "failures_max"), ("ended_at",)),
-    Watched("workflows", ("rollout_id", "subject"), ("state", "reason", "command_id", "forgiven")),
+    WatchedTable("node_events", ("node_id", "journal_id", "seq"), ("event_id", "recovered")),
+    WatchedTable("node_event_gaps", ("node_id", "journal_id", "first_seq"), ("last_seq",)),
+    WatchedTable("leases", ("name",), ("draining",), ("expires_at", "retired_at")),
+    WatchedTable("node_certs", ("serial",), ("node_id",), ("revoked_at", "superseded_at", "not_after")),
+    WatchedTable("rollouts", ("rollout_id",), ("state", "at_once", "failures_max"), ("ended_at",)),
+    WatchedTable("workflows", ("rollout_id", "subject"), ("state", "reason", "command_id", "forgiven")),
 )
 _BY_TABLE = {watched.table: watched for watched in WATCHED}
 
@@ -146,12 +146,12 @@ def install(server: SimulatedServer) -> None:
     server.script("CREATE SEQUENCE sim_changes_seq;" + "".join(_trigger(watched) for watched in WATCHED))
 
 
-def _values(watched: Watched, row: str) -> str:
+def _values(watched: WatchedTable, row: str) -> str:
     plain = [f"{row}.{name}" for name in (*watched.key, *watched.columns)]
     return f"jsonb_build_array({', '.join([*plain, *(f'to_ms({row}.{name})' for name in watched.times)])})"
 
 
-def _trigger(watched: Watched) -> str:
+def _trigger(watched: WatchedTable) -> str:
     table = watched.table
     # PostgreSQL drops equal notifications of one transaction, so each gets a number.
     return f"""

@@ -14,7 +14,7 @@ from bettercompute.store.limits import NO_LIMITS, RoleLimits
 from bettercompute.testing.sim.database_state import Fate
 from bettercompute.testing.sim.postgres import SimulatedServer
 from bettercompute.testing.sim.process import PROCESS
-from bettercompute.world import Dice
+from bettercompute.world import RandomSource
 
 # How long a client without a timeout waits for a silent server. The real limit is that of TCP.
 SILENCE_S = 900.0
@@ -194,7 +194,7 @@ class SimulatedDatabase(Database):
         self,
         server: SimulatedServer,
         *,
-        dice: Dice,
+        dice: RandomSource,
         client: str,
         pool_size: int = POOL_SIZE,
         limits: RoleLimits = NO_LIMITS,

@@ -30,7 +30,7 @@ class SimulatedClock:
         return int(self._loop.time() * 1000) + self.leapt_ms
 
 
-class OnwardClock:
+class ProcessClock:
     """The clocks of a host for one process. Its monotonic clock never steps back."""
 
     def __init__(self, host: SimulatedClock) -> None:
@@ -46,7 +46,7 @@ class OnwardClock:
         return self._monotonic.read(self._host.monotonic_ms())
 
 
-class SeededDice:
+class SeededRandomSource:
     """Random numbers that depend only on the seed."""
 
     def __init__(self, seed: str) -> None:
@@ -81,4 +81,6 @@ class SeededIds:
 
 def make_world(seed: str, *, clock: SimulatedClock) -> World:
     """Return the world of one process on a host with this clock."""
-    return World(clock=OnwardClock(clock), dice=SeededDice(f"{seed} dice"), ids=SeededIds(f"{seed} ids", clock))
+    return World(
+        clock=ProcessClock(clock), dice=SeededRandomSource(f"{seed} dice"), ids=SeededIds(f"{seed} ids", clock)
+    )

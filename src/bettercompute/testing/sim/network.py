@@ -16,7 +16,7 @@ from bettercompute.transport.calls import DialFailed, DialKind
 from bettercompute.world import Clock
 
 DIAL_TIMEOUT_S = 20.0
-HANDSHAKE_LOOK_S = 0.5
+HANDSHAKE_POLL_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,5 +128,5 @@ async def _wait_for_handshake(process: SimulatedProcess, gateway: str) -> None:
     while process.paused:
         if waited_s >= DIAL_TIMEOUT_S:
             raise DialFailed(DialKind.TIMEOUT, f"{gateway} did not answer within {DIAL_TIMEOUT_S:g} s")
-        await asyncio.sleep(HANDSHAKE_LOOK_S)
-        waited_s += HANDSHAKE_LOOK_S
+        await asyncio.sleep(HANDSHAKE_POLL_S)
+        waited_s += HANDSHAKE_POLL_S

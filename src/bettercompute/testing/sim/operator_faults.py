@@ -14,7 +14,7 @@ from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.node import DURATIONS_S, SimulatedNode
 
 # The pause before a failed request is repeated.
-AGAIN_S = 5.0
+RETRY_DELAY_S = 5.0
 # How long a revoked node may take to lose its session. Only then can it be forgotten.
 GONE_WITHIN_S = 300.0
 
@@ -83,8 +83,8 @@ async def node_forgotten(context: SimulationContext, for_s: float) -> None:
         return
     context.log(f"{node.node_id} is revoked, to be forgotten")
     forget = partial(nodes.forget, context.services, node_id=node.node_id, forgotten_by=OPERATOR)
-    for _ in range(int(GONE_WITHIN_S / AGAIN_S)):
-        await asyncio.sleep(AGAIN_S)
+    for _ in range(int(GONE_WITHIN_S / RETRY_DELAY_S)):
+        await asyncio.sleep(RETRY_DELAY_S)
         row = context.ledger.row("nodes", node.node_id)
         if row is None or row["revoked_at"] is None:
             return  # it has joined again meanwhile
@@ -129,6 +129,6 @@ async def _request(action: Callable[[], Awaitable[object]], *, retry: bool = Tru
         except BetterComputeError as error:
             if not retry or error.reason in {Reason.NOT_FOUND, Reason.CONFLICT}:
                 return False
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_DELAY_S)
         else:
             return True

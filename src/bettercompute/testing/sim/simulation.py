@@ -230,7 +230,7 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(work.abandon_for_ever(context)),
         context.operator_process.spawn(work.specs_for_ever(context)),
         context.operator_process.spawn(rollout_work.begin_for_ever(context)),
-        context.operator_process.spawn(work.attend_for_ever(context)),
+        context.operator_process.spawn(work.rejoin_expired_for_ever(context)),
     ]
     await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))
     injectors = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]

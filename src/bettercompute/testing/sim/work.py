@@ -100,7 +100,7 @@ async def abandon_for_ever(context: SimulationContext) -> None:
             context.log(f"{command_id} was not abandoned: {error.message}")
 
 
-async def attend_for_ever(context: SimulationContext) -> None:
+async def rejoin_expired_for_ever(context: SimulationContext) -> None:
     """Regularly give nodes with an expired certificate a new identity."""
     while True:
         await asyncio.sleep(ATTEND_EVERY_S)

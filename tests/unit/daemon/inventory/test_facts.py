@@ -10,7 +10,7 @@ import pytest
 
 from bettercompute.daemon.inventory import facts as facts_module
 from bettercompute.daemon.inventory.canonical import CanonicalSection
-from bettercompute.daemon.inventory.facts import collect_facts, keep_facts, kept_facts
+from bettercompute.daemon.inventory.facts import collect_facts, load_facts, store_facts
 from bettercompute.daemon.inventory.host import PROGRAM_FAILED, Unreadable
 from bettercompute.protocol import messages
 
@@ -202,15 +202,15 @@ async def test_files_are_bounded(folder: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_kept_facts_outlive_the_process(folder: Path, tmp_path: Path) -> None:
-    assert kept_facts(tmp_path) is None
+    assert load_facts(tmp_path) is None
     write(folder / "fact", "row=1")
     section = await collect_facts(folder, run=run_nothing)
-    keep_facts(tmp_path, section)
-    keep_facts(tmp_path, section)
-    assert kept_facts(tmp_path) == section
+    store_facts(tmp_path, section)
+    store_facts(tmp_path, section)
+    assert load_facts(tmp_path) == section
     assert {entry.name for entry in os.scandir(tmp_path)} == {"facts.bin", "facts.d"}
 
 
 def test_kept_facts_that_are_damaged_count_as_none(tmp_path: Path) -> None:
     (tmp_path / "facts.bin").write_bytes(b"\xff\xff\xff")
-    assert kept_facts(tmp_path) is None
+    assert load_facts(tmp_path) is None

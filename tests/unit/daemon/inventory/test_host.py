@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.inventory import findings as findings_module
-from bettercompute.daemon.inventory.findings import MAX_STATED_GAPS, Findings, key_values, listed_numbers
+from bettercompute.daemon.inventory.findings import MAX_REPORTED_GAPS, Findings, key_values, listed_numbers
 from bettercompute.daemon.inventory.host import Unreadable, unreadable
 from tests.unit.daemon.inventory.recorded import host_at
 
@@ -83,10 +83,10 @@ def test_links_lead_through_the_buses(tmp_path: Path) -> None:
 
 def test_gaps_are_bounded_and_the_rest_is_counted(tmp_path: Path) -> None:
     findings = Findings(host_at(tmp_path))
-    for number in range(MAX_STATED_GAPS + 3):
+    for number in range(MAX_REPORTED_GAPS + 3):
         findings.expected(f"missing/{number:04}")
     stated = findings.unreadable()
-    assert len(stated) == MAX_STATED_GAPS + 1
+    assert len(stated) == MAX_REPORTED_GAPS + 1
     assert stated[0].what == "/missing/0000"
     assert stated[-1].reason == "too-large: 3 more entries are left out"
 

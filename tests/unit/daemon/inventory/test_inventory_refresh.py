@@ -16,8 +16,8 @@ from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, Hand
 from bettercompute.daemon.handlers.inventory_refresh import InventoryRefresh
 from bettercompute.daemon.inventory.canonical import SECTION_NAMES, CanonicalSection
 from bettercompute.daemon.inventory.collection import collect_all, collect_without_programs
-from bettercompute.daemon.inventory.facts import MAX_FACT_OUTPUT_BYTES, FactSettings, kept_facts
-from bettercompute.daemon.inventory.held import HeldInventory
+from bettercompute.daemon.inventory.facts import MAX_FACT_OUTPUT_BYTES, FactSettings, load_facts
+from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.journal.records import Write
 from bettercompute.protocol import messages
@@ -39,7 +39,7 @@ class FakeContext:
     state_dir: Path
     sections: Sequence[str] = ()
     config: Config = field(default_factory=Config)
-    inventory: HeldInventory = field(init=False)
+    inventory: InventoryCache = field(init=False)
     sent: dict[str, CanonicalSection] = field(default_factory=dict)
     said: list[str] = field(default_factory=list)
     ran: list[tuple[list[str], Mapping[str, str], int]] = field(default_factory=list)
@@ -51,7 +51,7 @@ class FakeContext:
     attempt: int = 1
 
     def __post_init__(self) -> None:
-        self.inventory = HeldInventory(state_dir=self.state_dir)
+        self.inventory = InventoryCache(state_dir=self.state_dir)
         self.inventory.on_change = lambda names: self.sent.update({name: self.held_sections()[name] for name in names})
 
     @property
@@ -188,7 +188,7 @@ async def test_fact_programs_run_by_the_executor(context: FakeContext, host: Hos
     assert timeout_ms == 1234
     facts = messages.FactsInventory.FromString(context.sent["facts"].body)
     assert [(fact.name, fact.value, fact.source) for fact in facts.facts] == [("row", "1", "rack")]
-    assert kept_facts(context.state_dir) == context.sent["facts"]
+    assert load_facts(context.state_dir) == context.sent["facts"]
 
 
 @pytest.mark.parametrize(

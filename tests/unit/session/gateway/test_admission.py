@@ -268,9 +268,9 @@ def test_a_queue_that_drains_in_3_s_is_told_as_such():
 
 
 def test_the_ninth_stream_of_a_node_without_a_session_waits_for_the_others():
-    admission.admit_opening(node_id="n", opening=7, drawn=0.5)
+    admission.admit_pending_stream(node_id="n", opening=7, drawn=0.5)
     with pytest.raises(Refused) as caught:
-        admission.admit_opening(node_id="n", opening=8, drawn=0.5)
+        admission.admit_pending_stream(node_id="n", opening=8, drawn=0.5)
     assert (caught.value.status, caught.value.reason) == (Status.RESOURCE_EXHAUSTED, Reason.HELLOS)
     assert caught.value.pushback_ms == 12_000, "one a second, and not all of them in step"
 
@@ -416,7 +416,7 @@ def test_a_held_stream_looks_again_when_there_is_a_token_a_place_or_an_end():
     assert admission.hold_ms(rich, SERVING, now_ms=0) == 0
     assert admission.hold_ms(poor, SERVING, now_ms=0) == 5, "half a token is lacking"
     assert admission.hold_ms(poor, SERVING, now_ms=5) == 0
-    assert admission.hold_ms(rich, full, now_ms=0) == admission.HELD_LOOK_MS
+    assert admission.hold_ms(rich, full, now_ms=0) == admission.HELD_POLL_MS
     assert admission.hold_ms(rich, replace(full, state=GatewayState.DRAINING), now_ms=0) == 0, "it is told at once"
     assert admit(poor, attempt=2, now_ms=5)[1] is None
 
@@ -473,6 +473,6 @@ def test_nobody_is_refused_a_third_time_by_a_gateway_that_cannot_keep_its_rate(h
             assert refused is None
             serve()
         if held and (not arrivals or arrivals[0][1] != look):
-            heapq.heappush(arrivals, (now_ms + admission.HELD_LOOK_MS, look, look))
+            heapq.heappush(arrivals, (now_ms + admission.HELD_POLL_MS, look, look))
     assert worst <= 2
     assert now_ms < herd * max(hello_ms, 1_000 / rate_per_s) * 1.1 + spread_ms

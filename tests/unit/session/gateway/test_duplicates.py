@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from bettercompute.session.gateway import duplicates
-from bettercompute.session.gateway.duplicates import BOOTS_KEPT, HelloIdentity, has_forked, judge, was_live
+from bettercompute.session.gateway.duplicates import BOOTS_KEPT, HelloIdentity, detect_duplicate, has_forked, was_live
 from bettercompute.session.gateway.hello_records import KnownBoot, SessionRow
 from tests.stories.rows import empty_session
 from tests.unit.session.session_pair import START_MS, gateway_facts
@@ -35,7 +35,7 @@ class Identity:
         if quiet:
             self.row = replace(self.row, gateway_id="", disconnected_at_ms=self.now_ms - 1)
         claim = HelloIdentity(boot_id=boot, hello_nonce=nonce(nonces[0]), previous_hello_nonce=nonce(nonces[1]))
-        judged = judge(self.row, claim, GATEWAY, now_ms=self.now_ms)
+        judged = detect_duplicate(self.row, claim, GATEWAY, now_ms=self.now_ms)
         if judged.quarantine:
             self.row = replace(self.row, duplicate_hellos=0, duplicate_since_ms=None)
             return judged
@@ -152,7 +152,7 @@ def test_a_boot_that_came_back_is_proof_only_within_the_window(age_ms, *, proof)
     row = replace(empty_session(), gateway_id="gw", last_seen_ms=START_MS, boot_id="B", recent_boots=boots)
     row = replace(row, duplicate_hellos=3, duplicate_since_ms=START_MS)
     claim = HelloIdentity(boot_id="A", hello_nonce=b"", previous_hello_nonce=b"")
-    judged = judge(row, claim, GATEWAY, now_ms=START_MS)
+    judged = detect_duplicate(row, claim, GATEWAY, now_ms=START_MS)
     assert (judged.quarantine, judged.reboot_loop) == (proof, not proof)
 
 
@@ -169,7 +169,7 @@ def test_a_fork_alone_is_proof():
     row = replace(empty_session(), gateway_id="gw", last_seen_ms=START_MS, boot_id="A", hello_nonce=nonce(9))
     row = replace(row, duplicate_hellos=3, duplicate_since_ms=START_MS)
     claim = HelloIdentity(boot_id="B", hello_nonce=nonce(1), previous_hello_nonce=nonce(2))
-    judged = judge(row, claim, GATEWAY, now_ms=START_MS)
+    judged = detect_duplicate(row, claim, GATEWAY, now_ms=START_MS)
     assert judged.quarantine
     assert not judged.reboot_loop
 
@@ -178,7 +178,7 @@ def test_a_hello_that_a_proxy_could_have_written_is_not_counted():
     row = replace(empty_session(), gateway_id="gw", last_seen_ms=START_MS, boot_id="A", duplicate_hellos=9)
     row = replace(row, duplicate_since_ms=START_MS, recent_boots=())
     claim = HelloIdentity(boot_id="B", hello_nonce=b"", previous_hello_nonce=b"")
-    judged = judge(row, claim, replace(GATEWAY, hello_proven=False), now_ms=START_MS)
+    judged = detect_duplicate(row, claim, replace(GATEWAY, hello_proven=False), now_ms=START_MS)
     assert not judged.duplicate
     assert not judged.quarantine
 
@@ -207,7 +207,7 @@ class IdentityHistory(RuleBasedStateMachine):
     def _hello(self, boot_id, *, nonces=(b"", b"")):
         claim = HelloIdentity(boot_id=boot_id, hello_nonce=nonces[0], previous_hello_nonce=nonces[1])
         live = duplicates.was_live(self.row, now_ms=self.now_ms)
-        judged = duplicates.judge(self.row, claim, GATEWAY, now_ms=self.now_ms)
+        judged = duplicates.detect_duplicate(self.row, claim, GATEWAY, now_ms=self.now_ms)
         assert judged.duplicate == (live and (judged.boot_changed or judged.forked))
         assert not (judged.quarantine and judged.reboot_loop)
         assert judged.duplicate or not (judged.quarantine or judged.reboot_loop)

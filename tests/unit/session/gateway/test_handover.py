@@ -8,7 +8,7 @@ import random
 import pytest
 
 from bettercompute.session.gateway import handover
-from bettercompute.session.gateway.handover import GatewayLoad, Rebalance, look
+from bettercompute.session.gateway.handover import GatewayLoad, Rebalance, plan_rebalance
 
 
 def load(sessions, sessions_max=5_000):
@@ -33,7 +33,9 @@ class Gateways:
         gave = []
         for index, own in enumerate(loads):
             others = [other for at, other in enumerate(loads) if at != index]
-            self.states[index], count = look(self.states[index], own=own, others=others, returned=self.returned[index])
+            self.states[index], count = plan_rebalance(
+                self.states[index], own=own, others=others, returned=self.returned[index]
+            )
             gave.append(count)
         self.returned = [0] * len(loads)
         for index, count in enumerate(gave):
@@ -68,7 +70,7 @@ def test_counts_come_within_a_fifth_of_each_other(counts, seed):
     while gateways.spread > handover.TOLERANCE and minutes < 120:
         before = list(gateways.counts)
         for count, own in zip(gateways.minute(), before, strict=True):
-            assert count <= max(1, min(handover.GIVEN_MAX, own * handover.GIVEN_SHARE_MAX + 1))
+            assert count <= max(1, min(handover.SHED_MAX, own * handover.SHED_SHARE_MAX + 1))
         minutes += 1
     few = sum(counts) < 100
     assert few or gateways.spread <= handover.TOLERANCE
@@ -102,7 +104,7 @@ def test_a_gateway_never_gives_below_its_share():
     for own in range(0, 400, 7):
         for other in range(0, 400, 11):
             state = Rebalance(giving=True)
-            _, count = look(state, own=load(own), others=[load(other)], returned=0)
+            _, count = plan_rebalance(state, own=load(own), others=[load(other)], returned=0)
             assert own - count >= (own + other) / 2 or count == 0
 
 
@@ -115,27 +117,27 @@ def test_larger_gateways_hold_more():
 
 
 def test_one_look_beyond_the_tolerance_is_not_enough():
-    state, count = look(Rebalance(), own=load(1_000), others=[load(0)], returned=0)
+    state, count = plan_rebalance(Rebalance(), own=load(1_000), others=[load(0)], returned=0)
     assert count == 0
-    again, count = look(state, own=load(1_000), others=[load(0)], returned=0)
+    again, count = plan_rebalance(state, own=load(1_000), others=[load(0)], returned=0)
     assert (count, again.giving) == (50, True)
     # The other one restarts: what was seen before counts no more.
-    state, _ = look(Rebalance(), own=load(1_000), others=[load(0)], returned=0)
-    state, _ = look(state, own=load(1_000), others=[], returned=0)
-    state, count = look(state, own=load(1_000), others=[load(0)], returned=0)
+    state, _ = plan_rebalance(Rebalance(), own=load(1_000), others=[load(0)], returned=0)
+    state, _ = plan_rebalance(state, own=load(1_000), others=[], returned=0)
+    state, count = plan_rebalance(state, own=load(1_000), others=[load(0)], returned=0)
     assert count == 0
 
 
 @pytest.mark.parametrize("others", [[], [load(900)], [load(996)]])
 def test_nobody_else_or_nearly_the_same_is_no_imbalance(others):
     state = Rebalance(looks_beyond=5)
-    assert look(state, own=load(1_000), others=others, returned=0)[1] == 0
+    assert plan_rebalance(state, own=load(1_000), others=others, returned=0)[1] == 0
 
 
 def test_a_handful_is_no_imbalance():
     state = Rebalance(looks_beyond=5)
-    assert look(state, own=load(8), others=[load(0)], returned=0)[1] == 0
-    assert look(state, own=load(10), others=[load(0)], returned=0)[1] == 1
+    assert plan_rebalance(state, own=load(8), others=[load(0)], returned=0)[1] == 0
+    assert plan_rebalance(state, own=load(10), others=[load(0)], returned=0)[1] == 1
 
 
 def test_nodes_that_have_nowhere_else_to_go_are_asked_less_and_less():
@@ -143,7 +145,7 @@ def test_nodes_that_have_nowhere_else_to_go_are_asked_less_and_less():
     asked_at = [minute for minute in range(600) if gateways.minute()[0]]
     pauses = [after - before for before, after in itertools.pairwise(asked_at)]
     assert pauses == sorted(pauses)
-    assert pauses[-1] > handover.PAUSE_MAX_LOOKS
+    assert pauses[-1] > handover.PAUSE_CHECKS_MAX
     assert len(asked_at) <= 20
     gateways.keeps_home = False
     for _ in range(200):

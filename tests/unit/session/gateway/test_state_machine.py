@@ -21,7 +21,7 @@ from bettercompute.delivery.facts import (
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.statuses import Status
-from bettercompute.session.fast_replace import changed
+from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.gateway import hello as gateway_hello
 from bettercompute.session.gateway import inputs as gateway_inputs
 from bettercompute.session.gateway import state_machine as gateway_state_machine
@@ -455,7 +455,7 @@ def test_a_cancel_is_told_once_on_a_stream_until_its_command_has_ended():
 
 
 def test_the_cancels_that_were_told_are_not_remembered_without_end():
-    told = frozenset(f"abandoned-{number}" for number in range(gateway_state_machine.CANCELS_TOLD_MAX))
+    told = frozenset(f"abandoned-{number}" for number in range(gateway_state_machine.CANCELS_SENT_MAX))
     state, effects = step(session(cancels_told=told), gateway_inputs.CancelRequested("c-1"))
     assert (state.cancels_told, len(frames(effects))) == (frozenset({"c-1"}), 1)
 
@@ -517,15 +517,15 @@ def test_a_mark_that_was_not_heard_is_held_and_asked_for_again():
         HeldCommand(command_id=f"c-{number}", kind="inventory.refresh", lane=1, seq=number, signed=False)
         for number in (1, 2, 3)
     )
-    state, effects = step(state, gateway_inputs.MarksFound(found))
+    state, effects = step(state, gateway_inputs.MarkedCommandsFound(found))
     assert effects == (PokeDispatch(),)
     assert [held.command_id for held in state.held] == ["c-3"], "what was sent is known"
     assert demand(state).lanes[0].held == ("c-3",)
-    assert step(state, gateway_inputs.MarksFound(found)) == (state, ())
+    assert step(state, gateway_inputs.MarkedCommandsFound(found)) == (state, ())
 
 
 EIGHT = range(1, 9)
-MARKS_OF_EIGHT = gateway_inputs.MarksFound(
+MARKS_OF_EIGHT = gateway_inputs.MarkedCommandsFound(
     tuple(
         HeldCommand(command_id=f"c-{number}", kind="inventory.refresh", lane=1, seq=number, signed=False)
         for number in EIGHT
@@ -611,11 +611,11 @@ def test_held_commands_that_the_session_may_not_carry_stay_held():
 def test_a_changed_copy_is_what_replacing_gives():
     before = session()
     fields = asdict(before)
-    after = changed(before, next_event_seq=99, ending=frozenset({"c-1"}))
+    after = fast_replace(before, next_event_seq=99, ending=frozenset({"c-1"}))
     assert after == replace(before, next_event_seq=99, ending=frozenset({"c-1"}))
     assert asdict(before) == fields
     with pytest.raises(TypeError, match="no next_seq"):
-        changed(before, next_seq=1)
+        fast_replace(before, next_seq=1)
     with pytest.raises(FrozenInstanceError):
         after.closed = True
 

@@ -16,11 +16,11 @@ NO_CLOCK = 0
 
 
 def joined_at(server_ms=T):
-    return clock.joined(NodeClock(), server_time_ms=server_ms, now_ms=0)
+    return clock.on_join(NodeClock(), server_time_ms=server_ms, now_ms=0)
 
 
 def welcome(state, server_ms, *, wall_ms=NO_CLOCK, now_ms=0, leaf=None):
-    return clock.welcomed(
+    return clock.on_welcome(
         state,
         server_time_ms=server_ms,
         wall_ms=wall_ms,
@@ -72,14 +72,14 @@ def test_a_far_future_is_obeyed_for_this_session_only():
     assert state.unconfirmed
     assert clock.session_time(state, now_ms=0) == T + 100 * HOUR_MS
     assert state.mark_ms == T
-    assert clock.ticked(state, wall_ms=NO_CLOCK, now_ms=MINUTE_MS).mark_ms == T
+    assert clock.on_tick(state, wall_ms=NO_CLOCK, now_ms=MINUTE_MS).mark_ms == T
     honest = accepted(state, T + MINUTE_MS, now_ms=MINUTE_MS)
     assert not honest.unconfirmed
     assert clock.session_time(honest, now_ms=MINUTE_MS) == T + MINUTE_MS
 
 
 def test_the_host_clock_confirms_a_long_absence():
-    state = clock.restored(mark_ms=T, confirmed_ms=T, now_ms=0)
+    state = clock.restore(mark_ms=T, confirmed_ms=T, now_ms=0)
     now = T + 700 * HOUR_MS
     judged = accepted(state, now, wall_ms=now + 20 * MINUTE_MS)
     assert not judged.unconfirmed
@@ -89,7 +89,7 @@ def test_the_host_clock_confirms_a_long_absence():
 
 def test_a_host_clock_set_right_later_ends_the_doubt():
     state = accepted(joined_at(), T + 100 * HOUR_MS)
-    ticked = clock.ticked(state, wall_ms=T + 100 * HOUR_MS, now_ms=MINUTE_MS)
+    ticked = clock.on_tick(state, wall_ms=T + 100 * HOUR_MS, now_ms=MINUTE_MS)
     assert not ticked.unconfirmed
     assert ticked.mark_ms == T + 100 * HOUR_MS + MINUTE_MS
 
@@ -100,7 +100,7 @@ def test_a_host_that_disagrees_confirms_nothing():
 
 
 def test_before_any_confirmation_nothing_enters_the_mark():
-    state = accepted(clock.restored(mark_ms=0, confirmed_ms=None, now_ms=0), T)
+    state = accepted(clock.restore(mark_ms=0, confirmed_ms=None, now_ms=0), T)
     assert state.unconfirmed
     assert state.mark_ms == 0
 
@@ -119,13 +119,13 @@ def test_server_time_must_lie_in_the_serving_leaf():
 def test_a_reset_believes_the_operator():
     state = accepted(joined_at(T + 100 * HOUR_MS), T + 100 * HOUR_MS)
     assert isinstance(welcome(state, T), TimeRefused)
-    assert isinstance(welcome(clock.joined(state, server_time_ms=T, now_ms=0), T), NodeClock)
+    assert isinstance(welcome(clock.on_join(state, server_time_ms=T, now_ms=0), T), NodeClock)
 
 
 def test_the_mark_is_written_once_a_minute():
     state = accepted(joined_at(), T)
     assert clock.store_due(state, now_ms=0)
-    state = clock.stored(state, now_ms=0)
+    state = clock.on_stored(state, now_ms=0)
     assert not clock.store_due(state, now_ms=MINUTE_MS - 1)
     assert clock.store_due(state, now_ms=MINUTE_MS)
 
@@ -138,7 +138,7 @@ def test_a_refusals_time_dates_a_proof_but_never_below_the_mark():
 
 
 def test_a_tick_before_any_welcome_changes_nothing():
-    assert clock.ticked(joined_at(), wall_ms=T, now_ms=5) == joined_at()
+    assert clock.on_tick(joined_at(), wall_ms=T, now_ms=5) == joined_at()
     assert clock.session_time(joined_at(), now_ms=5) == T + 5
     assert clock.session_time(NodeClock(), now_ms=5) == 0
 
@@ -162,10 +162,10 @@ def test_no_lie_moves_the_mark_past_confirmed_time_and_an_hour(moves):
         before = state.mark_ms
         if what == "restart":
             confirmed = clock.confirmed_time(state, now_ms=now)
-            state = clock.restored(mark_ms=state.mark_ms, confirmed_ms=confirmed, now_ms=now)
+            state = clock.restore(mark_ms=state.mark_ms, confirmed_ms=confirmed, now_ms=now)
             passed_before_restart = now
         elif what == "tick":
-            state = clock.ticked(state, wall_ms=NO_CLOCK, now_ms=now)
+            state = clock.on_tick(state, wall_ms=NO_CLOCK, now_ms=now)
         else:
             judged = welcome(state, T + ahead, now_ms=now)
             if isinstance(judged, NodeClock):
@@ -198,18 +198,18 @@ def test_a_host_clock_that_agrees_never_moves_confirmed_time_back():
 
 
 def looked(state, now_ms):
-    return clock.looked(state, now_ms=now_ms)[0]
+    return clock.record_reading(state, now_ms=now_ms)[0]
 
 
 def leapt_in_session(*, leap_ms, wall_ms, looks_ms=10_000):
     """A session whose monotonic clock leaps between two heartbeats, and what is believed after it."""
     state = accepted(looked(joined_at(), 0), T)
     state = looked(state, looks_ms + leap_ms)
-    return clock.ticked(state, wall_ms=wall_ms, now_ms=looks_ms + leap_ms)
+    return clock.on_tick(state, wall_ms=wall_ms, now_ms=looks_ms + leap_ms)
 
 
 @given(
-    st.integers(clock.UNSEEN_MAX_MS + 1, 1000 * HOUR_MS),
+    st.integers(clock.READING_GAP_MAX_MS + 1, 1000 * HOUR_MS),
     st.sampled_from(["stands", "leaps along", "leaps elsewhere"]),
 )
 def test_a_leap_moves_no_time_whatever_the_walls_clock_says(leap_ms, wall):
@@ -225,32 +225,32 @@ def test_a_leap_moves_no_time_whatever_the_walls_clock_says(leap_ms, wall):
 
 
 def test_an_adjustment_is_no_leap():
-    state = leapt_in_session(leap_ms=clock.UNSEEN_MAX_MS - 10_000, wall_ms=T)
-    assert clock.session_time(state, now_ms=clock.UNSEEN_MAX_MS) == T + clock.UNSEEN_MAX_MS
+    state = leapt_in_session(leap_ms=clock.READING_GAP_MAX_MS - 10_000, wall_ms=T)
+    assert clock.session_time(state, now_ms=clock.READING_GAP_MAX_MS) == T + clock.READING_GAP_MAX_MS
 
 
 def test_five_adjustments_do_not_shut_an_honest_gateway_out():
     state, now_ms = accepted(looked(joined_at(), 0), T), 0
     for _ in range(5):
-        now_ms += clock.UNSEEN_MAX_MS
-        state, unseen_ms = clock.looked(state, now_ms=now_ms)
+        now_ms += clock.READING_GAP_MAX_MS
+        state, unseen_ms = clock.record_reading(state, now_ms=now_ms)
         assert not unseen_ms
-        state = clock.ticked(state, wall_ms=NO_CLOCK, now_ms=now_ms)
-    assert state.mark_ms == T + 5 * clock.UNSEEN_MAX_MS
+        state = clock.on_tick(state, wall_ms=NO_CLOCK, now_ms=now_ms)
+    assert state.mark_ms == T + 5 * clock.READING_GAP_MAX_MS
     assert isinstance(welcome(state, T, now_ms=now_ms), NodeClock)
 
 
 def test_time_that_was_looked_at_counts_however_long_it_was():
     state, now_ms = looked(joined_at(), 0), 0
     while now_ms < 100 * HOUR_MS:
-        now_ms += clock.UNSEEN_MAX_MS
+        now_ms += clock.READING_GAP_MAX_MS
         state = looked(state, now_ms)
     assert clock.confirmed_time(state, now_ms=now_ms) == T + 100 * HOUR_MS
 
 
 def test_after_a_suspend_the_next_welcome_tells_the_time_and_the_host_confirms_it():
     slept_ms = 9 * HOUR_MS
-    state, unseen_ms = clock.looked(accepted(looked(joined_at(), 0), T), now_ms=slept_ms)
+    state, unseen_ms = clock.record_reading(accepted(looked(joined_at(), 0), T), now_ms=slept_ms)
     assert unseen_ms == slept_ms
     without_battery = accepted(state, T + slept_ms, now_ms=slept_ms)
     assert without_battery.unconfirmed
@@ -262,12 +262,12 @@ def test_after_a_suspend_the_next_welcome_tells_the_time_and_the_host_confirms_i
 
 def test_a_look_within_a_second_of_the_last_is_none():
     state = looked(joined_at(), 0)
-    assert looked(state, clock.LOOK_EVERY_MS - 1) is state
-    assert looked(state, clock.LOOK_EVERY_MS) is not state
+    assert looked(state, clock.READ_EVERY_MS - 1) is state
+    assert looked(state, clock.READ_EVERY_MS) is not state
 
 
 def test_a_leap_before_the_first_welcome_is_seen():
-    state = clock.restored(mark_ms=T, confirmed_ms=T, now_ms=0)
+    state = clock.restore(mark_ms=T, confirmed_ms=T, now_ms=0)
     state = accepted(looked(state, HOUR_MS), T + 5_000, now_ms=HOUR_MS)
     assert state.mark_ms == T + 5_000
     assert clock.session_time(state, now_ms=HOUR_MS) == T + 5_000

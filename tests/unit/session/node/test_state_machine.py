@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.journal_rules import KEEP_MS, JournalEntry
 from bettercompute.pki import certificates
-from bettercompute.pki.quorum import NO_APPROVERS, Unbatched, make_approver_set
+from bettercompute.pki.quorum import NO_APPROVERS, UnbatchedRuns, make_approver_set
 from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, pack_payload
@@ -21,9 +21,9 @@ from bettercompute.session.node import clock
 from bettercompute.session.node import effects as node_effects
 from bettercompute.session.node import inputs as node_inputs
 from bettercompute.session.node import state_machine as node_state_machine
-from bettercompute.session.node.authority import ANYBODY, CommandAuthority
+from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
 from bettercompute.session.node.refusals import Relayed
-from bettercompute.session.node.state import BegunUpgrade, StreamPhase
+from bettercompute.session.node.state import PendingUpgrade, StreamPhase
 from tests.unit.session.session_pair import NODE_ID, START_MS
 
 FRESH = b"f" * 16
@@ -204,8 +204,8 @@ def upgrade_to(version):
 
 
 def test_a_new_version_takes_its_command_over():
-    state, done = booted(upgrade_to("1.0.0"), upgrade=BegunUpgrade(command_id="up"))
-    assert kinds(done) == ["TakeUpCommand", "WaitThenDial"]
+    state, done = booted(upgrade_to("1.0.0"), upgrade=PendingUpgrade(command_id="up"))
+    assert kinds(done) == ["AdoptCommand", "WaitThenDial"]
     _, sent = step(state, node_inputs.Dialed(fresh_nonce=FRESH))
     assert list(sent[-1].frame.hello.running_command_ids) == ["up"]
 
@@ -215,8 +215,8 @@ def test_a_new_version_takes_its_command_over():
     [
         ("1.0.0", None, (CommandState.SUCCEEDED, "", "")),
         ("2.0.0", None, (CommandState.FAILED, "no-effect", "it was started")),
-        ("2.0.0", BegunUpgrade(command_id="up", failure="it hung"), (CommandState.FAILED, "rolled-back", "it hung")),
-        ("2.0.0", BegunUpgrade(command_id="other", failure="it hung"), (CommandState.FAILED, "no-effect", "it was")),
+        ("2.0.0", PendingUpgrade(command_id="up", failure="it hung"), (CommandState.FAILED, "rolled-back", "it hung")),
+        ("2.0.0", PendingUpgrade(command_id="other", failure="it hung"), (CommandState.FAILED, "no-effect", "it was")),
     ],
 )
 def test_how_an_upgrade_ends_that_this_version_is_not_on_trial_for(version, upgrade, ended):
@@ -331,10 +331,10 @@ def test_a_trust_bundle_is_handed_on_and_reported_once():
 
 def test_trust_that_changed_between_hello_and_welcome_is_reported_after_it():
     state, _ = step(booted()[0], node_inputs.StatusChanged(messages.StatusReport()))
-    state, _ = step(state, node_inputs.TrustHeld(4, ANYBODY))
+    state, _ = step(state, node_inputs.TrustHeld(4, UNRESTRICTED))
     _, done = told(dialed(state), welcome=welcome())
     assert sent(done, "status")[0].status.trust_version == 0, "Hello told it"
-    state, _ = step(dialed(state), node_inputs.TrustHeld(5, ANYBODY))
+    state, _ = step(dialed(state), node_inputs.TrustHeld(5, UNRESTRICTED))
     _, done = told(state, welcome=welcome())
     assert sent(done, "status")[0].status.trust_version == 5
 
@@ -505,9 +505,9 @@ def test_a_cancel_says_what_is_known_of_what_an_earlier_process_had(started, sai
 
 
 def test_the_hours_count_outlives_a_restart_and_a_reboot():
-    kept = Unbatched("boot-1", (-5,))
+    kept = UnbatchedRuns("boot-1", (-5,))
     assert booted(unbatched=kept)[0].unbatched == kept
-    assert booted(unbatched=Unbatched("boot-0", (1, 2)))[0].unbatched == Unbatched("boot-1", (0, 0))
+    assert booted(unbatched=UnbatchedRuns("boot-0", (1, 2)))[0].unbatched == UnbatchedRuns("boot-1", (0, 0))
 
 
 def test_a_body_that_does_not_decode_is_said_in_the_log():
@@ -534,7 +534,7 @@ def test_what_an_earlier_process_left_has_its_room_in_a_full_journal():
     left = replace(done_entry(), state=CommandState.RUNNING, started=True, process_id="p-0", update=b"", done_mark_ms=0)
     state = live(booted({"c-1": left}, full=True)[0])
     state, done = told(state, command=command(attempt=2, seen=CommandState.RUNNING))
-    assert kinds(done) == ["TakeUpCommand", "StartCommand", "SendAgentFrame", "StartHandler"]
+    assert kinds(done) == ["AdoptCommand", "StartCommand", "SendAgentFrame", "StartHandler"]
     _, done = told(state, command=command("c-2"))
     assert updates(done)[0].reject_reason == messages.COMMAND_REJECT_REASON_BUSY
 
@@ -569,7 +569,7 @@ def test_a_duplicate_of_a_done_command_gets_its_stored_result(*, acked):
 def test_a_command_that_an_earlier_process_left_is_taken_up():
     state = live(booted({"c-1": left()})[0])
     state, done = told(state, command=command(attempt=2, seen=CommandState.RUNNING))
-    assert kinds(done) == ["TakeUpCommand", "StartCommand", "SendAgentFrame", "StartHandler"]
+    assert kinds(done) == ["AdoptCommand", "StartCommand", "SendAgentFrame", "StartHandler"]
     assert state.entries["c-1"].process_id == "p-1"
 
 
@@ -808,13 +808,13 @@ def test_after_a_time_that_nobody_saw_the_session_ends_and_its_frames_are_not_ob
     state, _ = told(live(), command=command())
     frame = messages.ServerFrame(command=command("c-2"))
     given = node_inputs.ServerFrameReceived(frame, wall_ms=START_MS)
-    ended, done = step(state, given, clock.UNSEEN_MAX_MS + 1)
+    ended, done = step(state, given, clock.READING_GAP_MAX_MS + 1)
     assert ended.phase is StreamPhase.ENDING
     assert [(type(effect), effect.reason) for effect in done if isinstance(effect, node_effects.EndSession)] == [
         (node_effects.EndSession, "time-unseen")
     ]
     assert "c-2" not in ended.entries
-    obeyed, _ = step(state, given, clock.UNSEEN_MAX_MS - 1_000)
+    obeyed, _ = step(state, given, clock.READING_GAP_MAX_MS - 1_000)
     assert "c-2" in obeyed.entries
 
 
@@ -928,7 +928,7 @@ EVERY_INPUT = (
     node_inputs.EventsSent("s-1", 3),
     node_inputs.StatusChanged(messages.StatusReport()),
     node_inputs.SpecHeld(1, 1, b"s" * 32),
-    node_inputs.TrustHeld(1, ANYBODY),
+    node_inputs.TrustHeld(1, UNRESTRICTED),
     node_inputs.RelayRefused(Relayed.TRUST_BUNDLE, "bad-proof"),
     node_inputs.JournalRoom(full=False),
     node_inputs.JournalRenewed("j-2", 0),
