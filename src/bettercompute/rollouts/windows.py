@@ -19,8 +19,8 @@ from bettercompute.text.quoting import shown
 
 DAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 DAY_MINUTES: Final = 24 * 60
-# Every window opens and closes within a week, and a change of clocks moves it by an hour.
-HORIZON: Final = timedelta(days=9)
+# How far ahead to search. A weekly window opens within two weeks, even if a change of clocks skips one opening.
+HORIZON: Final = timedelta(days=16)
 
 _FORM = re.compile(
     r"(?:(?P<days>[a-z]+(?:\s*[-,]\s*[a-z]+)*)\s+)?(?P<start>\d{1,2}:\d\d)\s*-\s*(?P<end>\d{1,2}:\d\d)(?:\s+(?P<zone>\S+))?",
@@ -62,7 +62,7 @@ def parse_window(text: str) -> Window:
 
 
 def closes_at(window: Window, now_ms: int) -> int | None:
-    """Return when a window that is open now closes, nine days from now at the latest. None: it is closed."""
+    """Return when a window that is open now closes, `HORIZON` from now at the latest. None: it is closed."""
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     return _to_ms(_next_change(window, now)) if _is_open(window, now) else None
 
@@ -95,7 +95,7 @@ def _is_open(window: Window, moment: datetime) -> bool:
 
 
 def _next_change(window: Window, moment: datetime) -> datetime:
-    """Return when the window next opens or closes, at most nine days ahead."""
+    """Return when the window next opens or closes, at most `HORIZON` ahead."""
     was_open, last = _is_open(window, moment), moment + HORIZON
     while moment < last and _is_open(window, moment) == was_open:
         moment = _next_boundary(window, moment)

@@ -123,3 +123,9 @@ def test_every_opening_in_a_night_in_which_clocks_change(start, opens, length):
     for before, minute in pairwise([0, *changes]):
         next_change = opens_at if is_open[minute] else closes_at
         assert next_change(window, start_ms + before * MINUTE_MS) == start_ms + minute * MINUTE_MS
+
+
+def test_a_weekly_window_that_the_clocks_skip_opens_a_week_later():
+    monday, sunday_after_next = datetime(2027, 3, 22, tzinfo=UTC), datetime(2027, 4, 4, tzinfo=UTC)
+    window = parse_window("Sun 02:00-03:00 Europe/Berlin")
+    assert starts_at(window, int(monday.timestamp() * 1000), for_ms=MINUTE_MS) == sunday_after_next.timestamp() * 1000
