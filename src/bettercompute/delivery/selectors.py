@@ -126,6 +126,7 @@ class _Parser:
         self._at = 0
 
     def selector(self) -> tuple[Requirement, ...]:
+        self._skip_spaces()
         requirements = [self._requirement()]
         while self._take(","):
             if len(requirements) == REQUIREMENTS_MAX:

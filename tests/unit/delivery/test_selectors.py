@@ -74,3 +74,7 @@ def test_a_label_that_may_not_be_set_is_refused(key, value, says):
     check_label("example.com/rack", "a-1")
     with pytest.raises(Refused, match=says):
         check_label(key, value)
+
+
+def test_a_negation_may_follow_spaces():
+    assert parse(" !gpu") == parse("!gpu")
