@@ -75,4 +75,4 @@ class RetentionController:
         }
         if any(removed.values()):
             log.info("removed old rows", **removed)
-        return max(removed.values()) >= BATCH
+        return max(removed.values()) >= BATCH or removed["rollouts"] >= ROLLOUTS_BATCH

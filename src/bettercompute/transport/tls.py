@@ -27,8 +27,6 @@ from bettercompute.transport.calls import ServerCertificate, TlsIdentity
 ALPN = "h2"
 # X509_V_FLAG_NO_CHECK_TIME. Python's ssl module has no name for it.
 NO_CHECK_TIME = 0x200000
-# _ssl.ENCODING_DER, for Python before 3.13.
-_ENCODING_DER = 2
 PIN_BYTES = 32
 # The issuer's name comes from an untrusted server and is logged.
 ISSUER_CHARS_MAX = 200
