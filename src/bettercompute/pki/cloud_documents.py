@@ -1,8 +1,8 @@
 """Verify a cloud's instance identity document offline, against configured certificates.
 
 `gcp` signs an identity token for an audience that the instance chooses, so the token binds one certificate request.
-`aws` signs the same document for every reader. Documents travel sealed to JoinService, so that the gateway cannot join
-in the instance's place. See docs/joining.md, "Instances in a cloud".
+`aws` signs the same document for every reader. Documents are encrypted (sealed) for JoinService, so that the gateway
+cannot join in the instance's place. See docs/joining.md, "Instances in a cloud".
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from bettercompute.protocol.statuses import Reason, refuse
 ATTESTOR = "cloud-iid"
 DOCUMENT_BYTES_MAX = 6 * 1024  # both clouds need less than 2 KiB
 KEY_BITS_MIN = 2048
-# An AWS document never expires by itself, and every process of the instance can read it.
+# How long after an instance's start its AWS document is accepted. It has no expiry of its own, and every process of the
+# instance can read it.
 AWS_LIFETIME_MS = 3_600_000
 GCP_ISSUER = "https://accounts.google.com"
 
@@ -72,7 +73,7 @@ class Instance:
 def parse_account(text: str) -> str:
     """Return an account in its canonical form. Refuse an invalid one with BAD_REQUEST."""
     account = "".join(text.lower().split())
-    if account.startswith("aws:"):  # its console groups the digits
+    if account.startswith("aws:"):  # the AWS console shows 1234-5678-9012
         account = account.replace("-", "")
     if _ACCOUNT.fullmatch(account) is None:
         raise refuse(

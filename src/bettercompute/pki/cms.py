@@ -9,13 +9,13 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
-DEPTH_MAX = 16  # AWS nests 10 elements
+DEPTH_MAX = 16  # AWS messages are 10 levels deep
 
 _OCTETS, _SET, _SIGNED_ATTRIBUTES = 0x04, 0x31, 0xA0
 _CONSTRUCTED = 0x20
 _INDEFINITE = 0x80
 _END_OF_CONTENT = b"\0\0"
-# The attribute message-digest (section 11.2) in DER, up to its 32 bytes.
+# The attribute message-digest (section 11.2) in DER, without the 32-byte digest that ends it.
 _DIGEST_ATTRIBUTE = bytes.fromhex("302f 06092a864886f70d010904 3122 0420")
 
 
@@ -49,7 +49,7 @@ def parse(data: bytes) -> SignedMessage:
     digest = _DIGEST_ATTRIBUTE + hashlib.sha256(payload.content).digest()
     if not any(attribute.encoded == digest for attribute in attributes.children):
         raise ValueError("its content does not match the signed SHA-256")
-    # Section 5.4: the attributes are signed under the tag of a set.
+    # Section 5.4: the signature covers the attributes with their tag replaced by that of a SET.
     signed = bytes([_SET]) + attributes.encoded[1:]
     return SignedMessage(content=payload.content, signed=signed, signature=signature.content)
 

@@ -24,7 +24,7 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES, SHA256_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 
-# A machine joins within minutes after it gets its script.
+# The longest validity of an assertion. A machine joins within minutes after it gets its boot script.
 LIFETIME_MS_MAX = 3_600_000
 CLOCK_SKEW_MS = 60_000
 _MAC_ADDRESS = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}", re.ASCII)
@@ -63,11 +63,11 @@ def verify_assertion(
 ) -> VerifiedAssertion:
     """Verify an assertion under the node CA and return its content. Refuses with the reason."""
     signed = decode_message(messages.site.SignedDiscoveryAssertion, evidence, limit=MAX_JOIN_BYTES)
-    shown = possession.verify_presented_chain(
+    agent_certificate = possession.verify_presented_chain(
         list(signed.signature.certificate_chain), roots=roots, trust_domain=trust_domain, now_ms=now_ms
     )
-    signatures.verify(signed.signature, shown.public_key, discovery_assertion_input(signed.body))
-    agent = shown.identity
+    signatures.verify(signed.signature, agent_certificate.public_key, discovery_assertion_input(signed.body))
+    agent = agent_certificate.identity
     if agent.role != ROLE_SITE:
         raise _refused(f"node {agent.node_id} signed it, but its role is {agent.role}: only a site agent may sign")
     assertion = decode_message(messages.site.DiscoveryAssertion, signed.body, limit=MAX_JOIN_BYTES)
@@ -84,7 +84,7 @@ def verify_assertion(
     if len(assertion.nonce_sha256) != SHA256_BYTES:
         raise _refused(f"the digest of its nonce has {len(assertion.nonce_sha256)} bytes, a SHA-256 has {SHA256_BYTES}")
     return VerifiedAssertion(
-        shown=shown,
+        shown=agent_certificate,
         body=signed.body,
         mac_address=assertion.mac_address,
         uuid=assertion.uuid.lower(),

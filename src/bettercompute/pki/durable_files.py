@@ -42,11 +42,11 @@ class DurableFiles(Protocol):
         ...
 
     def write_synced(self, path: Path, data: bytes) -> None:
-        """Write and fsync a private file, and replace an existing one."""
+        """Write and fsync a private file, replacing any existing one."""
         ...
 
     def link(self, path: Path, target: str) -> None:
-        """Create a symlink. Its path must be free."""
+        """Create a symlink. `path` must not exist."""
         ...
 
     def rename(self, source: Path, destination: Path) -> None:
@@ -115,7 +115,7 @@ class LocalFiles:
             _inherit_owner(folder.parent, folder)
 
     def write_synced(self, path: Path, data: bytes) -> None:
-        """Write and fsync a private file, and replace an existing one."""
+        """Write and fsync a private file, replacing any existing one."""
         # Remove an old file instead of truncating it: it may be a symlink to elsewhere, or have another mode.
         self.remove(path)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -131,7 +131,7 @@ class LocalFiles:
             raise
 
     def link(self, path: Path, target: str) -> None:
-        """Create a symlink. Its path must be free."""
+        """Create a symlink. `path` must not exist."""
         path.symlink_to(target)
 
     def rename(self, source: Path, destination: Path) -> None:
@@ -188,7 +188,7 @@ def replace_link(disk: DurableFiles, path: Path, target: str) -> None:
 
 
 def place_folder(disk: DurableFiles, folder: Path, files: Mapping[str, bytes]) -> None:
-    """Create `folder` with these files durably and in one step. Its path must be free."""
+    """Create `folder` with these files durably and atomically. It must not exist yet."""
     temporary = folder.with_name(folder.name + _TEMPORARY)
     remove_folder_with_files(disk, temporary)
     disk.make_folder(temporary)
@@ -211,7 +211,7 @@ def remove_folder_with_files(disk: DurableFiles, folder: Path) -> None:
 
 
 def make_folders(disk: DurableFiles, folder: Path) -> None:
-    """Create a folder and its missing parents, each fsynced into its parent."""
+    """Create a folder and its missing parents, and fsync the parent of each."""
     missing = [candidate for candidate in (folder, *folder.parents) if not disk.is_folder(candidate)]
     for candidate in reversed(missing):
         disk.make_folder(candidate)

@@ -1,8 +1,8 @@
 """Node identities and their form in certificates.
 
 A node certificate has exactly one SPIFFE URI: `spiffe://<trust-domain>/site/<site>/node/<node-id>`. Its other URIs are
-`urn:bc:` statements about the key. The grammar is narrower than RFC 3986, so that each identity has only one spelling.
-Identities can be compared as bytes, without normalisation. See docs/security.md, "Identities".
+*statements*: `urn:bc:` attributes such as the node's role. The grammar is narrower than RFC 3986, so that each identity
+has only one spelling. Identities can be compared as bytes, without normalisation. See docs/security.md, "Identities".
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ _SHA256_HEX = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 _NOT_IN_A_NAME = re.compile(r"[^a-z0-9-]+")
 _NOT_IN_A_NODE_ID = re.compile(r"[^a-z0-9.-]+")
+# The longest node id that is derived from a host name. It leaves room for a suffix.
 HOST_NAME_LENGTH_MAX = NAME_LENGTH_MAX - 8
 _IPV4 = re.compile(r"\d+\.\d+\.\d+\.\d+", re.ASCII)
 # Default host names of systems without a configured name.
@@ -111,8 +112,8 @@ def is_node_id(text: str) -> bool:
 def node_id_of_host(host_name: str) -> str:
     """Return the node id for a host, or an empty string for a default host name such as localhost.
 
-    Only the part before the first dot counts, because daemons of the first release refuse node ids with dots. The
-    result is short enough for a suffix.
+    Only the part before the first dot is used, because daemons of the first release refuse node ids with dots. The
+    result leaves room for the suffix that is added if the id is taken.
     """
     name = host_name.lower()
     if _IPV4.fullmatch(name) is None:

@@ -46,7 +46,7 @@ class IdentityRecord:
     applied_generation: int = 0
     """The highest spec generation that the node ever applied. It refuses lower ones."""
     server_time_mark_ms: int = 0
-    """A lower limit for the server's time, which survives the loss of the journal."""
+    """A lower bound of server time. It is stored here to survive the loss of the journal."""
     machine_id: str | None = None
     dmi_uuid: str | None = None
     approvers: ApproverSet = NO_APPROVERS
@@ -60,7 +60,7 @@ def encode(record: IdentityRecord) -> bytes:
 
 
 def parse(data: bytes, *, path: str) -> IdentityRecord:
-    """Parse the content of the file. Refuse a damaged file with its `path`."""
+    """Parse the content of the file. `path` only names the file in errors."""
     try:
         content = json.loads(data) if len(data) <= RECORD_BYTES_MAX else None
     except (ValueError, RecursionError) as error:

@@ -43,7 +43,7 @@ class IntentSigner:
         return self._sign(desired_state_input(body))
 
     def sign_secret(self, request: messages.SecretRequest, value: bytes) -> bytes:
-        """Return the serialized Signature of the value that answers a request."""
+        """Return the serialized Signature of a secret's value, bound to the request for it."""
         return self._sign(secret_value_input(ref=request.ref, epk=request.epk, value=value))
 
     def _sign(self, signing_input: bytes) -> bytes:
@@ -70,9 +70,8 @@ def check_command(
     """Refuse a command without a valid signature (BAD_PROOF), or of a kind that its root does not allow
     (ACCESS_DENIED).
 
-    The signature must be from the root's validity period, and its chain must be valid at `now_ms`, because a command is
-    delivered within days. The signer itself states the time of the signature, so the root must also be valid at
-    `now_ms`.
+    The command must have been signed within the root's validity period. A signer could backdate it, so the root must
+    still be valid at `now_ms`. So must the signer's chain: unlike a spec, a command is delivered within days.
     """
     if roots:
         _check(
@@ -118,7 +117,8 @@ def check_secret(
 ) -> None:
     """Refuse a secret's value unless its signer may also sign the kind of command that uses the secret.
 
-    A gateway or a proxy sees the request's key and can seal any value to it. That value would steer a signed script.
+    A gateway or a proxy sees the request's key and can seal any value to it. Without this check, it could control the
+    input of a signed script.
     """
     if not roots:
         raise refuse(Reason.BAD_PROOF, "this node knows no command root")

@@ -48,7 +48,7 @@ def make_challenge(
     expires_at_ms: int,
     about: bytes = b"",
 ) -> bytes:
-    """Return a challenge that is bound to one attestor, one certificate request and the caller's other claims."""
+    """Return a challenge that is bound to one attestor, one certificate request and any extra data in `about`."""
     assert len(nonce) == NONCE_BYTES, "a nonce has 16 bytes"
     head = _VERSION + expires_at_ms.to_bytes(_TIME_BYTES, "big") + nonce
     return head + _mac(key, head, attestor=attestor, csr_der=csr_der, about=about)
@@ -57,7 +57,7 @@ def make_challenge(
 def read_challenge(
     keys: Sequence[ec.EllipticCurvePrivateKey], challenge: bytes, *, attestor: str, csr_der: bytes, about: bytes = b""
 ) -> JoinChallenge:
-    """Verify a challenge that one of `keys` made for this attestor, request and claim. Refuse any other."""
+    """Verify a challenge that one of `keys` made for this attestor, request and `about`. Refuse any other."""
     if len(challenge) != CHALLENGE_BYTES or not challenge.startswith(_VERSION):
         raise _refused(
             f"it has {len(challenge)} bytes, or a different version; the expected length is {CHALLENGE_BYTES}"

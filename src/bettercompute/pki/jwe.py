@@ -3,7 +3,7 @@
 Each purpose has its own `typ` and limits. The library joserfc does the cryptography, but accepts more than is safe
 here: any `typ`, an empty `crit`, `zip`, `jku`, `apu`, and JSON with repeated names. So this module first checks the
 header's names, the key type and curve, canonical base64url, and sizes. The content is a JSON object of strings and
-whole numbers, and always includes its time and its expiry. See docs/protocol.md, "Signatures".
+whole numbers, and always includes its issue time and its expiry. See docs/protocol.md, "Signatures".
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Claims = Mapping[str, str | int]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SealedPurpose:
-    """The limits for one purpose."""
+    """One use of JWE: its `typ` header, its limits, and the reason with which invalid input is refused."""
 
     typ: str
     content_bytes_max: int

@@ -24,7 +24,7 @@ def sign_jwt(claims: Mapping[str, Any], key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def make_key_set(keys: Iterable[ec.EllipticCurvePublicKey]) -> str:
-    """Return the JSON Web Key Set of these keys, always in the same form."""
+    """Return the JSON Web Key Set of these keys, serialized deterministically."""
     entries = []
     for key in keys:
         numbers = key.public_numbers()

@@ -41,7 +41,7 @@ def public_key_to_pem(key: ec.EllipticCurvePublicKey) -> bytes:
 
 
 def key_from_pem(data: bytes, *, name: str) -> ec.EllipticCurvePrivateKey:
-    """Return the P-256 private key of a PEM file. Refuse an invalid file with its name."""
+    """Return the P-256 private key of a PEM file. `name` identifies the file in errors."""
     try:
         key = load_pem_private_key(data, password=None)
     except UNREADABLE as error:
@@ -54,7 +54,7 @@ def key_from_pem(data: bytes, *, name: str) -> ec.EllipticCurvePrivateKey:
 
 
 def public_key_from_pem(data: bytes, *, name: str) -> ec.EllipticCurvePublicKey:
-    """Return the P-256 public key of a PEM file. Refuse an invalid file with its name."""
+    """Return the P-256 public key of a PEM file. `name` identifies the file in errors."""
     try:
         key = load_pem_public_key(data)
     except UNREADABLE as error:
@@ -80,7 +80,7 @@ class KeyFolder:
         return file_name in self._disk.names(self.folder)
 
     def create(self, files: Mapping[str, bytes]) -> None:
-        """Create the folder with these files in one step. It must not contain any yet."""
+        """Create the folder with these files atomically. It must be missing or empty."""
         make_folders(self._disk, self.folder.parent)
         place_folder(self._disk, self.folder, files)
 
@@ -139,11 +139,11 @@ class KeyFolder:
         return self._read(f"{name}.pem")
 
     def read_file(self, file_name: str) -> bytes | None:
-        """Return a file that contains no PEM. None: it does not exist."""
+        """Return the raw content of a file. None: it does not exist."""
         return self._disk.read(self.folder / file_name)
 
     def write_file(self, file_name: str, data: bytes) -> None:
-        """Write a file that contains no PEM."""
+        """Write raw content to a file, durably."""
         make_folders(self._disk, self.folder)
         replace_file(self._disk, self.folder / file_name, data)
 
@@ -157,7 +157,7 @@ class KeyFolder:
         replace_file(self._disk, self.folder / f"{name}.pem", public_pem)
         replace_file(self._disk, self.folder / f"{name}.key", key_pem)
 
-    def _missing(self) -> str:
+    def _missing_file_advice(self) -> str:
         if self.names():
             return "there is no such file: restore it from your backup of the folder"
         return f"there is no such file: run `better-compute pki init --dir {self.folder}`"
@@ -168,7 +168,7 @@ class KeyFolder:
         except OSError as error:
             raise _unreadable(str(self.folder / file_name), error.strerror or "it cannot be read") from error
         if data is None:
-            raise _unreadable(str(self.folder / file_name), self._missing())
+            raise _unreadable(str(self.folder / file_name), self._missing_file_advice())
         return data
 
 

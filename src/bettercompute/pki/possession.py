@@ -1,8 +1,8 @@
 """Proof of possession: a node presents its certificate and proves with a signature that it has the private key.
 
 Renew, the re-join of an expired node and the assertions of site agents use the same rule. They differ in the signed
-content and in the time at which the chain must be valid. The caller decides whether the certificate is still in force,
-with the database. See docs/joining.md, "Renewal and return".
+content and in the time at which the chain must be valid. The caller must check in the database that the certificate is
+not revoked or replaced. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 
+# How far a proof's timestamp may differ from server time, in either direction.
 PROOF_WINDOW_MS = 60 * 1000
+# How long a used proof is remembered, to detect replays.
 REPLAY_KEPT_MS = 120 * 1000  # twice the window, because a proof may be early and its replay late
 
 assert REPLAY_KEPT_MS >= 2 * PROOF_WINDOW_MS, "a proof must not be forgotten while it would still be accepted"

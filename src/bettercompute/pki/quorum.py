@@ -29,9 +29,10 @@ from bettercompute.protocol.envelopes import (
 from bettercompute.protocol.kinds import CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
 
-APPROVERS_MAX = 16  # each signature is checked against the keys, and 16 approvers are enough
-EPOCH_STEP_MAX = 1_000  # so that one signed mistake cannot use up all epochs
+APPROVERS_MAX = 16  # bounds the cost of verifying an approval
+EPOCH_STEP_MAX = 1_000  # the largest epoch increase per change, so that one mistake cannot use up all epochs
 BATCH_COMMANDS_MAX = 1 << 20
+# The most hashes in a Merkle proof: the height of the largest tree.
 PATH_MAX = BATCH_COMMANDS_MAX.bit_length() - 1
 HOUR_MS = 60 * 60 * 1000
 UNBATCHED_PER_HOUR_MAX = 1_000
@@ -74,10 +75,10 @@ NO_APPROVERS = ApproverSet(epoch=0, keys=(), threshold=0, tiers=())
 
 
 def approver_set_of(bundle: messages.TrustBundle) -> ApproverSet:
-    """Return the bundle's approver set. Refuse an invalid one with the name of the field."""
+    """Return the bundle's approver set. Refuse an invalid one with BAD_REQUEST."""
     if not bundle.approver_keys:
-        others = bundle.approver_threshold or bundle.quorum_tiers or bundle.unbatched_destructive_per_hour
-        if others:
+        has_settings = bundle.approver_threshold or bundle.quorum_tiers or bundle.unbatched_destructive_per_hour
+        if has_settings:
             raise _bad_set("a threshold, tiers or an hourly limit without approver keys")
         return ApproverSet(epoch=bundle.approver_set_epoch, keys=(), threshold=0, tiers=())
     return make_approver_set(
@@ -135,7 +136,7 @@ class SetChange(StrEnum):
 
 
 def check_set_change(
-    held: ApproverSet, offered: ApproverSet, given: Sequence[messages.Signature], *, trust_domain: str
+    held: ApproverSet, offered: ApproverSet, offered_signatures: Sequence[messages.Signature], *, trust_domain: str
 ) -> SetChange:
     """Return what to do with an offered set.
 
@@ -149,13 +150,16 @@ def check_set_change(
         return SetChange.EPOCH_TOO_FAR
     if (
         held.keys
-        and approvers_who_signed(held, given, offered.signing_input(trust_domain=trust_domain)) < held.threshold
+        and approvers_who_signed(held, offered_signatures, offered.signing_input(trust_domain=trust_domain))
+        < held.threshold
     ):
         return SetChange.NOT_SIGNED
     return SetChange.TAKE
 
 
-def approvers_who_signed(approvers: ApproverSet, given: Sequence[messages.Signature], signing_input: bytes) -> int:
+def approvers_who_signed(
+    approvers: ApproverSet, offered_signatures: Sequence[messages.Signature], signing_input: bytes
+) -> int:
     """Count the approvers whose signature is valid. Invalid signatures are ignored.
 
     Each key counts once, because anybody can derive a second valid signature (r, n - s) from an ECDSA signature.
@@ -163,7 +167,7 @@ def approvers_who_signed(approvers: ApproverSet, given: Sequence[messages.Signat
     keys = {certificates.spki_sha256(key): key for key in map(approver_key, approvers.keys)}
     signed: set[str] = set()
     # Limit the number of signatures, because each costs a verification.
-    for signature in given[: 2 * APPROVERS_MAX]:
+    for signature in offered_signatures[: 2 * APPROVERS_MAX]:
         key = keys.get(signature.kid)
         if key is None or signature.kid in signed:
             continue
@@ -257,7 +261,8 @@ class UnbatchedRuns:
     def after_boot(self, boot_id: str) -> UnbatchedRuns:
         """Return the times for a later boot, whose clock starts at 0.
 
-        It is not known how long the machine was off. So each command counts for a full hour from the boot.
+        It is not known how long the machine was off. So each command counts against the allowance for a full hour after
+        the boot.
         """
         return self if boot_id == self.boot_id else UnbatchedRuns(boot_id, (0,) * len(self.at_ms))
 
@@ -290,7 +295,7 @@ def check_approval(
     server_time_ms: int,
     monotonic_ms: int,
 ) -> Approval:
-    """Return the reason why the command may run. Refuses with what is missing.
+    """Return the reason why the command may run. Refuse with ACCESS_DENIED if it lacks a required approval.
 
     `monotonic_ms` includes suspended time and belongs to `unbatched.boot_id`.
     """

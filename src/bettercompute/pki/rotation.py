@@ -14,11 +14,11 @@ from enum import StrEnum
 from bettercompute.protocol.statuses import Reason, refuse
 
 NAMED_MAX = 20
-"""Number of nodes, gateways or tokens that a refusal names. It counts the others."""
+"""The most nodes, gateways or tokens that a refusal lists by name. The rest appear as "and N more"."""
 EXCEPTED_MAX = 1_000
 """Number of nodes that an operator may exclude from a step by name."""
 SETTLE_MS = 60_000
-"""After this time, every request that began before the switch has ended."""
+"""The minimum time between switch and retire. By then, every request that began before the switch has ended."""
 
 
 class Purpose(StrEnum):
@@ -74,7 +74,7 @@ class TrustedKey:
     companion_der: bytes = b""
     """The key that is rotated together with this one: the join-encryption key of a join-signing key."""
     first_version: int = 0
-    """The first trust bundle that contains the key. 0: none does yet."""
+    """The version of the first trust bundle that contains the key. 0: none does yet."""
     changed_at_ms: int = 0
 
 
@@ -105,7 +105,7 @@ class Dependents:
     tokens: NodesBehind = NONE_BEHIND
     """Valid join tokens that contain only the previous key."""
     open_commands: int = 0
-    """Open commands that are signed under a previous root."""
+    """Unfinished commands that are signed under a previous root."""
     specs: int = 0
     """Nodes whose current spec is signed under a previous root."""
     now_ms: int = 0
@@ -134,25 +134,25 @@ def trusted(keys: Sequence[TrustedKey], purpose: Purpose) -> tuple[TrustedKey, .
 def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
     """Return the trusted keys after a process has started.
 
-    `held` are the keys of one purpose in its key folder, the main file first.
+    `held` are the keys of one purpose in the process's key folder, starting with the file without a suffix.
 
     The first start creates the installation. Later, the folder may contain an unknown key and not the current one. Then
     the database was restored from a backup before a rotation, and the folder's key becomes the current one. This is
     safe, because it only adds trust. A retired key is refused with INVALID_CONFIG, because the folder is an old copy.
     """
-    own = held[0]
-    stages = {key.key_sha256: key.stage for key in keys if key.purpose is own.purpose}
+    main_key = held[0]
+    stages = {key.key_sha256: key.stage for key in keys if key.purpose is main_key.purpose}
     if any(stages.get(key.key_sha256) is KeyStage.CURRENT for key in held):
         return tuple(keys)
-    if own.key_sha256 not in stages:
-        replaced = in_stage(keys, own.purpose, KeyStage.CURRENT)
+    if main_key.key_sha256 not in stages:
+        replaced = in_stage(keys, main_key.purpose, KeyStage.CURRENT)
         before = (replace(key, stage=KeyStage.PREVIOUS) if key in replaced else key for key in keys)
-        return (*before, replace(own, stage=KeyStage.CURRENT))
-    if stages[own.key_sha256] is KeyStage.RETIRED:
+        return (*before, replace(main_key, stage=KeyStage.CURRENT))
+    if stages[main_key.key_sha256] is KeyStage.RETIRED:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"the key folder's {own.purpose} ({own.key_sha256[:16]}) was retired: it is a copy from before a rotation; "
-            "copy the current key folder here",
+            f"the key folder's {main_key.purpose} ({main_key.key_sha256[:16]}) was retired: it is a copy from "
+            "before a rotation; copy the current key folder here",
         )
     return tuple(keys)
 
@@ -160,7 +160,7 @@ def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[Trust
 def prepare(keys: Sequence[TrustedKey], new: TrustedKey) -> tuple[TrustedKey, ...]:
     """Add `new` as the next key. Repeating the call changes nothing.
 
-    It replaces another prepared key, because nothing depends on that one yet and its files may be lost.
+    A key that was prepared earlier is retired: nothing depends on it yet, and its files may be lost.
     """
     purpose = new.purpose
     _require_current_key(keys, purpose)

@@ -1,4 +1,4 @@
-"""ES256 signatures of envelopes.
+"""ES256 signatures of envelopes: protocol messages that carry a `Signature`.
 
 A signature has 64 raw bytes, r || s, over the exact bytes from `protocol.envelopes`. Verifying it needs no re-encoding.
 It includes a `kid`, the SHA-256 of the signer's public key. If the verifier pins a root instead of the key, it also

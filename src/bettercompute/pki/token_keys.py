@@ -17,8 +17,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bettercompute.pki import keyfiles
 
 HOUR_S: Final = 3_600
+# How long a key is published before it starts to sign.
 ANNOUNCED_S: Final = HOUR_S
+# The age at which a key gets a successor.
 SIGNS_S: Final = 90 * 24 * HOUR_S
+# How long a key stays published after its successor has started to sign.
 KEPT_S: Final = 2 * HOUR_S
 
 

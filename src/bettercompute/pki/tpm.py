@@ -2,7 +2,7 @@
 
 A TPM has an *endorsement key* that never changes; its manufacturer certifies it. The *attestation key* signs only
 structures that the TPM itself has made. With it, the TPM certifies each new node key for one certificate request. The
-credential connects the two: the TPM opens it only if it holds both the endorsement key and the attestation key.
+credential connects the two: the TPM decrypts it only if it holds both the endorsement key and the attestation key.
 
 The structures are those of the TPM 2.0 Library Specification, part 2, in big-endian byte order. See docs/joining.md,
 "Other proofs than a token".
@@ -33,7 +33,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 
 ENDORSEMENT_KEY_BITS = 2048
-CREDENTIAL_BYTES_MAX = 32  # a TPM opens at most one digest
+CREDENTIAL_BYTES_MAX = 32  # the secret in a credential may be no longer than a digest
 SEED_BYTES = 32
 # A TPM's structures for our keys have at most 200 bytes.
 STRUCTURE_BYTES_MAX = 1024
@@ -163,13 +163,13 @@ def read_public(data: bytes) -> PublicArea:
 def verify_key(
     attestation: messages.KeyAttestation, *, csr_der: bytes, public_key: ec.EllipticCurvePublicKey
 ) -> PublicArea:
-    """Check that the key of a certificate request is in the TPM of an attestation key, and return the latter.
+    """Check that the request's key and the attestation key are in the same TPM. Return the attestation key.
 
     Refuse with ATTESTATION if a key may leave its TPM, if the attestation key also signs structures that the TPM has
     not made, or if the certification is for another key or request.
     """
-    attester = _key("attestation key", attestation.attestation_public)
-    certified = _key("node key", attestation.key_public)
+    attester = _parse_bound_key("attestation key", attestation.attestation_public)
+    certified = _parse_bound_key("node key", attestation.key_public)
     if Attribute.RESTRICTED not in attester.attributes or Attribute.DECRYPT in attester.attributes:
         raise refuse_tpm("its attestation key is not restricted: it could sign a forged certification")
     if certified.key != public_key:
@@ -258,7 +258,7 @@ def refuse_tpm(why: str) -> Refused:
     return refuse(Reason.ATTESTATION, f"the TPM is refused: {why}")
 
 
-def _key(what: str, encoded: bytes) -> PublicArea:
+def _parse_bound_key(what: str, encoded: bytes) -> PublicArea:
     try:
         area = read_public(encoded)
     except ValueError as error:
@@ -308,7 +308,7 @@ def _derive(seed: bytes, label: bytes, context: bytes, *, bits: int) -> bytes:
 def _encrypt_cfb(key: bytes, data: bytes) -> bytes:
     """Encrypt with AES-CFB and a zero IV.
 
-    The mode is built here, because its location in `cryptography` changes between versions.
+    CFB is implemented here, because its import path differs between versions of `cryptography`.
     """
     block_cipher = Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305 - one block each, chained below
     encrypted, previous = b"", bytes(_AES_BLOCK_BYTES)

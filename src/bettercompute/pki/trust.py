@@ -5,7 +5,8 @@ higher than the current one. The control plane raises the version exactly when t
 reaches all nodes. The whole content is checked before publishing and again on the node. See docs/protocol.md,
 "Signatures".
 
-A daemon compares a bundle with the one on disk when it writes it, so that a delayed answer cannot restore an older one.
+Before a daemon stores a bundle, it compares it with the one on disk, so that a delayed response cannot restore an older
+one.
 """
 
 from __future__ import annotations
@@ -29,14 +30,15 @@ from bettercompute.protocol.envelopes import trust_bundle_input
 from bettercompute.protocol.limits import MAX_TRUST_BUNDLE_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 
-COMMAND_ROOTS_MAX = 8  # two during a rotation, and a reserve for roots with few kinds
+COMMAND_ROOTS_MAX = 8  # two during a rotation, and room for roots that are limited to some command kinds
+# Applies separately to a bundle's join-signing keys, join-encryption keys and serving CA pins.
 KEYS_MAX = 8
 _SHA256_BYTES = 32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandRoot:
-    """A root for worker keys, the kinds that they may sign (empty: all), and its period (0: no limit)."""
+    """A root for worker keys, the kinds that they may sign (empty: all), and its validity period (0: no limit)."""
 
     certificate: x509.Certificate
     allowed_kinds: tuple[str, ...] = ()
@@ -55,7 +57,7 @@ class TrustContent:
     serving_ca_pins: tuple[str, ...]
     approvers: ApproverSet = NO_APPROVERS
     approver_signatures: tuple[bytes, ...] = ()
-    """Serialized Signatures of the previous approver set, which confirm this one."""
+    """Serialized Signatures with which the previous approvers endorsed `approvers`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,7 +115,7 @@ class AcceptedTrust:
 
     trust: Trust
     approvers: ApproverSet
-    """The approver set that the node enforces now: that of the bundle, or still its own."""
+    """The approver set that the node enforces now: the bundle's if the node accepted it, else the previous one."""
     change: SetChange
 
 
@@ -127,18 +129,18 @@ def take(signed: bytes, *, held: Trust, approvers: ApproverSet) -> AcceptedTrust
     return AcceptedTrust(trust=newer, approvers=enforced, change=change)
 
 
-def newer_of(held: Trust, brought: Trust) -> Trust:
-    """Return the bundle that a node keeps after an answer brought another one.
+def newer_of(held: Trust, received: Trust) -> Trust:
+    """Return the bundle that a node keeps after a Join or Renew response delivered another one.
 
     This is the newer one if both belong to the same installation. A gateway can delay an answer, so the answer's bundle
     may be older.
     """
-    if held.version <= brought.version or held.content.trust_domain != brought.content.trust_domain:
-        return brought
+    if held.version <= received.version or held.content.trust_domain != received.content.trust_domain:
+        return received
     try:
-        return verify(held.signed, pinned_keys=brought.content.join_signing_keys)
+        return verify(held.signed, pinned_keys=received.content.join_signing_keys)
     except Refused:
-        return brought
+        return received
 
 
 def enforced_approvers(held: ApproverSet, trust: Trust) -> tuple[ApproverSet, SetChange]:

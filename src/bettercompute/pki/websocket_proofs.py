@@ -45,7 +45,7 @@ class NodeClaims:
     proof_id: str
     """A single-use id that prevents replays."""
     first_message_sha256: bytes
-    """Empty: the first message is not proven."""
+    """Empty: the proof does not cover the first message."""
     issued_at_s: int
     """By the control plane's clock."""
 

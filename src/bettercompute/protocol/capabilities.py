@@ -1,8 +1,8 @@
 """Named abilities of a daemon or gateway that do not depend on the protocol version.
 
 Described in docs/protocol.md, "Versions and capabilities". A daemon lists its capabilities in each Hello. The control
-plane stores the valid names and shows each as a system label. Placement and refusals use them, so that an older daemon
-never gets a field that it would silently ignore.
+plane stores the valid names and shows each as a system label. It checks them before it places an instance or sends a
+command, so that an older daemon never gets a field that it would silently ignore.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
 )
 
 # Capabilities of a gateway, in Welcome.gateway_capabilities.
-UPDATE_BATCH = "update-batch"  # it reads AgentFrame.updates; otherwise a daemon sends one frame for each update
+UPDATE_BATCH = "update-batch"  # the gateway reads AgentFrame.updates; without it, a daemon sends a frame per update
 GATEWAY_CAPABILITIES = (UPDATE_BATCH,)
 
 

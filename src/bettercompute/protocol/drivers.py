@@ -51,7 +51,7 @@ def methods_by_driver(manifests: Iterable[messages.DriverManifest]) -> dict[str,
 
 
 def parse_json(text: str) -> object:
-    """Return the value of an input or output. An empty string is an empty object. Raises ValueError."""
+    """Parse the JSON input or output of a driver method. An empty string is an empty object. Raises ValueError."""
     try:
         return json.loads(text or "{}", parse_constant=_refuse_constant)
     except RecursionError:

@@ -2,10 +2,9 @@
 
     input = "bettercompute.v1/" || purpose || 0x00 || part_1 || ... || part_n,    part = uint32_be(len(bytes)) || bytes
 
-The purpose separates domains: a signature for one purpose is invalid for any other. Bodies are signed as the bytes that
-travel, so verifying needs no re-encoding. Each purpose has a function that fixes the parts, their order and their
-types. Ids are UTF-8, counts and states are big-endian with 32 bits, and times are milliseconds in big-endian with 64
-bits.
+The purpose separates domains: a signature for one purpose is invalid for any other. Bodies are signed as their wire
+bytes, so verifying needs no re-encoding. Each purpose has a function that fixes the parts, their order and their types.
+Ids are UTF-8, counts and states are big-endian with 32 bits, and times are milliseconds in big-endian with 64 bits.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def signing_input(purpose: SignaturePurpose, *parts: bytes) -> bytes:
 
 
 def part(content: bytes) -> bytes:
-    """Return one part: its length, then its bytes. The length prevents other splits of the same bytes."""
+    """Return one part: its length, then its bytes. The length makes the boundaries between parts unambiguous."""
     return uint32_be(len(content)) + content
 
 

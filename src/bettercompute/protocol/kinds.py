@@ -60,7 +60,7 @@ class CommandKind:
     proof: Proof | None = None
     # It needs an approval if the approver set covers one of these tiers.
     destructive_tiers: frozenset[messages.DestructiveTier.ValueType] = frozenset()
-    # A cancel ends its running program. Otherwise it only stops the command before its next program.
+    # Whether cancelling kills the command's running subprocess. If not, the command stops before its next subprocess.
     cancel_ends_program: bool = True
     # The capability that the daemon must advertise to receive this kind.
     capability: str | None = None
@@ -122,7 +122,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 roles=frozenset({NODE, SITE}),
                 payload=messages.NodeRebootPayload,
                 result=messages.NodeRebootResult,
-                # Covers the time until the process ends. The restart of the machine has no time limit.
+                # Covers the time until bcd exits. The restart of the machine has no time limit.
                 timeout_ms=5 * MINUTE_MS,
                 proof=Proof.BOOT_ID,
                 destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_NODE}),
@@ -160,8 +160,8 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=30 * MINUTE_MS,
                 proof=Proof.DAEMON_VERSION,
             ),
-            # Scripts have two kinds and one handler, because rights, approvals and signing roots depend on the kind. So
-            # no rule reads a payload.
+            # Scripts have two kinds and one handler, because permissions, approvals and signing roots depend on the
+            # kind. That way, none of them has to read the payload to see whether a script runs as root.
             CommandKind(
                 name="script.run",
                 lane=messages.LANE_SCRIPT,

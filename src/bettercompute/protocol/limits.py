@@ -17,7 +17,7 @@ MAX_COMMAND_BODY_BYTES = 1 * MIB
 MAX_SPEC_BODY_BYTES = 4 * MIB
 # One Session or Tunnel frame, and every gRPC message that a gateway reads.
 MAX_FRAME_BYTES = 5 * MIB
-# A Hello. It contains the oldest results that fit, and later updates have the others. So Hellos stay small when many
+# A Hello. It contains the oldest unacked results that fit. The others follow as updates. So Hellos stay small when many
 # nodes reconnect at once.
 MAX_HELLO_BYTES = 1 * MIB
 # A JoinRequest or RenewRequest with a CSR, a certificate chain and evidence. Anybody can send one, so the limit is low.
@@ -50,7 +50,7 @@ MAX_RUNNING_COMMANDS = 1_000
 MAX_UPDATES_PER_BATCH = 1_000
 MAX_INVENTORY_SECTIONS = 32
 MAX_CONDITIONS = 64
-# Reasons for which a daemon refused forwarded messages. There are about thirty.
+# Entries of StatusReport.refusals: one per reason for which a daemon refused relayed messages. About thirty exist.
 MAX_RELAY_REFUSALS = 64
 MAX_LABELS = 256
 MAX_CAPABILITIES = 64
@@ -73,9 +73,9 @@ MAX_LANES = 16
 
 # Ids, reason codes, versions and names, which become part of an index or a label.
 MAX_NAME_CHARS = 256
-# A sentence for users.
+# A human-readable message.
 MAX_SENTENCE_CHARS = 4 * KIB
-# A reference or a URL.
+# A secret reference or a URL.
 MAX_REFERENCE_CHARS = 8 * KIB
 # A `grpc-message` after percent-encoding. All trailers together are limited to 16 KiB.
 MAX_GRPC_MESSAGE_BYTES = 4 * KIB
@@ -104,9 +104,9 @@ SCRIPT_CREDITS = 4
 # The default and the maximum of `not_after`, so that no command waits for ever for a node that does not return.
 DEFAULT_NOT_AFTER_MS = 24 * 3_600_000
 MAX_NOT_AFTER_MS = 7 * 24 * 3_600_000
-# The longest time that a daemon waits after a refusal with a pushback.
+# The longest pushback (a retry delay requested by the server) that a daemon obeys.
 MAX_PUSHBACK_MS = 15 * 60_000
-# A timeout above the longest delivery deadline is a mistake.
+# The longest command timeout. One above the longest delivery deadline is a mistake.
 MAX_TIMEOUT_MS = MAX_NOT_AFTER_MS
 
 

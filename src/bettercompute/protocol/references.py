@@ -11,7 +11,8 @@ from google.protobuf.message import Message
 
 SUFFIX = "_ref"
 
-# The fields of the spec's section `host` that have a secret, each with the workflow and step of a request for it.
+# The fields of the spec's section `host` that use a secret, each with the `workflow_id` and `step_id` of its
+# SecretRequest.
 HOST_UNITS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("host:telemetry", "headersRef")}
 
 

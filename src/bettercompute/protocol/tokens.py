@@ -1,4 +1,4 @@
-"""Recognise join tokens, API tokens and sessions, and clean up copied ones."""
+"""Recognise join tokens, API tokens and console session tokens, and clean up pasted ones."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 # A ticket carries the request, and a ticket has at most 64 KiB.
 REQUEST_BYTES_MAX: Final = 32 * KIB
 WHY_CHARS_MAX: Final = 1_000
-# The largest value that TIOCSWINSZ accepts.
+# The most rows or columns of a terminal: the largest value that TIOCSWINSZ accepts.
 SIZE_MAX: Final = 65_535
 PORT_MAX: Final = 65_535
 PATH_BYTES_MAX: Final = 4_095
@@ -77,7 +77,7 @@ TunnelRequest: TypeAlias = ExecRequest | TcpRequest | SshRequest
 
 
 def parse_request(value: object) -> TunnelRequest:
-    """Return the request in parsed JSON.
+    """Validate a decoded JSON value and return it as a request.
 
     Raises:
         Refused: BAD_REQUEST with the field, its value and the valid values.
@@ -85,7 +85,7 @@ def parse_request(value: object) -> TunnelRequest:
     reader = _Reader(value)
     parse = _PARSERS.get(reader.text("op", characters_max=MAX_NAME_CHARS))
     if parse is None:
-        raise reader.wrong("op", "must be exec, tcp or ssh")
+        raise reader.field_error("op", "must be exec, tcp or ssh")
     request = parse(reader)
     reader.refuse_unknown()
     return request
@@ -125,11 +125,11 @@ def _exec(reader: _Reader) -> ExecRequest:
 def _tcp(reader: _Reader) -> TcpRequest:
     host = reader.text("host", characters_max=MAX_NAME_CHARS)
     if not host:
-        raise reader.wrong("host", "must be an address or a name, for example 127.0.0.1")
-    limit = f"must be a port from 1 to {PORT_MAX}"
-    port = reader.take("port", 0, limit, lambda number: 0 < number <= PORT_MAX)
+        raise reader.field_error("host", "must be an address or a name, for example 127.0.0.1")
+    requirement = f"must be a port from 1 to {PORT_MAX}"
+    port = reader.take("port", 0, requirement, lambda number: 0 < number <= PORT_MAX)
     if not port:
-        raise reader.wrong("port", limit)
+        raise reader.field_error("port", requirement)
     return TcpRequest(why=reader.text("why", characters_max=WHY_CHARS_MAX), host=host, port=port)
 
 
@@ -154,38 +154,38 @@ class _Reader:
         self._fields: Mapping[str, Any] = dict(value)
         self._unread = dict(value)
 
-    def take(self, name: str, default: Any, limit: str, is_valid: Callable[[Any], bool]) -> Any:
+    def take(self, name: str, default: Any, requirement: str, is_valid: Callable[[Any], bool]) -> Any:
         value = self._unread.pop(name, default)
         if value is None:
             return default
         if type(value) is not type(default) or not is_valid(value):
-            raise self.wrong(name, limit)
+            raise self.field_error(name, requirement)
         return value
 
     def text(self, name: str, *, characters_max: int) -> str:
-        limit = f"must be a string without NUL, of at most {characters_max} characters"
-        text: str = self.take(name, "", limit, lambda found: len(found) <= characters_max and _is_text(found))
+        requirement = f"must be a string without NUL, of at most {characters_max} characters"
+        text: str = self.take(name, "", requirement, lambda found: len(found) <= characters_max and _is_text(found))
         return text
 
     def argv(self, name: str) -> tuple[str, ...]:
-        limit = "must be a list of strings without NUL, in UTF-8, the program first"
+        requirement = "must be a list of strings without NUL, in UTF-8, the program first"
         empty: list[str] = []
-        words = self.take(name, empty, limit, lambda found: all(map(_is_text, found)) and "" not in found[:1])
+        words = self.take(name, empty, requirement, lambda found: all(map(_is_text, found)) and "" not in found[:1])
         return tuple(words)
 
     def environment(self, name: str) -> dict[str, str]:
-        limit = f"must hold at most {ENVIRONMENT_MAX} variables, each a name and a string without NUL"
+        requirement = f"must hold at most {ENVIRONMENT_MAX} variables, each a name and a string without NUL"
         empty: dict[str, str] = {}
 
         def is_valid(found: dict[str, object]) -> bool:
             names_valid = all(map(_ENVIRONMENT_NAME.fullmatch, found))
             return len(found) <= ENVIRONMENT_MAX and names_valid and all(map(_is_text, found.values()))
 
-        variables: dict[str, str] = self.take(name, empty, limit, is_valid)
+        variables: dict[str, str] = self.take(name, empty, requirement, is_valid)
         return variables
 
     def terminal(self, name: str) -> TerminalSize | None:
-        limit = f'must be a size from 0 to {SIZE_MAX}, as in {{"rows": 40, "columns": 120}}'
+        requirement = f'must be a size from 0 to {SIZE_MAX}, as in {{"rows": 40, "columns": 120}}'
         empty: dict[str, int] = {}
 
         def is_valid(found: dict[str, object]) -> bool:
@@ -195,17 +195,17 @@ class _Reader:
         if self._unread.get(name) is None:
             self._unread.pop(name, None)
             return None
-        size = self.take(name, empty, limit, is_valid)
+        size = self.take(name, empty, requirement, is_valid)
         return TerminalSize(rows=size["rows"], columns=size["columns"])
 
     def refuse_unknown(self) -> None:
         for name in self._unread:
-            raise self.wrong(name, f"is not a field of a request with op {self._fields['op']!a}")
+            raise self.field_error(name, f"is not a field of a request with op {self._fields['op']!a}")
 
-    def wrong(self, name: str, limit: str) -> Exception:
+    def field_error(self, name: str, requirement: str) -> Exception:
         shown = ascii(self._fields.get(name))
         shown = shown if len(shown) <= 100 else f"{shown[:100]}..."
-        return refuse(Reason.BAD_REQUEST, f"the tunnel's {name[:100]!a} is {shown}: it {limit}")
+        return refuse(Reason.BAD_REQUEST, f"the tunnel's {name[:100]!a} is {shown}: it {requirement}")
 
 
 def _is_text(value: object) -> bool:

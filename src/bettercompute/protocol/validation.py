@@ -1,9 +1,9 @@
 """Check that the database can store a daemon's frame (docs/protocol.md, "Limits").
 
-One statement stores facts from many sessions. So one value that PostgreSQL rejects would cost all other nodes their
-batch: a NUL in a text, a number above its column's range, a time after the year 9999, or invalid JSON. Such a frame
-ends its own session instead, and the error names the field, the value and the limit. The checks depend on the type and
-name of a field. This module has a limit for each list and byte string, and a test fails if one is missing.
+One statement stores facts from many sessions. So one value that PostgreSQL rejects would fail the batch for all of
+them: a NUL in a text, a number above its column's range, a time after the year 9999, or invalid JSON. Such a frame ends
+its own session instead, and the error names the field, the value and the limit. The checks depend on the type and name
+of a field. This module has a limit for each list and byte string, and a test fails if one is missing.
 
 The meaning of a frame, such as gaps, state changes, roles and signatures, is not checked here.
 """
@@ -23,7 +23,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from bettercompute.protocol import limits, messages
 from bettercompute.protocol.frames import ProtocolCode, ProtocolError, refuse_oversize
 
-# Checks one value. `path` names the field in the error, or is None for a first check without error texts.
+# Checks one value. `path` names the field in the error, or is None in the fast first pass (see `_check`).
 Path = str | None
 Check = Callable[[Path, Any], None]
 
@@ -114,7 +114,7 @@ def validate_for_store(frame: messages.AgentFrame) -> None:
 def _check(message: messages.ProtoMessage) -> None:
     """Check a message.
 
-    After an error, check again with field paths, because building them always would take a fifth longer.
+    After an error, check again with field paths, to name the field. Always building the paths would be 20% slower.
     """
     try:
         _check_message(None, message)
@@ -246,7 +246,7 @@ def _check_finite(path: Path, number: float) -> None:
 
 
 def _check_event_batch(batch: messages.EventBatch) -> None:
-    """Check a batch of events with special code, column by column, because events are the most frequent rows."""
+    """Check a batch of events on a fast path, column by column, because events are the most frequent rows."""
     refuse_oversize("EventBatch", size_bytes=batch.ByteSize(), limit=limits.MAX_EVENT_BATCH_BYTES)
     _text_check(limits.MAX_NAME_CHARS)("EventBatch.journal_id", batch.journal_id)
     count_max = COUNTS["EventBatch.events"]
@@ -257,12 +257,12 @@ def _check_event_batch(batch: messages.EventBatch) -> None:
         for index, event in enumerate(events):
             _check_event(f"EventBatch.events[{index}]", event)
     for index, text in enumerate([event.payload_json for event in events]):
-        if text and not _plain_object(text):
+        if text and not _is_plain_object(text):
             _check_payload(f"EventBatch.events[{index}].payload_json", text)
 
 
 def _columns_fit(events: Sequence[messages.Event]) -> bool:
-    """Return whether `_check_event` would accept all events, with only a few calls."""
+    """Return whether `_check_event` would accept all events. Faster than calling it for each."""
     seqs, times = [event.seq for event in events], [event.at_ms for event in events]
     return not events or (
         min(seqs) >= 1
@@ -284,7 +284,7 @@ def _check_event(path: str, event: messages.Event) -> None:
     _check_time(f"{path}.at_ms", event.at_ms)
 
 
-def _plain_object(text: str) -> bool:
+def _is_plain_object(text: str) -> bool:
     """Return whether a payload is surely a valid JSON object: short, without escapes or surrounding text.
 
     Most payloads are. `_check_payload` checks the others and explains errors.

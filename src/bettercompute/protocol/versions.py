@@ -50,7 +50,7 @@ PROTOCOL_VERSION = ProtocolRange(min=1, max=1)
 
 @dataclass(frozen=True, slots=True)
 class Negotiated:
-    """The result for Welcome."""
+    """The outcome of version negotiation, which is sent in Welcome."""
 
     protocol_version: int
     upgrade_required: bool
@@ -91,5 +91,5 @@ def release_order(version: str) -> tuple[object, ...]:
     is_dev, post = found["dev"] is not None, int(found["post"] or -1)
     stage = found["stage"] or ("dev" if is_dev and post < 0 else "final")
     # A development version comes before the version that it leads to.
-    before = (0, int(found["dev"])) if is_dev else (1, 0)
-    return (*numbers, -1), _STAGES.index(stage), int(found["stage_number"] or 0), post, before
+    dev_order = (0, int(found["dev"])) if is_dev else (1, 0)
+    return (*numbers, -1), _STAGES.index(stage), int(found["stage_number"] or 0), post, dev_order

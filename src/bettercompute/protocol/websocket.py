@@ -100,7 +100,7 @@ def encode_close(status: int, trailers: Mapping[str, str]) -> tuple[int, str]:
 
 
 def decode_close(code: int, text: str) -> tuple[int, dict[str, str]] | None:
-    """Return gRPC status and trailers of a close frame. None: it says that the connection was lost."""
+    """Return gRPC status and trailers of a close frame. None: the code has no status, as for a lost connection."""
     values = text.split(";") if text else []
     names = (REASON_TRAILER, PUSHBACK_TRAILER, SERVER_TIME_TRAILER)
     trailers = {name: value for name, value in zip(names, values, strict=False) if value}

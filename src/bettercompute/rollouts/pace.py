@@ -39,6 +39,7 @@ class WaitsFor(StrEnum):
     CANARIES = "canaries"
     SOAK = "soak"
     ROOM = "room"
+    """`at_once` nodes are already running."""
     NODES = "nodes"
     """The waiting nodes are offline, locked or busy."""
 
@@ -48,16 +49,18 @@ class Pace:
     """The limits of a rollout."""
 
     at_once: int
+    """The most nodes that may run concurrently."""
     failures_max: int
     canaries: int = 0
     """How many nodes go first."""
     canaries_named: bool = False
     """A selector chose the canaries, so no other node can replace one."""
     soak_ms: int = 0
+    """How long to wait after the last canary has ended, before the other nodes start."""
     not_before_ms: int = 0
     window: Window | None = None
     timeout_ms: int = 0
-    """How long the work on a node takes at most. It must fit into the window."""
+    """How long the work on a node takes at most. It must fit into the maintenance window."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,17 +77,17 @@ class Progress:
     """Includes forgiven failures, and nodes that never started."""
     canaries_ready: int = 0
     canaries_waiting: int = 0
-    """Includes offline canaries. Until the canaries are chosen, every node counts."""
+    """Includes offline canaries. Until the canaries are chosen, this equals `waiting`."""
     canaries_running: int = 0
     canaries_failed: int = 0
     canaries_good: int = 0
     """Canaries that have succeeded, or had the change already."""
     canaries_declined: int = 0
-    """Canaries that were skipped without having the change, such as pinned ones. They prove nothing."""
+    """Canaries that were skipped without having the change, such as nodes pinned to a version. They test nothing."""
     canaries_forgiven: int = 0
     """Canaries that failed or were lost before an operator resumed the rollout."""
     canaries_lost: int = 0
-    """Good canaries without a session now."""
+    """Those of `canaries_good` that are disconnected now."""
     last_canary_ended_at_ms: int = 0
     others_asked: bool = False
     """The canaries have passed, and other nodes have followed."""
@@ -173,13 +176,13 @@ def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now
         if progress.canaries_declined and not pace.canaries_named:
             return ReplaceCanaries()
         return Halt("no-canary", "no canary has applied the change")
-    soaked_ms = progress.last_canary_ended_at_ms + pace.soak_ms
-    if pace.soak_ms and now_ms < soaked_ms:  # a canary that ends in this step ends after `now_ms`
-        return Pause(WaitsFor.SOAK, soaked_ms)
+    soak_ends_ms = progress.last_canary_ended_at_ms + pace.soak_ms
+    if pace.soak_ms and now_ms < soak_ends_ms:  # a canary that ends in this step ends after `now_ms`
+        return Pause(WaitsFor.SOAK, soak_ends_ms)
     if not progress.canaries_lost or progress.others_asked:
         return None
-    if now_ms < soaked_ms + CANARY_RETURN_MS:
-        return Pause(WaitsFor.CANARIES, soaked_ms + CANARY_RETURN_MS)
+    if now_ms < soak_ends_ms + CANARY_RETURN_MS:
+        return Pause(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
     lost = _count_noun(progress.canaries_lost, "canary has", "canaries have")
     return Halt("canary-lost", f"{lost} lost the session after the change")
 

@@ -17,9 +17,9 @@ from bettercompute.delivery.spec_parts import section_of
 from bettercompute.protocol import messages
 
 SENT_WITHIN_MS: Final = 60_000
-"""How long a command may wait to be sent. The node was connected at the start, so a longer wait means it left."""
+"""How long a command may wait to be sent. The node was connected, so a longer wait means that it disconnected."""
 ANSWER_GRACE_MS: Final = 30 * 60_000
-"""How long after its timeout an answer may still come. Large machines take 20 minutes to boot."""
+"""How long after a command's timeout its result may still come. Large machines take 20 minutes to boot."""
 TURNS_MIN: Final = 3
 """The minimum number of attempts that a connected node gets to accept its command, even after the deadline."""
 CONVERGE_MS: Final = 15 * 60_000
@@ -67,7 +67,7 @@ class SectionSnapshot:
     converged: bool = False
     failed: bool = False
     unchanged: bool = False
-    """The node's spec had the section before."""
+    """The node's spec already had this content before the rollout."""
     reason: str = ""
     message: str = ""
 
@@ -81,7 +81,7 @@ class WorkflowSnapshot:
     timeout_ms: int
     """How long its command may run."""
     last_turn: bool = False
-    """If the node does not accept this command either, it has failed."""
+    """This is the last attempt: if the node does not accept the command, the workflow fails."""
     command: CommandSnapshot | None = None
     section: SectionSnapshot | None = None
 
@@ -93,7 +93,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class PutBack:
-    """The node disconnected before anything ran: its turn comes again. A held command is held again."""
+    """The node disconnected before anything ran: requeue it. A pre-approved command is held back for the retry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ _NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, message
 
 def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSnapshot:
     """Return a node's status for these sections, as of the generation published for it or a later one."""
-    # By number: a daemon does not know the name of a section that it does not support.
+    # Match by field number: a daemon does not know the name of a section that it does not support.
     found = {state.field_number: state for state in report.sections if state.generation >= generation}
     states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[section_of(name)].number) for name in sections]
     for state in states:

@@ -43,7 +43,7 @@ class RestoreResult:
     """Description of the database."""
     keys: tuple[str, ...]
     replaced_keys: Path | None
-    """The folder with the previous keys."""
+    """The folder to which the previous keys were moved. None: no keys were replaced."""
 
 
 def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> BackupResult:
@@ -92,8 +92,8 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
     """
     with backup_file.open_backup(path) as backup:
         manifest = backup.manifest
-        known = migrations.read()[-1].version
-        if manifest["schema"] > known:
+        newest_schema = migrations.read()[-1].version
+        if manifest["schema"] > newest_schema:
             raise refuse(
                 Reason.CONFLICT,
                 f"{path} was made by better-compute {manifest['release']}, whose schema is newer than that of this "
@@ -158,7 +158,7 @@ def _stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
 def _install_keys(staged: Path, folder: Path, *, now_ms: int) -> Path | None:
     """Move the new key folder into place.
 
-    Return the folder with the previous keys, which are irreplaceable.
+    Previous keys cannot be recreated, so they are moved aside. Return their new folder, if any.
     """
     replaced = None
     if _files(folder) == _files(staged):

@@ -2,7 +2,7 @@
 
 It contains `config.toml`, `operator-token` and `pki/NAME` if they exist, then `database.dump` from pg_dump, and finally
 `manifest.json` with the sizes and digests of all parts. So a truncated or altered file is detected before a restore.
-The file is written in one pass, whatever its size, and gets its name only when it is complete.
+The file is written in one pass, whatever its size, and is renamed into place only when it is complete.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ OPERATOR_TOKEN = "operator-token"  # noqa: S105 - a file's name
 KEYS = "pki/"
 
 CHUNK_BYTES = 1 << 20
+# The limit for parts that are read into memory: all but the database dump.
 SMALL_BYTES_MAX = 4 << 20
 MODE = 0o600
 
@@ -74,7 +75,7 @@ class BackupWriter:
     def _header(self, name: str, size: int) -> bytes:
         member = tarfile.TarInfo(name)
         member.size, member.mode, member.mtime = size, MODE, self._now_s
-        # GNU tar has no limit for sizes, and its header is always one block.
+        # A GNU header has the same length for any file size, so `_put` can overwrite it once the size is known.
         return member.tobuf(tarfile.GNU_FORMAT)
 
 
@@ -104,7 +105,7 @@ class Backup:
 
 @contextlib.contextmanager
 def new_file(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a private file that gets its name only if the block succeeds. Never replaces an existing file."""
+    """Yield a private temporary file, and rename it to `path` if the block succeeds. Never replaces a file."""
     _refuse_existing(path)
     try:
         descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)

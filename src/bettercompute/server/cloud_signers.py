@@ -1,4 +1,4 @@
-"""The configured certificates of clouds. They are read for each join, because Google changes its keys often."""
+"""The certificates that verify cloud identity documents. Reread for each join, because Google rotates keys often."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ class WebSocketSection(_Section):
     key: _Path = ""
 
     @model_validator(mode="after")
-    def _pair(self) -> WebSocketSection:
+    def _has_both_or_neither(self) -> WebSocketSection:
         if bool(self.certificate) != bool(self.key):
             raise ValueError("certificate and key go together: name both files, or neither")
         return self
@@ -229,7 +229,7 @@ class SecretsSection(_Section):
 
 
 class HealthSection(_Section):
-    """`/healthz`, `/readyz` and `/metrics` for a process without the API, which has them itself. Empty `host`: off."""
+    """`/healthz`, `/readyz` and `/metrics` for a process that has no API to serve them. Empty `host`: off."""
 
     host: str = ""
     port: Port = 8421
@@ -306,10 +306,10 @@ def validate(values: dict[str, Any], *, where: Path | str) -> ServerConfig:
     try:
         return ServerConfig.model_validate(values)
     except ValidationError as error:
-        raise _refuse(where, "; ".join(_clause(dict(problem)) for problem in error.errors())) from None
+        raise _refuse(where, "; ".join(_describe_problem(dict(problem)) for problem in error.errors())) from None
 
 
-def _clause(problem: dict[str, Any]) -> str:
+def _describe_problem(problem: dict[str, Any]) -> str:
     key = ".".join(str(part) for part in problem["loc"])
     if problem["type"] == "extra_forbidden":
         return f"{key} is not a known key; {spelling.hint(str(problem['loc'][-1]), _keys(problem['loc'][:-1]))}"

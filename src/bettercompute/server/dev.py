@@ -1,8 +1,8 @@
 """The development stack: database, control plane and real nodes on one machine, in one folder.
 
 A named folder is kept and can be used again, with the same ports. Without a name, a temporary folder is used and
-removed. The nodes are real `bcd` processes. They end with this process, even if it is killed, and are restarted if they
-end earlier.
+removed. The nodes are real `bcd` processes. They are restarted if they exit, and stop with this process, even if it is
+killed.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ from bettercompute.store import embedded, embedded_keeper, migrations
 from bettercompute.world import World
 
 TEMPORARY_PREFIX = "better-compute-dev-"
-# A new stack locks its folder within this time.
+# A temporary folder that has no lock file after this long is considered abandoned.
 LOCKED_WITHIN_S = 60.0
 SERVING_NAMES = ("localhost", "127.0.0.1", "::1")
 NODES_MAX = 50
 STOP_S = 10.0
 JOIN_S = 60.0
 TOKEN_TTL_MS = 600_000
-# The sections of a configuration that name neither listeners, keys nor the database.
+# The configuration sections that the user may set. The stack chooses listeners, keys and the database itself.
 CONFIGURABLE = frozenset({"secrets", "identity", "tpm", "cloud", "console", "tunnels", "worker"})
-# The ports of the folder's stack: {"api": 40001, "gateway": 40002, "websocket": 40003}.
+# Stores the stack's ports for its next start: {"api": 40001, "gateway": 40002, "websocket": 40003}.
 PORTS_FILE = "ports.json"
 # A node that ran for at least this long is restarted at once. Otherwise the delay grows with each restart.
 STEADY_S = 10.0
@@ -180,16 +180,16 @@ async def dev_stack(
         websocket=WebSocketSection(host="127.0.0.1", port=websocket_port),
     )
     if given is not None:
-        named = given.model_fields_set
-        config = config.model_copy(update={name: getattr(given, name) for name in named & CONFIGURABLE})
-        if ignored := sorted(named - CONFIGURABLE):
+        given_sections = given.model_fields_set
+        config = config.model_copy(update={name: getattr(given, name) for name in given_sections & CONFIGURABLE})
+        if ignored := sorted(given_sections - CONFIGURABLE):
             say(f"dev sets these itself, and ignores them in the configuration: {', '.join(ignored)}")
     serving_ca = keys.certificate(keyfiles.SERVING_CA)
     async with (
         control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world) as running,
         _nodes(folder, running, count=nodes, say=say) as joined,
     ):
-        # Keep the folder's ports even if another one was used this time, because machines that joined know only these.
+        # Keep the saved ports even if one was busy this time, because machines that joined know only those.
         ports = {
             "api": urlsplit(running.api_url or "").port,
             "gateway": port,

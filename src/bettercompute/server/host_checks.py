@@ -18,12 +18,12 @@ from bettercompute.store.leases import HeldCertificates
 from bettercompute.transport.tls import ServerSecrets
 from bettercompute.world import World
 
-# During a rotation, the new key has this suffix.
+# The file name suffixes to check: the current key, and the next one during a rotation.
 SLOTS = ("", "-next")
 
 
 def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bool, world: World) -> DoctorService:
-    """Return the `doctor` of this installation, with the facts of this host. `signs`: it signs commands."""
+    """Return the `doctor` of this installation, with the facts of this host. `signs`: command signing is on."""
     folder = KeyFolder(config.pki_path)
     names = [keyfiles.SERVING_CA, keyfiles.NODE_CA]
     if signs:
@@ -40,7 +40,7 @@ def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bo
 
 
 def held_certificates(load: Callable[[], ServerSecrets]) -> Callable[[], HeldCertificates | None]:
-    """Return a function that returns a gateway's certificate and trusted CAs. It never fails."""
+    """Return a function that returns a gateway's certificate and trusted CAs, or None if they cannot be read."""
     cached: tuple[ServerSecrets, HeldCertificates] | None = None
 
     def current() -> HeldCertificates | None:

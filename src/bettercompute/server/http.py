@@ -16,12 +16,13 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, Status
 
 BACKLOG = 512
-# Requests that wait for a command end early and are repeated by the client. All others are short.
+# How long open requests may run at shutdown. Only long polls need more, and clients repeat those.
 GRACEFUL_STOP_S = 3
-# After that, cancelled requests can still send an answer, unless the client does not read.
+# How long the requests that are then cancelled get to send a response, before their connections are aborted.
 CANCELLED_STOP_S = 1
-# If a client reads nothing of an answer for this long, the connection is cut. It is twice the time that readers of
-# events get. ASGI and uvicorn have no such limit, and a closed connection stays until its client has read everything.
+# If a client reads nothing of an answer for this long, the connection is cut. It is twice the event stream's own limit
+# for slow readers. ASGI and uvicorn have no such limit, and a closed connection stays until its client has read
+# everything.
 UNREAD_MS_MAX = 60_000
 
 

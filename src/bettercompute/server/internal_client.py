@@ -41,16 +41,17 @@ from bettercompute.server.internal_rpc import (
 )
 from bettercompute.world import World
 
-# Each caller waits longer than the process that it calls, so that it receives that process's error.
+# The deadline of a call, including retries. It exceeds the service's own timeout, so that the service's error arrives.
 DEADLINE_S = 16.0
 # Shorter, because a gateway waits for the first trust bundle at its start, and later asks every minute.
 TRUST_DEADLINE_S = 5.0
 CONNECT_S = 2.0
 ATTEMPTS_MAX = 3
 RETRY_S = 0.3
-# A gateway admits at most 50 joins per second. Others wait for a connection, within the deadline.
+# A gateway admits at most 50 joins per second. Calls beyond this pool size wait for a connection, within their
+# deadline.
 CONNECTIONS_MAX = 32
-# Less than the 5 s after which the service closes an idle connection, so that a call seldom hits a closing one.
+# How long an idle connection is kept. The service closes it after 5 s, so a call seldom hits a closing one.
 IDLE_S = 3.0
 
 assert ANSWER_S < DEADLINE_S < RELAY_S, "each caller waits longer than the process that it calls"
@@ -188,7 +189,7 @@ class RemoteServices:
         context = self._tls()
         if self._client is not None and self._client[0] is context:
             return self._client[1]
-        # Current calls finish on their old client. Clients that are two certificates old are closed.
+        # Keep the previous client open for the calls in flight, and close the one before it.
         obsolete, self._replaced = self._replaced, self._client[1] if self._client is not None else None
         client = httpx.AsyncClient(
             base_url=self._url,
@@ -244,7 +245,7 @@ def _explain(error: httpx.HTTPError) -> str:
 
 
 def _certificate_error(error: BaseException | None) -> ssl.SSLCertVerificationError | None:
-    """Return the certificate error of our own TLS, if that is the cause."""
+    """Return the underlying error if this side rejected the service's certificate."""
     while error is not None:
         if isinstance(error, ssl.SSLCertVerificationError):
             return error

@@ -33,11 +33,11 @@ TRUST_VERSION_HEADER = "x-bc-trust-version"
 CERTIFICATE_HEADER = "client-cert"
 CHAIN_HEADER = "client-cert-chain"
 
-# A trust bundle, a chain, a signature and a few names. A refusal is much smaller.
+# The largest response: a trust bundle, a chain, a signature and a few names. A refusal is much smaller.
 ANSWER_BYTES_MAX = MAX_TRUST_BUNDLE_BYTES + MAX_JOIN_BYTES
 # The time limit of the join service for an answer.
 ANSWER_S = 12.0
-# An IPv6 address with its zone fits.
+# The longest value of SOURCE_HEADER. An IPv6 address with its zone fits.
 SOURCE_CHARACTERS_MAX = 100
 # Limit for all headers of a request.
 HEADER_BYTES_MAX = 64 << 10

@@ -57,7 +57,7 @@ Work = Callable[[Request], Awaitable[Response]]
 
 
 class CallerProtocol(H11Protocol):
-    """uvicorn's HTTP/1.1 with the names in the caller's certificate."""
+    """uvicorn's HTTP/1.1 protocol, extended to put the names in the client certificate into `request.state`."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in its superclass
         """Read the certificate once for each connection."""

@@ -43,7 +43,7 @@ def listener_tls(
 ) -> ssl.SSLContext:
     """Return a listener's TLS context, which picks up new certificates from `load`.
 
-    Without `build`, clients need a certificate of its CA.
+    Without `build`, clients need a certificate issued by the `client_ca_pem` that `load` returns.
     """
     newest = reloading_context(load, build or _listener_context)
     first = newest()

@@ -1,4 +1,4 @@
-"""The services of this process that need the installation's keys, which the API also uses."""
+"""The services of this process that need the installation's keys. The API shares them."""
 
 from __future__ import annotations
 

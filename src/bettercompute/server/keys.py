@@ -60,7 +60,7 @@ _log = structlog.get_logger("bettercompute.server.keys")
 
 
 def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
-    """Return the certificates of a file that the configuration names by `key`: PEM, or one in DER. Empty: none."""
+    """Read a PEM or DER certificate file. An empty `path` gives none. `key` is the configuration key, for errors."""
     if not path:
         return []
     try:
@@ -78,8 +78,8 @@ def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
 def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -> None:
     """Refuse a key folder with which a control plane cannot start. The message names the next command to run.
 
-    `with_gateway`: the gateway's certificate is also needed. `options` are the command-line options that select this
-    folder, for that command, for example ` --config FILE`.
+    `with_gateway`: the gateway's certificate is also needed. `options` is appended to the suggested command to select
+    this folder, for example ` --config FILE`.
     """
     _check_readable(folder.folder, folder.folder)
     if not folder.names():
@@ -132,7 +132,7 @@ def check_writable(folder: Path) -> None:
 
 
 def _check_readable(path: Path, folder: Path) -> None:
-    """Refuse a key file or folder that this user cannot read, with its owner. Ignore a missing one."""
+    """Refuse a key file or folder that this user cannot read, and name its owner. Ignore a missing one."""
     user = _user(os.geteuid())
     try:
         owner = _user(path.stat().st_uid)
@@ -209,10 +209,9 @@ def warn_about_unneeded_keys(folder: KeyFolder) -> None:
 
 
 def serving_secrets(folder: KeyFolder, *, peers_ca: str = keyfiles.NODE_CA) -> Callable[[], ServerSecrets]:
-    """Return a function that returns the serving certificate, its key and the CA of the peers, always from current
-    files.
+    """Return a function that loads the current serving certificate, its key and the CA of the peers.
 
-    It is called for each connection. It checks only the files' times, and reads them again after a change.
+    It is called for each connection. It checks only the modification times, and reads the files again after a change.
     """
     names = (f"{GATEWAY}.pem", f"{GATEWAY}.key", f"{peers_ca}.pem")
     cached: tuple[tuple[int, ...], ServerSecrets] | None = None
@@ -278,8 +277,7 @@ def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, IntentSigner
 
 
 def advertised_url(config: ServerConfig, folder: KeyFolder, *, gateway_is_here: bool) -> str:
-    """Return the URL that nodes dial: the configured one, or the first plain name in the serving certificate with the
-    port.
+    """Return the URL that nodes dial: the configured one, or one built from the serving certificate and the port.
 
     Raises `Refused` if neither is available.
     """
@@ -314,7 +312,7 @@ def advertised_url(config: ServerConfig, folder: KeyFolder, *, gateway_is_here: 
 async def ensure_operator_token(database: Database, *, state_dir: Path, world: World) -> str | None:
     """Return the first administrator's token, which is stored in `state_dir/operator-token`.
 
-    It is created if the installation has no API token yet. None: there are tokens, but not in this folder.
+    It is created if the installation has no API token yet. None: API tokens exist, but the file does not.
     """
     path = state_dir / OPERATOR_TOKEN_FILE
     disk = LocalFiles()

@@ -22,7 +22,8 @@ from bettercompute.server.internal_tls import ALPN, listener_tls
 from bettercompute.transport.calls import TlsIdentity
 from bettercompute.transport.tls import ServerSecrets, load_identity
 
-# Anybody may connect here, so the timeout is short. A real node sends its request at once.
+# How long a client may take to send its request. It is short, because anybody may connect. A real node sends its
+# request at once.
 REQUEST_S: Final = 10.0
 
 

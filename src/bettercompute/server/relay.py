@@ -52,7 +52,8 @@ class GatewayRelay:
             try:
                 return await self._open_at(holder, node_id, opening)
             except Refused as error:
-                # The node may have moved since its row was read. Its ticket is not used up.
+                # The node may have moved to another gateway since the lookup. The ticket is still unused, so retry
+                # once.
                 if error.reason != TunnelReason.NOT_CONNECTED or len(tried) > 1:
                     raise
                 refusal = error
@@ -60,7 +61,7 @@ class GatewayRelay:
     async def _open_at(self, holder: SessionHolder, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
         if self._gateway is not None and holder.gateway_id == self._gateway.gateway_id:
             return await self._gateway.tunnels.open(node_id, opening)
-        # Gateways of the first release registered the address for nodes here.
+        # Gateways of the first release stored their `advertise_url` as `internal_url`.
         if holder.internal_url in ("", holder.advertise_url):
             raise refuse_tunnel(
                 TunnelReason.NO_TUNNELS,

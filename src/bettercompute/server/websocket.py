@@ -51,17 +51,17 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             self.transport.write(_refusal(data))
             self.transport.close()
         elif self.close_timer is not None:
-            self._await_close()
+            self._restart_close_timer()
 
     async def send(self, message: ASGISendEvent) -> None:
-        """Send a message. An accepted client may pause reading, as under `less`, while its TCP stack still responds."""
+        """Send a message. An accepted client may pause reading (piped to `less`) while its TCP stack responds."""
         await super().send(message)
         if message["type"] == "websocket.accept":
             _disable_user_timeout(self.transport)
         elif message["type"] == "websocket.http.response.body" and not message.get("more_body"):
             self.handshake_complete = True  # else uvicorn logs every refusal as an error of the application
         elif self.close_timer is not None:
-            self._await_close()
+            self._restart_close_timer()
 
     def on_task_complete(self, task: asyncio.Task[None]) -> None:
         """If the application returned without a closing handshake, give the client time to read the rest."""
@@ -69,7 +69,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         if self.close_timer is None and not self.disconnected:
             self.loop.call_later(CLOSE_SILENCE_S, self.transport.abort)
 
-    def _await_close(self) -> None:
+    def _restart_close_timer(self) -> None:
         """Wait for the client's close frame while the client is alive.
 
         It sends that frame once it has read everything.

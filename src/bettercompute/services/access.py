@@ -22,7 +22,7 @@ from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries
 
 ISSUED_BY: Final = "better-compute"
-"""The author of generations that only publish keys, in `spec history`."""
+"""The author that `spec history` shows for spec generations that only publish ticket keys."""
 PUBLISHED_S: Final = 10.0
 """How long a node may take to accept new keys before the tunnel is refused."""
 POLL_S: Final = 0.2
@@ -53,7 +53,7 @@ class TicketSigner:
 
 
 def check_login(caller: Caller, *, root: bool) -> None:
-    """Refuse with LOGIN_DENIED if the token's login does not allow the program."""
+    """Refuse with LOGIN_DENIED unless the token may run programs as the requested account: root or ordinary user."""
     needed = Login.ROOT if root else Login.USER
     if caller.login >= needed:
         return
@@ -69,7 +69,7 @@ async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> Ticket
     """Return the signer of tickets once the node accepts its key. Publish the key to a node that lacks it.
 
     Only the section `access` of the node's spec is changed. Only that section is awaited: another section that fails
-    blocks the whole generation, and operators need access to exactly those nodes.
+    blocks the whole generation, and a node with a failing section is where operators most need a shell.
 
     Raises:
         Refused: SIGNING_OFF if the installation signs nothing; ACCESS_PENDING if the node does not accept the key in

@@ -23,9 +23,10 @@ async def create(
     created_by: str,
     login: Login | None = None,
 ) -> tuple[ApiToken, str]:
-    """Make a token for nodes with these labels and return it with its text, which is not kept.
+    """Create an API token, limited to nodes with these labels. Return it with its secret, which is not stored.
 
-    `login` defaults to the role's. Refuses a name that was ever used, because the audit log identifies tokens by name.
+    `login` is the account that the token may run programs as. Its default depends on the role. Refuses a name that was
+    ever used, because the audit log identifies tokens by name.
     """
     for key, value in labels.items():
         if not key.startswith(SYSTEM_PREFIX):

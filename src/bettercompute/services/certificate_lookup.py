@@ -22,20 +22,20 @@ from bettercompute.store.nodes import Node
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PresentedCertificate:
-    """An existing node that is not barred, and its stored certificate."""
+    """An existing node that is neither quarantined nor revoked, and its stored certificate."""
 
     node: Node
     certificate: StoredCertificate
 
 
-async def look_up(transaction: Transaction, shown: PossessionProof) -> PresentedCertificate:
-    """Return the node and its certificate, or refuse a barred node.
+async def look_up(transaction: Transaction, presented: PossessionProof) -> PresentedCertificate:
+    """Return the node and its certificate, or refuse an unknown, quarantined or revoked node.
 
     Takes the same lock as Hello, Renew, rejoining and revocation.
 
     The caller decides whether the certificate is still valid for the request.
     """
-    node_id = shown.identity.node_id
+    node_id = presented.identity.node_id
     if not await nodes.lock_session(transaction, node_id=node_id):
         raise refuse(Reason.NOT_JOINED, f"node {node_id} has not joined here: {NEW_TOKEN}")
     node = await nodes.get(transaction, node_id=node_id)
@@ -44,13 +44,15 @@ async def look_up(transaction: Transaction, shown: PossessionProof) -> Presented
         raise refuse(Reason.QUARANTINED, f"node {node_id} is quarantined ({node.quarantine_reason}): {NEW_TOKEN}")
     if node.revoked_at_ms is not None:
         raise refuse(Reason.REVOKED, f"node {node_id} was revoked by {node.revoked_by}: {NEW_TOKEN}")
-    certificate = await stored_certificates.find(transaction, serial=shown.serial)
+    certificate = await stored_certificates.find(transaction, serial=presented.serial)
     if certificate is None:
         certificate = await stored_certificates.insert_missing(
-            transaction, shown, identity_generation=node.identity_generation
+            transaction, presented, identity_generation=node.identity_generation
         )
     elif certificate.node_id != node_id:
-        raise refuse(Reason.BAD_CERTIFICATE, f"certificate {shown.serial} is recorded for a node other than {node_id}")
+        raise refuse(
+            Reason.BAD_CERTIFICATE, f"certificate {presented.serial} is recorded for a node other than {node_id}"
+        )
     return PresentedCertificate(node=node, certificate=certificate)
 
 

@@ -34,7 +34,7 @@ class ServiceContext:
     signing: Signing | None = None
     """Signs commands and specs; None: the installation signs nothing."""
     allowed_references: tuple[str, ...] = ()
-    """Patterns of the references outside our own store of secrets that commands may contain."""
+    """Patterns of the external secret references (`env://`, `vault://`) that commands may contain."""
 
     async def record(
         self,

@@ -1,4 +1,4 @@
-"""Drain gateways: each refuses new sessions and sends the ones it has elsewhere."""
+"""Drain gateways: each refuses new sessions and asks its nodes to reconnect to other gateways."""
 
 from __future__ import annotations
 

@@ -24,6 +24,7 @@ from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.trust import StoredBundle
 from bettercompute.world import World
 
+# Recorded as the author of key changes that a process makes at startup.
 STARTED_BY = "start"
 IN_EVERY_BUNDLE = (Purpose.JOIN_SIGNING, Purpose.SERVING_CA)
 
@@ -42,8 +43,8 @@ class Installation:
 async def signs_commands(queries: Queries, configured: Literal["auto"] | bool) -> bool:
     """Return whether this installation signs commands and specs, by `pki.command_signing`.
 
-    "auto" follows the newest trust bundle, and a new installation signs. Nodes of a bundle without command roots would
-    reject the unsigned commands that wait for them, so only an operator switches it on there.
+    "auto" follows the newest trust bundle, and a new installation signs. It never turns signing on for an existing
+    installation, because nodes would then reject the unsigned commands that are already queued.
     """
     if configured != "auto":
         return configured
@@ -74,7 +75,7 @@ async def publish_trust(
 async def publish(
     transaction: Transaction, *, keys: ServiceKeys, installation: Installation, now_ms: int
 ) -> StoredBundle:
-    """Publish the database's trusted keys, under `store.trust.lock`. Unchanged content creates no new version.
+    """Publish the database's trusted keys as a bundle, unless it is unchanged. Call it under `store.trust.lock`.
 
     Refuses with CONFLICT, and stores nothing, if daemons would reject the bundle, for example for its size.
     """
@@ -102,20 +103,20 @@ def bundle_content(
 
     Roots and pins are sorted by key, so switching between them neither changes the bundle nor makes nodes reconnect.
     """
-    roots = _by_key(rotation.trusted(keys, Purpose.COMMAND_ROOT)) if installation.command_signing else ()
+    roots = _sorted_by_key(rotation.trusted(keys, Purpose.COMMAND_ROOT)) if installation.command_signing else ()
     join_keys = rotation.trusted(keys, Purpose.JOIN_SIGNING)
     return TrustContent(
         trust_domain=installation.trust_domain,
         command_roots=tuple(CommandRoot(certificate=x509.load_der_x509_certificate(root.public_der)) for root in roots),
         join_signing_keys=tuple(_public_key(key.public_der) for key in join_keys),
         join_encryption_keys=tuple(_public_key(key.companion_der) for key in join_keys),
-        serving_ca_pins=tuple(key.key_sha256 for key in _by_key(rotation.trusted(keys, Purpose.SERVING_CA))),
+        serving_ca_pins=tuple(key.key_sha256 for key in _sorted_by_key(rotation.trusted(keys, Purpose.SERVING_CA))),
         approvers=NO_APPROVERS if approvers is None else approvers.approvers,
         approver_signatures=() if approvers is None else approvers.signatures,
     )
 
 
-def _by_key(keys: Sequence[TrustedKey]) -> list[TrustedKey]:
+def _sorted_by_key(keys: Sequence[TrustedKey]) -> list[TrustedKey]:
     return sorted(keys, key=lambda key: key.key_sha256)
 
 

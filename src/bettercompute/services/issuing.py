@@ -96,7 +96,7 @@ class Issuer:
     ) -> IssuedIdentity:
         """Record that a node joins or rejoins, and issue its certificate.
 
-        A node that rejoins gets the next identity generation. The certificates of the one before are revoked.
+        A node that rejoins gets the next identity generation. The certificates of the previous generation are revoked.
         """
         generation = await nodes.insert_joined(transaction, node)
         if generation > 1:
@@ -177,7 +177,8 @@ class Issuer:
     def trust_for(self, signed_trust: bytes, *, sealed_to: ec.EllipticCurvePublicKey | None) -> bytes:
         """Return the published trust bundle, signed with the key that the caller pins.
 
-        While the join keys are being rotated bundles are signed by the older key, which a new token does not name.
+        While the join keys are being rotated, the older key signs bundles. A new token does not pin that key, so the
+        bundle is signed again.
         """
         published = messages.SignedTrustBundle.FromString(signed_trust)
         key = self.keys.answering(sealed_to)
@@ -208,7 +209,8 @@ class Issuer:
     def sign(self, body: bytes, *, sealed_to: ec.EllipticCurvePublicKey | None = None) -> messages.Signature:
         """Sign a response body with the key that the caller knows, so that the relaying gateway cannot alter it.
 
-        `sealed_to` is the key to which its join token was sealed; without one the caller holds a trust bundle.
+        `sealed_to` is the key to which the node sealed its join token. None: the node knows the keys from its trust
+        bundle.
         """
         return signatures.sign(self.keys.answering(sealed_to), join_response_input(body))
 

@@ -41,8 +41,9 @@ from bettercompute.store.nodes import JoinedNode
 from bettercompute.store.sessions import server_time_ms
 from bettercompute.world import World
 
-DRAWN_ID_BYTES = 10  # 80 bits: no collision is expected among a million nodes
-# Appended to a host name that is taken. Collisions are rare even among a thousand hosts with one name, and are retried.
+DRAWN_ID_BYTES = 10  # a random node id has 80 bits: no collision is expected among a million nodes
+# The length of the random suffix for a host name that is taken. Collisions are rare even among a thousand hosts with
+# one name, and are retried.
 SUFFIX_CHARACTERS = 5
 SUFFIX_BYTES = 5
 
@@ -72,7 +73,7 @@ class JoinService:
             tpm.NAME: TpmAttestor(Challenges(tpm.NAME, keys, world), tpm_manufacturers),
             cloud_iid.NAME: CloudAttestor(Challenges(cloud_iid.NAME, keys, world), cloud_signers),
         }
-        self._known = ", ".join(self._attestors)
+        self._attestor_names = ", ".join(self._attestors)
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
         """Give a node its identity, or refuse and say why. `source` is the caller's address."""
@@ -94,13 +95,13 @@ class JoinService:
             trust = await required_trust(transaction)
             preferred_id = request.node_id or node_id_of_host(request.hardware.hostname)
             drawn_node_id = await self._free_node_id(transaction, preferred_id)
-            moment = JoinContext(now_ms=now_ms, drawn_node_id=drawn_node_id, source=source)
-            outcome = await claim.redeem(transaction, moment)
+            context = JoinContext(now_ms=now_ms, drawn_node_id=drawn_node_id, source=source)
+            outcome = await claim.redeem(transaction, context)
             if isinstance(outcome, Deferral):
                 return _deferral_body(outcome, csr, now_ms=now_ms)
             if isinstance(outcome, Grant):
                 outcome = await self._admit(
-                    transaction, outcome, csr, moment=moment, attestor=request.attestor, hardware=hardware
+                    transaction, outcome, csr, context=context, attestor=request.attestor, hardware=hardware
                 )
             signed_trust = self._issuer.trust_for(trust.signed_bundle, sealed_to=sealed_to)
             return self._issuer.response_body(outcome, csr, signed_trust=signed_trust, now_ms=now_ms)
@@ -148,7 +149,7 @@ class JoinService:
         grant: Grant,
         csr: Request,
         *,
-        moment: JoinContext,
+        context: JoinContext,
         attestor: str,
         hardware: Mapping[str, object],
     ) -> IssuedIdentity:
@@ -164,17 +165,17 @@ class JoinService:
             transaction,
             node,
             csr,
-            now_ms=moment.now_ms,
-            source=moment.source,
+            now_ms=context.now_ms,
+            source=context.source,
             allowed_kinds=grant.allowed_kinds,
             attestation_key_sha256=grant.attestation_key_sha256,
         )
-        if grant.node_id == moment.drawn_node_id and issued.identity_generation > 1:
+        if grant.node_id == context.drawn_node_id and issued.identity_generation > 1:
             # A host name must not let a machine take the place of the node that has it.
             raise Conflict(f"node id {grant.node_id} was taken just now: try again")
         if grant.labels:
             await nodes.change_labels(transaction, node_id=grant.node_id, source=nodes.OPERATOR, wanted=grant.labels)
-        await self._record(transaction, grant, issued, attestor=attestor, source=moment.source)
+        await self._record(transaction, grant, issued, attestor=attestor, source=context.source)
         return issued
 
     async def _record(

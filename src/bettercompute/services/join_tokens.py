@@ -37,9 +37,9 @@ async def create(
 ) -> tuple[Token, str]:
     """Create a token for `uses` machines. Return it with its text, which is not stored.
 
-    `machine` has the known values of the machine for a credential, `ek_sha256` the digest of the TPM's endorsement key
-    for attestor `tpm`, `account` the cloud's account for `cloud-iid`. The text for those two attestors has no secret
-    and is the same for all machines.
+    `machine` has the expected hardware identifiers for attestor `provisioned`, `ek_sha256` the digest of the TPM's
+    endorsement key for attestor `tpm`, `account` the cloud's account for `cloud-iid`. The text for those two attestors
+    has no secret and is the same for all machines.
     """
     if node_id is not None:
         check_node_id(node_id)
@@ -65,7 +65,7 @@ async def create(
         account = _account(attestor, account, node_id=node_id)
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
-    endpoint = _in_use(endpoint, await trust.keys(context.database))
+    endpoint = _with_current_keys(endpoint, await trust.keys(context.database))
     text = join_token.format_token(
         join_token.JoinToken(
             secret=secret,
@@ -80,7 +80,8 @@ async def create(
         if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=lookup_sha256, replaced_by=created_by)
         if attestor == "tpm" and node_id is not None:
-            # Every machine has the join string, so one whose digest was named by mistake would take the node's place.
+            # Revoke the node's earlier TPM tokens. They need no secret, so a TPM that was registered by mistake could
+            # otherwise still join as this node.
             await tokens.revoke_tpms(transaction, node_id=node_id, revoked_by=created_by)
         await tokens.create(
             transaction,
@@ -144,7 +145,7 @@ def _account(attestor: str, account: str, *, node_id: str | None) -> str:
     return cloud_documents.parse_account(account)
 
 
-def _in_use(endpoint: JoinEndpoint, keys: Sequence[TrustedKey]) -> JoinEndpoint:
+def _with_current_keys(endpoint: JoinEndpoint, keys: Sequence[TrustedKey]) -> JoinEndpoint:
     """Return the endpoint with the join keys in use and every trusted serving CA, for a new token."""
     join_keys = rotation.in_stage(keys, Purpose.JOIN_SIGNING, KeyStage.CURRENT)
     pins = tuple(key.key_sha256 for key in rotation.trusted(keys, Purpose.SERVING_CA))

@@ -28,7 +28,7 @@ NEXT_SUFFIX = "-next"
 PREVIOUS_SUFFIX = "-previous"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, stems=True, kw_only=True)
 class ServiceKeys:
     """What JoinService needs: it signs node certificates, answers and trust bundles, and opens sealed tokens.
 
@@ -41,7 +41,7 @@ class ServiceKeys:
     serving_cas: tuple[x509.Certificate, ...]
     command_roots: tuple[x509.Certificate, ...]
     older_signing: ec.EllipticCurvePrivateKey | None = field(default=None, repr=False)
-    """The join-signing key that every node knows, while another is already in use."""
+    """The join-signing key that every node knows: during a rotation, the previous one until it is retired."""
 
     @property
     def node_ca(self) -> CertificateAuthority:
@@ -96,9 +96,11 @@ class ServiceKeys:
         node_cas = {certificates.spki_sha256(ca.certificate): ca for ca in self.node_cas}
         signing = {certificates.spki_sha256(key.public_key()): key for key in self.join_signing_keys}
         encryption = {_spki(key.public_key()): key for key in self.join_encryption_keys}
-        pairs = _available(rotation.trusted(keys, Purpose.JOIN_SIGNING), by=lambda key: key.key_sha256 in signing)
-        pairs = _available(pairs, by=lambda key: key.companion_der in encryption)
-        cas = _available(rotation.trusted(keys, Purpose.NODE_CA), by=lambda key: key.key_sha256 in node_cas)
+        pairs = _available(
+            rotation.trusted(keys, Purpose.JOIN_SIGNING), is_present=lambda key: key.key_sha256 in signing
+        )
+        pairs = _available(pairs, is_present=lambda key: key.companion_der in encryption)
+        cas = _available(rotation.trusted(keys, Purpose.NODE_CA), is_present=lambda key: key.key_sha256 in node_cas)
         return replace(
             self,
             node_cas=tuple(node_cas[key.key_sha256] for key in cas) or self.node_cas,
@@ -127,7 +129,7 @@ class ServiceKeys:
         return self
 
     async def refresh(self, _: Queries) -> None:
-        """Do nothing, as above."""
+        """Do nothing, because these keys never change."""
 
     def bundle_key(self, keys: Sequence[TrustedKey]) -> ec.EllipticCurvePrivateKey:
         """Return the key that signs trust bundles and renewals: the previous one until it is retired.
@@ -162,7 +164,7 @@ class KeySource(Protocol):
 class KeyRing:
     """The keys of a folder, ordered by which ones the database says are in use. Satisfies `KeySource`.
 
-    The files are reread only when the folder changes, which a rotation causes while the process runs.
+    The files are reread only when the folder changes, as it does during a rotation.
     """
 
     def __init__(self, folder: KeyFolder) -> None:
@@ -225,12 +227,12 @@ def load_service_keys(folder: KeyFolder) -> ServiceKeys:
 
 def held_certificates(folder: KeyFolder, name: str) -> tuple[x509.Certificate, ...]:
     """Return the certificates in NAME, NAME-next and NAME-previous. Refuses if none of these files exists."""
-    return tuple(folder.certificate(slot) for slot in _slots(folder, name, "pem"))
+    return tuple(folder.certificate(stem) for stem in _existing_stems(folder, name, "pem"))
 
 
 def private_keys(folder: KeyFolder, name: str) -> tuple[ec.EllipticCurvePrivateKey, ...]:
     """Return the keys in NAME, NAME-next and NAME-previous. Refuses if none of these files exists."""
-    return tuple(folder.key(slot) for slot in _slots(folder, name, "key"))
+    return tuple(folder.key(stem) for stem in _existing_stems(folder, name, "key"))
 
 
 def authorities(folder: KeyFolder, name: str) -> tuple[CertificateAuthority, ...]:
@@ -250,17 +252,17 @@ def authorities(folder: KeyFolder, name: str) -> tuple[CertificateAuthority, ...
     return tuple(found)
 
 
-def _slots(folder: KeyFolder, name: str, ending: str) -> list[str]:
-    slots = (name, name + NEXT_SUFFIX, name + PREVIOUS_SUFFIX)
-    existing = [slot for slot in slots if folder.has(f"{slot}.{ending}")]
+def _existing_stems(folder: KeyFolder, name: str, extension: str) -> list[str]:
+    stems = (name, name + NEXT_SUFFIX, name + PREVIOUS_SUFFIX)
+    existing = [stem for stem in stems if folder.has(f"{stem}.{extension}")]
     return existing or [name]
 
 
-def _available(trusted: Sequence[TrustedKey], *, by: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:
+def _available(trusted: Sequence[TrustedKey], *, is_present: Callable[[TrustedKey], bool]) -> tuple[TrustedKey, ...]:
     """Return the trusted keys that this process has, in order. The key in use must be among them."""
-    if trusted and not by(trusted[0]):
+    if trusted and not is_present(trusted[0]):
         raise _missing_key(trusted[0].purpose, trusted[0].key_sha256)
-    return tuple(key for key in trusted if by(key))
+    return tuple(key for key in trusted if is_present(key))
 
 
 def _missing_key(purpose: Purpose, key_sha256: str) -> Unavailable:

@@ -22,7 +22,7 @@ from bettercompute.store.nodes import Node
 
 async def lock(context: ServiceContext, *, node_id: str, ttl_ms: int | None, locked_by: str, reason: str = "") -> Node:
     """End the node's session and refuse new ones for `ttl_ms`, or until `unlock`. A second lock replaces the first."""
-    async with _locked_row(context, node_id) as transaction:
+    async with _node_transaction(context, node_id) as transaction:
         await node_locks.lock(transaction, node_id=node_id, ttl_ms=ttl_ms, locked_by=locked_by, reason=reason)
         event = {"by": locked_by, "reason": reason, "ttlMs": ttl_ms}
         await _publish(context, transaction, telemetry.EVENT_NODE_LOCKED, node_id, event)
@@ -39,7 +39,7 @@ async def lock(context: ServiceContext, *, node_id: str, ttl_ms: int | None, loc
 
 async def unlock(context: ServiceContext, *, node_id: str, unlocked_by: str) -> Node:
     """Let the node's sessions begin again. A node that is not locked stays as it is."""
-    async with _locked_row(context, node_id) as transaction:
+    async with _node_transaction(context, node_id) as transaction:
         if await node_locks.unlock(transaction, node_id=node_id):
             await _publish(context, transaction, telemetry.EVENT_NODE_UNLOCKED, node_id, {"by": unlocked_by})
             await context.record(transaction, actor=unlocked_by, action="node.unlock", target=f"node/{node_id}")
@@ -49,7 +49,7 @@ async def unlock(context: ServiceContext, *, node_id: str, unlocked_by: str) -> 
 async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reason: str = "") -> RevokedWork:
     """End the node's identity: its session, its certificates and its unsent commands. The machine may join again."""
     notice = rules.revoked_notice(node_id, Revocation(by=revoked_by, reason=reason))
-    async with _locked_row(context, node_id) as transaction:
+    async with _node_transaction(context, node_id) as transaction:
         ended = await node_locks.revoke(
             transaction,
             node_id=node_id,
@@ -75,7 +75,7 @@ async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reas
 async def forget(context: ServiceContext, *, node_id: str, forgotten_by: str, reason: str = "") -> RevokedWork:
     """Remove a node with its labels, spec and inventory, and end its commands. Refuses a node that has a session."""
     notice = rules.forgotten_notice(node_id, by=forgotten_by)
-    async with _locked_row(context, node_id) as transaction:
+    async with _node_transaction(context, node_id) as transaction:
         gateway_id = await node_locks.holder(transaction, node_id=node_id)
         if gateway_id is not None:
             raise refuse(
@@ -116,7 +116,7 @@ async def change_labels(
     both = sorted(wanted.keys() & set(removed))
     if both:
         raise refuse(Reason.BAD_REQUEST, f"label {both[0]} is both set and removed: choose one")
-    async with _locked_row(context, node_id) as transaction:
+    async with _node_transaction(context, node_id) as transaction:
         await nodes.change_labels(transaction, node_id=node_id, source=nodes.OPERATOR, wanted=wanted, removed=removed)
         await context.record(
             transaction,
@@ -138,8 +138,8 @@ def summary(ended: RevokedWork) -> dict[str, Any]:
 
 
 @contextlib.asynccontextmanager
-async def _locked_row(context: ServiceContext, node_id: str) -> AsyncIterator[Transaction]:
-    """Open a transaction that excludes the node's Hello, its renewals and its joins. Refuses an unknown node."""
+async def _node_transaction(context: ServiceContext, node_id: str) -> AsyncIterator[Transaction]:
+    """Open a transaction whose row lock blocks the node's Hellos, renewals and joins. Refuses an unknown node."""
     async with context.database.transaction() as transaction:
         if not await nodes.lock_session(transaction, node_id=node_id):
             raise await no_node(transaction, [node_id])

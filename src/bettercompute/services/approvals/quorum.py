@@ -1,7 +1,8 @@
 """Decide which runs need approval, and hold their commands back until they have it.
 
 Approvers sign a Merkle root over all commands of a run, so each command carries its proof. Nodes verify approvals
-themselves (`pki.quorum`): a check that is missing here only delays the refusal. See docs/approvals.md.
+themselves (`pki.quorum`): a check that is missing here only means that the node refuses the command later. See
+docs/approvals.md.
 """
 
 from __future__ import annotations
@@ -39,12 +40,13 @@ async def approvers_for(queries: Queries, kind: CommandKind, *, unbatched: bool 
     return None
 
 
-def scoped(made: Sequence[NewCommand]) -> tuple[list[NewCommand], bytes]:
-    """Return the commands with their proofs, held back, and the scope root.
+def scoped(commands: Sequence[NewCommand]) -> tuple[list[NewCommand], bytes]:
+    """Return the commands with their Merkle proofs, and the Merkle root.
 
-    They are sorted by id. The tree's leaves have this order, and approvers read the commands in it.
+    Each is held back by setting its `not_before_ms` to its expiry. They are sorted by id. The tree's leaves have this
+    order, and approvers read the commands in it.
     """
-    ordered = sorted(made, key=lambda command: command.command_id)
+    ordered = sorted(commands, key=lambda command: command.command_id)
     leaves = [
         batch_leaf(command_id=command.command_id, node_id=command.node_id, kind=command.kind, body=command.body)
         for command in ordered
@@ -58,7 +60,7 @@ def scoped(made: Sequence[NewCommand]) -> tuple[list[NewCommand], bytes]:
 
 async def open_batch(
     transaction: Transaction,
-    made: Sequence[NewCommand],
+    commands: Sequence[NewCommand],
     *,
     batch_id: str,
     root: bytes,
@@ -66,14 +68,14 @@ async def open_batch(
     stepwise: bool,
     needs_approval: bool = True,
 ) -> None:
-    """Record that these commands are held until their approval, their step (`stepwise`), or both."""
-    first = made[0]
+    """Record that these commands are held until they are approved, released by a step (`stepwise`), or both."""
+    first = commands[0]
     await stored_approvers.insert_batch(
         transaction,
         batch_id=batch_id,
         kind=first.kind,
         scope_root=root,
-        scope_size=len(made),
+        scope_size=len(commands),
         not_after_ms=first.not_after_ms,
         trust_domain=trust_domain,
         asked_by=first.created_by,

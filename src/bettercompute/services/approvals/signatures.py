@@ -22,7 +22,7 @@ def check_approver(signature: messages.Signature, *, approver_keys: Iterable[byt
 
 
 def check_signature(signature: messages.Signature, *, key: ec.EllipticCurvePublicKey, signing_input: bytes) -> None:
-    """Refuse with ACCESS_DENIED if the signature does not verify, because the sender signed something else."""
+    """Refuse with ACCESS_DENIED if the signature does not verify."""
     try:
         signatures.verify(signature, key, signing_input)
     except Refused as refused:

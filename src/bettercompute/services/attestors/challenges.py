@@ -1,9 +1,9 @@
 """Challenges of the attestors `provisioned` and `discovery`: a machine proves that it has the secret now.
 
 The first request gets a challenge. The second carries the secret, sealed for that challenge. So a recorded request
-cannot be replayed, and no host needs a clock. Issuing a challenge stores nothing. The Join's transaction records its
-use, so it is accepted only once, across processes and restarts. See
-docs/joining.md, "Other proofs than a token".
+cannot be replayed, and no host needs a clock. Issuing a challenge stores nothing. The Join's transaction records the
+challenge, so each is accepted only once, across processes and restarts. See docs/joining.md, "Other proofs than a
+token".
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Challenges:
         )
 
     def make(self, csr: Request, *, sealed_to: ec.EllipticCurvePublicKey, now_ms: int, about: bytes = b"") -> bytes:
-        """Make a challenge for this request and the caller's claim."""
+        """Make a challenge for this request and any extra data in `about`."""
         [key] = [key for key in self.keys.held().join_encryption_keys if key.public_key() == sealed_to]
         return join_challenge.make_challenge(
             key,
@@ -83,7 +83,7 @@ class Challenges:
         )
 
     def read(self, challenge: bytes, csr: Request, *, about: bytes = b"") -> JoinChallenge:
-        """Verify a challenge that `make` has made for the same request and claim."""
+        """Verify a challenge that `make` has made for the same request and `about`."""
         return join_challenge.read_challenge(
             self.keys.read().join_encryption_keys,
             challenge,
@@ -92,10 +92,10 @@ class Challenges:
             about=about,
         )
 
-    async def use(self, transaction: Transaction, answered: JoinChallenge, moment: JoinContext) -> None:
+    async def use(self, transaction: Transaction, answered: JoinChallenge, context: JoinContext) -> None:
         """Mark a challenge as used. Refuse one that has expired or was used."""
-        if answered.expires_at_ms <= moment.now_ms:
-            late_ms = moment.now_ms - answered.expires_at_ms
+        if answered.expires_at_ms <= context.now_ms:
+            late_ms = context.now_ms - answered.expires_at_ms
             raise refuse(
                 Reason.BAD_PROOF,
                 f"the challenge expired {late_ms} ms ago (it is valid for {join_challenge.LIFETIME_MS} ms): request a "

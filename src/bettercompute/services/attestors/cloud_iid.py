@@ -34,33 +34,33 @@ CloudSigners = Callable[[Cloud], Sequence[x509.Certificate]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CloudClaim:
-    """An instance whose document its cloud has signed."""
+    """An instance with a verified identity document."""
 
     instance: Instance
     request: Request
     role: str
     sealed_to: ec.EllipticCurvePublicKey
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Redeem the document and its account's token."""
         node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
         remedy = f"join it with a token from `better-compute token create --node-id {node_id}`"
         # This comes first: a second join of the instance waits here for the transaction of the first.
         first_use = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
-        issued = await find_previous_identity(transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms)
+        issued = await find_previous_identity(transaction, node_id=node_id, request=self.request, now_ms=context.now_ms)
         if issued is not None:
             return issued
-        redeemed = await self._redeem_token(transaction, moment)
+        redeemed = await self._redeem_token(transaction, context)
         # Also refuse a repeated request, because it would not count against the token's uses.
         if not first_use or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
             raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {remedy}")
-        if expires_at_ms <= moment.now_ms:
+        if expires_at_ms <= context.now_ms:
             raise refuse_instance(
                 f"its document is valid for only an hour (on aws, from the instance's start): {remedy}"
             )
         return granted(redeemed)
 
-    async def _redeem_token(self, transaction: Transaction, moment: JoinContext) -> RedeemedToken:
+    async def _redeem_token(self, transaction: Transaction, context: JoinContext) -> RedeemedToken:
         try:
             return await tokens.redeem(
                 transaction,
@@ -69,7 +69,7 @@ class CloudClaim:
                 role=self.role,
                 drawn_node_id=self.instance.instance_id,
                 asked_node_id=None,
-                source=moment.source,
+                source=context.source,
                 attestor=NAME,
             )
         except Refused as refusal:
@@ -90,7 +90,7 @@ class CloudAttestor:
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> CloudClaim:
         """Decrypt the document and verify its signature."""
-        # The join string has no secret, but its sealed form names the join keys that it pins.
+        # This token has no secret. Decrypting it only shows which join keys the machine pins.
         _, key = self.challenges.open(request.sealed_token, csr, role=role)
         now_ms = self.challenges.world.clock.now_ms()
         document = cloud_documents.unseal(request.evidence, key=key, csr_der=csr.csr_der, now_ms=now_ms)

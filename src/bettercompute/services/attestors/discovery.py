@@ -1,4 +1,4 @@
-"""Attestor `discovery`: an unknown machine that a site agent has seen boot, and given a secret by its boot script.
+"""Attestor `discovery`: an unknown machine proves that it has the secret from a site agent's boot script.
 
 The site agent signs an assertion with its node key. It contains the machine's hardware address and the digest of the
 secret, and is valid for a few minutes. The agent needs a currently valid certificate, and can vouch only for its own
@@ -53,19 +53,19 @@ class DiscoveryClaim:
         """The join-encryption key that the boot script pins."""
         return self.sealed.sealed_to
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Verify the assertion, challenge the machine, and admit it once."""
         assertion = discovery.verify_assertion(
             self.evidence,
             roots=[authority.certificate for authority in self.issuer.keys.node_cas],
             trust_domain=self.issuer.installation.trust_domain,
-            now_ms=moment.now_ms,
+            now_ms=context.now_ms,
         )
         self._check_machine(assertion)
-        await _check_agent(transaction, assertion, now_ms=moment.now_ms)
+        await _check_agent(transaction, assertion, now_ms=context.now_ms)
         if self.sealed.answered is None:
-            return self.challenges.give(self.sealed, self.request, now_ms=moment.now_ms)
-        await self.challenges.use(transaction, self.sealed.answered, moment)
+            return self.challenges.give(self.sealed, self.request, now_ms=context.now_ms)
+        await self.challenges.use(transaction, self.sealed.answered, context)
         node_id = discovered_node_id(site=assertion.site_agent.site, mac_address=assertion.mac_address)
         first_use = await replay.consume(
             transaction,
@@ -75,7 +75,7 @@ class DiscoveryClaim:
         )
         if not first_use:
             issued = await find_previous_identity(
-                transaction, node_id=node_id, request=self.request, now_ms=moment.now_ms
+                transaction, node_id=node_id, request=self.request, now_ms=context.now_ms
             )
             if issued is None:
                 raise refuse(Reason.ATTESTATION, "the discovery assertion was used before: boot the machine again")
@@ -108,7 +108,7 @@ class DiscoveryClaim:
 
 @dataclass(frozen=True, slots=True)
 class DiscoveryAttestor:
-    """Opens sealed secrets and answers to challenges; assertions are verified by the database's time."""
+    """Opens sealed secrets and answers to challenges. `redeem` verifies the assertion, using the database's time."""
 
     challenges: Challenges
     issuer: Issuer

@@ -30,16 +30,16 @@ class JoinTokenClaim:
     sealed_to: ec.EllipticCurvePublicKey
     """The join-encryption key in the token. The join-signing key that belongs to it signs the answer."""
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Use the token, or refuse: unknown, used, expired, revoked, for another role or another node."""
         redeemed = await tokens.redeem(
             transaction,
             secret_sha256=self.secret_sha256,
             csr_sha256=self.request.sha256,
             role=self.role,
-            drawn_node_id=moment.drawn_node_id,
+            drawn_node_id=context.drawn_node_id,
             asked_node_id=self.asked_node_id,
-            source=moment.source,
+            source=context.source,
         )
         if redeemed.role != self.role:
             raise refuse(
@@ -59,7 +59,7 @@ class JoinTokenClaim:
             )
             raise refuse(Reason.TOKEN_NODE, why)
         if redeemed.again:
-            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
+            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=context.now_ms)
         return granted(redeemed)
 
 

@@ -13,13 +13,14 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 
-# The number stored per node. A hypervisor may claim hundreds; the request size limit still applies.
+# The most MAC addresses that are stored per node. A hypervisor may claim hundreds; the request size limit still
+# applies.
 MAC_ADDRESSES_KEPT = 256
 
-# Values that identify a machine. The machine id and the host name are not among them: a new installation changes them.
-_NAMES = ("dmi_uuid", "serial", "board_serial")
+# Values that identify a machine. The machine id and the host name are not among them: reinstalling the OS changes them.
+_IDENTIFIERS = ("dmi_uuid", "serial", "board_serial")
 _ADDRESSES = "mac_addresses"
-FIELDS = (*_NAMES, _ADDRESSES)
+FIELDS = (*_IDENTIFIERS, _ADDRESSES)
 
 
 def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
@@ -47,7 +48,7 @@ def identifying_claims(claims: Mapping[str, Any]) -> dict[str, Any]:
 
 def difference(expected: Mapping[str, Any], claimed: Mapping[str, Any]) -> str:
     """Describe how a machine differs from the expected one, or return "". A missing claim is a difference."""
-    for name in _NAMES:
+    for name in _IDENTIFIERS:
         if name in expected and _normalize(expected[name]) != _normalize(claimed.get(name, "")):
             return (
                 f"{name} {str(expected[name])[:80]!a} was expected, and it claims {str(claimed.get(name, ''))[:80]!a}"

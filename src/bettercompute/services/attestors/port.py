@@ -32,7 +32,7 @@ class Grant:
     labels: Mapping[str, str] = field(default_factory=dict)
     """Labels to add to the node."""
     attestation_key_sha256: str | None = None
-    """The attestation key of the TPM that holds the node's key. Its certificate names it."""
+    """The attestation key of the TPM that holds the node's key. It goes into the node's certificate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +65,7 @@ class VerifiedEvidence(Protocol):
         """The key to which the secret was sealed. It selects the key that signs the answer. None: no secret."""
         ...
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Consume the evidence, or refuse with the reason.
 
         A repeated request changes nothing, and returns the `IssuedIdentity` that it got before.

@@ -1,4 +1,4 @@
-"""Attestor `provisioned`: a machine that was prepared for one node, by a credential that was put on its disk.
+"""Attestor `provisioned`: a machine joins as a given node with a credential that was put on its disk beforehand.
 
 The credential is a token for one node and one machine: the machine that an operator named, or else the one on which the
 node joined before. The machine first answers a challenge. The join is deferred while the node has a live session, which
@@ -28,7 +28,7 @@ from bettercompute.store.nodes import Node
 NAME = "provisioned"
 REASON_CONNECTED = "node-connected"
 RETRY_AFTER_S = 15
-# The same rule as for a Hello: three heartbeat intervals plus one flush.
+# As for a Hello, a session is live if it was seen within three heartbeat intervals, plus the delay in storing one.
 _LIVE_INTERVALS = 3
 _LIVE_SLACK_MS = 15_000
 
@@ -49,38 +49,38 @@ class ProvisionedClaim:
         """The join-encryption key that the credential pins."""
         return self.sealed.sealed_to
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Challenge and check the machine, defer while the node has a live session, then redeem the credential."""
         secret_sha256 = bytes.fromhex(join_token.secret_sha256(self.sealed.secret))
         expected = await tokens.expected(transaction, secret_sha256=secret_sha256, attestor=NAME)
         if self.sealed.answered is None:
-            return self.challenges.give(self.sealed, self.request, now_ms=moment.now_ms)
+            return self.challenges.give(self.sealed, self.request, now_ms=context.now_ms)
         if not expected.used:
             node = await nodes.get(transaction, node_id=expected.node_id)
             self._check_machine(expected.node_id, expected.machine, node)
-            if node is not None and _is_live(node, now_ms=moment.now_ms):
+            if node is not None and _is_live(node, now_ms=context.now_ms):
                 return Deferral(
                     reason=REASON_CONNECTED,
                     message=f"node {node.node_id} has a live session: its credential can be used once the session ends",
                     retry_after_s=RETRY_AFTER_S,
                 )
-        await self.challenges.use(transaction, self.sealed.answered, moment)
+        await self.challenges.use(transaction, self.sealed.answered, context)
         redeemed = await tokens.redeem(
             transaction,
             secret_sha256=secret_sha256,
             csr_sha256=self.request.sha256,
             role=self.role,
-            drawn_node_id=moment.drawn_node_id,
+            drawn_node_id=context.drawn_node_id,
             asked_node_id=self.asked_node_id,
-            source=moment.source,
+            source=context.source,
             attestor=NAME,
         )
         if redeemed.again:
-            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
+            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=context.now_ms)
         return granted(redeemed)
 
-    def _check_machine(self, node_id: str, named: Mapping[str, Any], node: Node | None) -> None:
-        expected = machine.identifying_claims(named) or machine.identifying_claims(
+    def _check_machine(self, node_id: str, token_claims: Mapping[str, Any], node: Node | None) -> None:
+        expected = machine.identifying_claims(token_claims) or machine.identifying_claims(
             {} if node is None else node.hardware_claims
         )
         if not expected:

@@ -1,9 +1,9 @@
 """Attestor `tpm`: an operator has registered the machine's TPM, and that TPM has generated the node key.
 
 The token is found by the SHA-256 of the TPM's endorsement key, so the machine needs no secret. The challenge is a
-credential that only this TPM opens. The MAC in it covers both keys of the TPM, so that a machine cannot answer for
-another one. The certificate then names the attestation key, and each later certificate needs a certification by it. See
-docs/joining.md, "Other proofs than a token".
+credential that only this TPM can decrypt. The MAC in it covers both keys of the TPM, so that a machine cannot answer
+for another one. The certificate then names the attestation key, and that key must certify each later node key.
+See docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class TpmClaim:
     sealed_to: ec.EllipticCurvePublicKey
     challenges: Challenges
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity | Deferral:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity | Deferral:
         """Find the token for this TPM, challenge the TPM, and use the token."""
         digest = tpm.endorsement_sha256(self.endorsement_key)
         try:
@@ -58,11 +58,11 @@ class TpmClaim:
                 f"--ek-sha256 {digest}`"
             ) from None
         if self.answered is None:
-            return self._challenge(now_ms=moment.now_ms)
-        await self.challenges.use(transaction, self.answered, moment)
-        # All machines share one join string, so a machine may repeat the same request under a new token.
+            return self._challenge(now_ms=context.now_ms)
+        await self.challenges.use(transaction, self.answered, context)
+        # All TPM tokens have the same text, so a machine may repeat the same request under a new token.
         issued = await find_previous_identity(
-            transaction, node_id=expected.node_id, request=self.request, now_ms=moment.now_ms
+            transaction, node_id=expected.node_id, request=self.request, now_ms=context.now_ms
         )
         if issued is not None:
             return issued
@@ -71,13 +71,13 @@ class TpmClaim:
             secret_sha256=bytes.fromhex(digest),
             csr_sha256=self.request.sha256,
             role=self.role,
-            drawn_node_id=moment.drawn_node_id,
+            drawn_node_id=context.drawn_node_id,
             asked_node_id=self.asked_node_id,
-            source=moment.source,
+            source=context.source,
             attestor=NAME,
         )
         if redeemed.again:
-            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=moment.now_ms)
+            return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=context.now_ms)
         return replace(granted(redeemed), attestation_key_sha256=self.attestation_key.sha256.hex())
 
     def _challenge(self, *, now_ms: int) -> Deferral:
@@ -111,7 +111,7 @@ class TpmAttestor:
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> TpmClaim:
         """Verify the endorsement certificate, the certification of the request's key, and any answer."""
-        # The join string has no secret, but the sealed token identifies the join keys that it pins.
+        # This token has no secret. Decrypting it only shows which join keys the machine pins.
         _, key = self.challenges.open(request.sealed_token, csr, role=role)
         evidence = decode_message(messages.TpmEvidence, request.evidence, limit=MAX_JOIN_BYTES)
         endorsement_key = tpm.verify_endorsement(

@@ -27,8 +27,9 @@ from bettercompute.store.certificates import StoredCertificate
 from bettercompute.store.database import Transaction
 
 NAME = "x509pop"
+# How long after its expiry a certificate still allows a re-join.
 EXPIRED_MAX_MS = 72 * 3_600_000
-# The clock skew allowed around the expiry. A larger one would let a gateway cause re-joins.
+# How long before the expiry a re-join is accepted, to allow for clock skew. More would let a gateway force re-joins.
 EARLY_MS = 60_000
 _NEW_TOKEN = "join again with a new token"  # noqa: S105 - a hint, not a secret
 
@@ -38,15 +39,16 @@ class X509PopClaim:
     """A verified proof. The database decides whether its certificate still allows a re-join."""
 
     shown: PossessionProof
+    """The certificate that the node presented."""
     request: Request
     client_time_ms: int
     proof_sha256: str
     issuer: Issuer
     sealed_to: None = None
 
-    async def redeem(self, transaction: Transaction, moment: JoinContext) -> Grant | IssuedIdentity:
+    async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Let the node rejoin, or refuse. Takes the same lock as Hello, Renew and revocation."""
-        self._check_times(moment.now_ms)
+        self._check_times(context.now_ms)
         found = await certificate_lookup.look_up(transaction, self.shown)
         node_id, generation = found.node.node_id, found.node.identity_generation
         certificate = found.certificate
@@ -54,12 +56,12 @@ class X509PopClaim:
             raise self._refused(Reason.REVOKED, f"was revoked ({certificate.revocation_reason})")
         previous = await issued_before(transaction, node_id=node_id, request=self.request)
         if previous is not None and _is_current_and_unused(previous, identity_generation=generation):
-            if previous.not_after_ms > moment.now_ms:
+            if previous.not_after_ms > context.now_ms:
                 return IssuedIdentity.of(previous)
-            await self._use_proof(transaction, now_ms=moment.now_ms)
-            return await self._reissue(transaction, previous, now_ms=moment.now_ms)
+            await self._use_proof(transaction, now_ms=context.now_ms)
+            return await self._reissue(transaction, previous, now_ms=context.now_ms)
         self._check_newest(certificate, identity_generation=generation)
-        await self._use_proof(transaction, now_ms=moment.now_ms)
+        await self._use_proof(transaction, now_ms=context.now_ms)
         assert self.shown.identity.role is not None, "examine compared the roles"
         return Grant(
             node_id=node_id,

@@ -36,6 +36,7 @@ from bettercompute.store.signing import signer_of
 from bettercompute.text.quantities import format_duration
 from bettercompute.text.quoting import shown
 
+# The limit for the payload's size times the number of nodes.
 BATCH_BYTES_MAX = 256 << 20
 CONNECTED = "connected"
 INSERT_ROWS = 1_000
@@ -70,7 +71,7 @@ class EnqueueRequest:
 
     @property
     def name(self) -> str:
-        """Return `asked_by`, which login errors use as the caller's name."""
+        """Return `asked_by`, so that the request can serve as an `access.Caller`."""
         return self.asked_by
 
 
@@ -89,7 +90,7 @@ class EnqueueResult:
     batch_id: str
     kind: str
     gives_up_after_ms: int
-    """After this time, no command of the run can begin or run."""
+    """This long after the request, no command of the run can begin or run."""
     commands: Sequence[EnqueuedCommand]
     without_session: Sequence[str]
     """Nodes that were not connected. Their commands wait for them."""
@@ -105,7 +106,7 @@ class RunPlan:
     payload: messages.ProtoMessage
     nodes: Sequence[SelectedNode]
     approvers: ApproverSet | None
-    """They must approve the run; None: it needs no approval."""
+    """The set that must approve the run; None: it needs no approval."""
 
     @property
     def approvals_required(self) -> int:

@@ -97,7 +97,7 @@ def _describe_invalid_field(kind: CommandKind, value: Mapping[str, Any]) -> str:
 
 
 def with_quantities(descriptor: Descriptor, value: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `value` with `"10m"` and `"2MiB"` as the numbers that its fields take.
+    """Return `value` with `"10m"` and `"2MiB"` converted to numbers in each field's unit.
 
     Only unsigned fields are durations and sizes: timestamps are signed, and a duration there would mean the year 1970.
     """

@@ -14,7 +14,7 @@ from bettercompute.store import nodes
 from bettercompute.store.database import Queries
 from bettercompute.store.nodes import SelectedNode
 
-# One transaction holds them all; a larger fleet is run in several batches.
+# The most nodes in a run. One transaction inserts all its commands; a larger fleet is run in several batches.
 BATCH_NODES_MAX = 20_000
 PAGE_ROWS = 1_000
 
@@ -28,7 +28,7 @@ class Targets:
 
 
 async def choose(queries: Queries, kind: CommandKind, targets: Targets) -> list[SelectedNode]:
-    """Return the nodes by id.
+    """Return the target nodes, sorted by id.
 
     Raises `Refused` if a named node is unknown or cannot run the kind, or if there are no nodes or too many.
     """

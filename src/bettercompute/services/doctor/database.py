@@ -9,21 +9,23 @@ from bettercompute.store.migrations import MigrationPhase
 # Certificates, proofs and lock expiry all use the database's clock. A proof of possession allows 60 s of skew.
 CLOCK_WARNS_MS = 2_000
 CLOCK_FAILS_MS = 30_000
+# Limits for the used fraction of PostgreSQL's NOTIFY queue.
 QUEUE_WARNS, QUEUE_FAILS = 0.25, 0.75
-# The controllers run every 5 s, and the one that orders events every second.
+# Limits for the time since the controllers last ran. They run every 5 s, and the one that orders events every second.
 RAN_WARNS_MS, RAN_FAILS_MS = 30_000, 120_000
+# Limits for how long an outbox event waits for its position in the stream.
 UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
 WATCHED_CONTROLLER = "liveness"
 START_WORKER = "start a worker (`better-compute serve --role worker`), or see its log"
 
 
-async def check_migrations(around: DoctorContext) -> Finding:
+async def check_migrations(context: DoctorContext) -> Finding:
     """Whether the schema is the one that this release needs."""
-    return evaluate_migrations(await migrations.status(around.dsn))
+    return evaluate_migrations(await migrations.status(context.dsn))
 
 
 def evaluate_migrations(status: migrations.SchemaStatus) -> Finding:
-    """Fail for a changed or missing migration. Warn of a pending contract step, or one from a newer release."""
+    """Fail for a changed or missing migration. Warn of pending contract migrations or a newer schema."""
     missing = [migration for migration in status.pending if migration.phase is MigrationPhase.EXPAND]
     if status.changed:
         return failed(
@@ -45,20 +47,20 @@ def evaluate_migrations(status: migrations.SchemaStatus) -> Finding:
     return ok(f"all {len(status.applied)} migrations are applied")
 
 
-async def check_clock(around: DoctorContext) -> Finding:
+async def check_clock(context: DoctorContext) -> Finding:
     """Whether the database's clock and this process's agree."""
-    before_ms = around.world.clock.now_ms()
-    server = await doctor.server(around.database)
+    before_ms = context.world.clock.now_ms()
+    server = await doctor.server(context.database)
     # Take the middle of the round trip, so that latency does not count as clock skew.
-    middle_ms = (before_ms + around.world.clock.now_ms()) // 2
+    middle_ms = (before_ms + context.world.clock.now_ms()) // 2
     return evaluate_clock(server.now_ms - middle_ms, ahead_ms=server.clock_ahead_ms)
 
 
 def evaluate_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
     """Rate the clock skew.
 
-    `offset_ms` is how far the time of record is ahead of the API's clock. `ahead_ms` is how far the database's clock is
-    ahead of the time of record.
+    `offset_ms` is how far server time (`compute_now()`) is ahead of the API's clock. `ahead_ms` is how far the
+    database's clock is ahead of server time. The two differ when the database's clock is not trusted.
     """
     if abs(ahead_ms) > CLOCK_FAILS_MS:
         return failed(
@@ -73,13 +75,13 @@ def evaluate_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
     return warning(sentence, cure=cure) if abs(offset_ms) > CLOCK_WARNS_MS else ok(sentence)
 
 
-async def check_notify_queue(around: DoctorContext) -> Finding:
+async def check_notify_queue(context: DoctorContext) -> Finding:
     """Whether all listeners keep up with their notifications."""
-    return evaluate_notify_queue((await doctor.server(around.database)).notify_queue_share)
+    return evaluate_notify_queue((await doctor.server(context.database)).notify_queue_share)
 
 
 def evaluate_notify_queue(share: float) -> Finding:
-    """A full queue makes every commit that notifies fail."""
+    """Rate how full the NOTIFY queue is. A full queue makes every commit that notifies fail."""
     sentence = f"the notification queue is {share:.0%} full"
     cure = (
         "a listening session holds a transaction open: find it in pg_stat_activity (state 'idle in transaction', "
@@ -90,9 +92,9 @@ def evaluate_notify_queue(share: float) -> Finding:
     return warning(sentence, cure=cure) if share > QUEUE_WARNS else ok(sentence)
 
 
-async def check_outbox(around: DoctorContext) -> Finding:
+async def check_outbox(context: DoctorContext) -> Finding:
     """Whether published events get their position in the stream."""
-    return evaluate_outbox(await doctor.oldest_unnumbered_ms(around.database))
+    return evaluate_outbox(await doctor.oldest_unnumbered_ms(context.database))
 
 
 def evaluate_outbox(waits_ms: int) -> Finding:
@@ -103,9 +105,9 @@ def evaluate_outbox(waits_ms: int) -> Finding:
     return (failed if waits_ms > UNNUMBERED_FAILS_MS else warning)(sentence, cure=START_WORKER)
 
 
-async def check_controllers(around: DoctorContext) -> Finding:
+async def check_controllers(context: DoctorContext) -> Finding:
     """Whether a worker runs."""
-    run = await controller_runs.get(around.database, name=WATCHED_CONTROLLER)
+    run = await controller_runs.get(context.database, name=WATCHED_CONTROLLER)
     return evaluate_controllers(
         None if run is None else run.now_ms - run.ran_at_ms, holder="" if run is None else run.holder
     )

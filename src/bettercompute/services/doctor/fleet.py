@@ -16,14 +16,15 @@ EXPIRING_WITHIN_MS = 4 * 3_600_000
 FLAPPING_WITHIN_MS = 600_000
 FLAPPING_DISCONNECTS_MIN = 5
 
+# The types of node conditions that each check looks for.
 CLOCKS = ("ClockUnconfirmed", "HostClockOff")
 DISKS = ("JournalFull", "JournalDiskFull")
 REFUSALS = ("TrustBundleRefused", "ApproverSetRefused", "SpecRefused")
 
 
-async def check_certificates(around: DoctorContext) -> Finding:
+async def check_certificates(context: DoctorContext) -> Finding:
     """Whether connected nodes renew their certificates."""
-    return evaluate_certificates(await doctor.expiring(around.database, within_ms=EXPIRING_WITHIN_MS))
+    return evaluate_certificates(await doctor.expiring(context.database, within_ms=EXPIRING_WITHIN_MS))
 
 
 def evaluate_certificates(expiring: Sequence[AffectedNode]) -> Finding:
@@ -38,9 +39,9 @@ def evaluate_certificates(expiring: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_rejoin(around: DoctorContext) -> Finding:
+async def check_rejoin(context: DoctorContext) -> Finding:
     """Whether offline nodes can still rejoin by themselves."""
-    return evaluate_rejoin(await doctor.locked_out(around.database, comes_back_ms=EXPIRED_MAX_MS))
+    return evaluate_rejoin(await doctor.locked_out(context.database, comes_back_ms=EXPIRED_MAX_MS))
 
 
 def evaluate_rejoin(locked_out: Sequence[AffectedNode]) -> Finding:
@@ -54,9 +55,9 @@ def evaluate_rejoin(locked_out: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_quarantined(around: DoctorContext) -> Finding:
+async def check_quarantined(context: DoctorContext) -> Finding:
     """Whether identities are in quarantine."""
-    return evaluate_quarantined(await doctor.quarantined(around.database))
+    return evaluate_quarantined(await doctor.quarantined(context.database))
 
 
 def evaluate_quarantined(quarantined: Sequence[AffectedNode]) -> Finding:
@@ -70,9 +71,9 @@ def evaluate_quarantined(quarantined: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_clocks(around: DoctorContext) -> Finding:
+async def check_clocks(context: DoctorContext) -> Finding:
     """Whether nodes could confirm the control plane's time."""
-    return evaluate_clocks(await doctor.conditions(around.database, types=CLOCKS))
+    return evaluate_clocks(await doctor.conditions(context.database, types=CLOCKS))
 
 
 def evaluate_clocks(unconfirmed: Sequence[AffectedNode]) -> Finding:
@@ -87,11 +88,11 @@ def evaluate_clocks(unconfirmed: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_unsettled(around: DoctorContext) -> Finding:
-    """Whether sessions keep ending because nodes reject what their gateway sends, above all its time."""
+async def check_unsettled(context: DoctorContext) -> Finding:
+    """Whether sessions are flapping, for example because nodes reject their gateway's time."""
     return evaluate_unsettled(
         await doctor.unsettled(
-            around.database,
+            context.database,
             within_ms=FLAPPING_WITHIN_MS,
             ends_min=FLAPPING_DISCONNECTS_MIN,
             event_type=telemetry.EVENT_NODE_DISCONNECTED,
@@ -112,9 +113,9 @@ def evaluate_unsettled(unsettled: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_disks(around: DoctorContext) -> Finding:
+async def check_disks(context: DoctorContext) -> Finding:
     """Whether nodes have room for their journals."""
-    return evaluate_disks(await doctor.conditions(around.database, types=DISKS))
+    return evaluate_disks(await doctor.conditions(context.database, types=DISKS))
 
 
 def evaluate_disks(full: Sequence[AffectedNode]) -> Finding:
@@ -128,9 +129,9 @@ def evaluate_disks(full: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_refusals(around: DoctorContext) -> Finding:
+async def check_refusals(context: DoctorContext) -> Finding:
     """Whether nodes accept what the control plane signs."""
-    return evaluate_refusals(await doctor.conditions(around.database, types=REFUSALS))
+    return evaluate_refusals(await doctor.conditions(context.database, types=REFUSALS))
 
 
 def evaluate_refusals(refusing: Sequence[AffectedNode]) -> Finding:
@@ -145,9 +146,9 @@ def evaluate_refusals(refusing: Sequence[AffectedNode]) -> Finding:
     )
 
 
-async def check_rollouts(around: DoctorContext) -> Finding:
-    """Whether a rollout waits for a person."""
-    return evaluate_rollouts(await rollouts.halted(around.database))
+async def check_rollouts(context: DoctorContext) -> Finding:
+    """Whether a rollout has halted and needs an operator."""
+    return evaluate_rollouts(await rollouts.halted(context.database))
 
 
 def evaluate_rollouts(halted: Sequence[HaltedRollout]) -> Finding:

@@ -12,20 +12,21 @@ from bettercompute.store.doctor import GatewayHealth
 # Proofs and Welcomes use server_time, which comes from the database. Only TLS uses the gateway's own clock.
 CLOCK_WARNS_MS = 5_000
 CLOCK_FAILS_MS = 60_000
-# A gateway reads revocations every 5 s and reports every 5 s. A revocation may take at most two liveness ticks.
+# Limits for the time since a gateway last read revocations. It reads them every 5 s and reports every 5 s. A revocation
+# may take at most two liveness ticks.
 REVOCATIONS_WARN_MS = 15_000
 REVOCATIONS_FAIL_MS = 60_000
 # The maximum lifetime of a serving certificate.
 SERVING_LIFE_MS = 90 * 86_400_000
 
 
-async def check_leases(around: DoctorContext) -> Finding:
+async def check_leases(context: DoctorContext) -> Finding:
     """Whether there is a gateway that takes sessions, and none that was lost."""
-    return evaluate_leases(await doctor.gateways(around.database))
+    return evaluate_leases(await doctor.gateways(context.database))
 
 
 def evaluate_leases(gateways: Sequence[GatewayHealth]) -> Finding:
-    """A lost gateway is only a warning until the worker retires it, two minutes after its lease expires."""
+    """Fail if no gateway accepts sessions. Warn of an expired lease until the worker retires it after two minutes."""
     live = [gateway for gateway in gateways if gateway.live]
     lost = [gateway.name for gateway in gateways if not gateway.live]
     if not live:
@@ -46,14 +47,14 @@ def evaluate_leases(gateways: Sequence[GatewayHealth]) -> Finding:
     return ok(f"{len(live)} hold{'s' if len(live) == 1 else ''} a lease")
 
 
-async def check_clocks(around: DoctorContext) -> Finding:
+async def check_clocks(context: DoctorContext) -> Finding:
     """Whether the gateways' clocks agree with the database's."""
-    return evaluate_clocks(await doctor.gateways(around.database))
+    return evaluate_clocks(await doctor.gateways(context.database))
 
 
 def evaluate_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the gateway with the largest clock skew."""
-    return _judge_worst(
+    return _evaluate_worst(
         gateways,
         lambda gateway: None if gateway.clock_offset_ms is None else abs(gateway.clock_offset_ms),
         describe=lambda gateway, value: f"the clock of {gateway.name} is {value} ms from the database's",
@@ -63,14 +64,14 @@ def evaluate_clocks(gateways: Sequence[GatewayHealth]) -> Finding:
     )
 
 
-async def check_revocation_feed(around: DoctorContext) -> Finding:
+async def check_revocation_feed(context: DoctorContext) -> Finding:
     """Whether every gateway receives revocations and locks."""
-    return evaluate_revocation_feed(await doctor.gateways(around.database))
+    return evaluate_revocation_feed(await doctor.gateways(context.database))
 
 
 def evaluate_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the gateway with the stalest view of revocations."""
-    return _judge_worst(
+    return _evaluate_worst(
         gateways,
         lambda gateway: gateway.revocations_age_ms,
         describe=lambda gateway, value: (
@@ -82,9 +83,9 @@ def evaluate_revocation_feed(gateways: Sequence[GatewayHealth]) -> Finding:
     )
 
 
-async def check_certificates(around: DoctorContext) -> Finding:
+async def check_certificates(context: DoctorContext) -> Finding:
     """Whether the gateways' serving certificates are valid for long enough."""
-    return evaluate_certificates(await doctor.gateways(around.database))
+    return evaluate_certificates(await doctor.gateways(context.database))
 
 
 def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
@@ -101,7 +102,7 @@ def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
     )
 
 
-def _judge_worst(
+def _evaluate_worst(
     gateways: Sequence[GatewayHealth],
     value_of: Callable[[GatewayHealth], int | None],
     *,

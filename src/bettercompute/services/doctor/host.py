@@ -5,14 +5,14 @@ from __future__ import annotations
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext, Finding, failed, ok, warning
 
 GIB = 1 << 30
-# A database stops when it cannot write its log. The warning also has a byte limit, since 10% of a large disk is plenty.
+# A database stops when it cannot write its WAL. The warning also has a byte limit, since 10% of a large disk is plenty.
 FAILS_BYTES = GIB // 2
 WARNS_BYTES, WARNS_SHARE = 10 * GIB, 0.10
 
 
-async def check_disk(around: DoctorContext) -> Finding:
+async def check_disk(context: DoctorContext) -> Finding:
     """Check that the state folder's file system has room."""
-    return evaluate_disk(around.disk())
+    return evaluate_disk(context.disk())
 
 
 def evaluate_disk(disk: DiskSpace) -> Finding:

@@ -58,8 +58,8 @@ class CheckResult:
 class DoctorService:
     """Runs the checks for one caller at a time, so that they cannot overload the database."""
 
-    def __init__(self, around: DoctorContext, *, checks: Sequence[Check] = CHECKS) -> None:
-        self._context = around
+    def __init__(self, context: DoctorContext, *, checks: Sequence[Check] = CHECKS) -> None:
+        self._context = context
         self._checks = checks
         self._lock = asyncio.Lock()
 

@@ -18,38 +18,38 @@ SETTLES_MS = 600_000
 ROTATE = "rotate it: docs/operations.md has the steps for each key"
 
 
-async def check_authorities(around: DoctorContext) -> Finding:
+async def check_authorities(context: DoctorContext) -> Finding:
     """Whether CAs, root and worker key are valid for long enough."""
-    now_ms = around.world.clock.now_ms()
+    now_ms = context.world.clock.now_ms()
     return evaluate_authorities(
         {
             name: (
                 certificates.not_after_ms(certificate) - now_ms,
                 certificates.not_after_ms(certificate) - certificates.not_before_ms(certificate),
             )
-            for name, certificate in around.authorities().items()
+            for name, certificate in context.authorities().items()
         }
     )
 
 
-def evaluate_authorities(lives: Mapping[str, tuple[int, int]]) -> Finding:
+def evaluate_authorities(lifetimes: Mapping[str, tuple[int, int]]) -> Finding:
     """Judge each certificate by its remaining and its total lifetime, in ms. Report the worst."""
     findings = [
         evaluate_lifetime(f"{name}", left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
-        for name, (left_ms, life_ms) in lives.items()
+        for name, (left_ms, life_ms) in lifetimes.items()
     ]
     return max(
         findings, key=lambda finding: finding.level, default=ok("this process holds no CA or signing certificate")
     )
 
 
-async def check_trust_version(around: DoctorContext) -> Finding:
+async def check_trust_version(context: DoctorContext) -> Finding:
     """Whether connected nodes hold the newest trust bundle."""
-    bundle = await stored_trust.current(around.database)
+    bundle = await stored_trust.current(context.database)
     if bundle is None:
         return failed("no trust bundle is published", cure="start the API: it publishes one")
-    now_ms = (await doctor.server(around.database)).now_ms
-    behind = await doctor.behind(around.database, version=bundle.version)
+    now_ms = (await doctor.server(context.database)).now_ms
+    behind = await doctor.behind(context.database, version=bundle.version)
     return evaluate_trust_version(behind, version=bundle.version, published_ms_ago=now_ms - bundle.created_at_ms)
 
 
@@ -70,14 +70,14 @@ def evaluate_trust_version(behind: Sequence[AffectedNode], *, version: int, publ
     )
 
 
-async def check_quorum_lag(around: DoctorContext) -> Finding:
+async def check_quorum_lag(context: DoctorContext) -> Finding:
     """Whether connected nodes enforce the approver set that is published."""
-    bundle = await stored_trust.current(around.database)
+    bundle = await stored_trust.current(context.database)
     if bundle is None:
         return ok("no trust bundle is published yet")
     approvers = trust.read_own(bundle.signed_bundle).content.approvers
     epoch, sha256 = (approvers.epoch, approvers.sha256) if approvers.keys else (None, None)
-    others = await doctor.other_set(around.database, epoch=epoch, sha256=sha256)
+    others = await doctor.other_set(context.database, epoch=epoch, sha256=sha256)
     return evaluate_quorum_lag(others, approvers=approvers, version=bundle.version)
 
 
