@@ -18,7 +18,7 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.world import World
 
-# The serving leaf's file name beside the keys of `pki init`.
+# The base name of the gateway's TLS key and certificate files in the key folder.
 GATEWAY = "gateway"
 
 
@@ -64,8 +64,8 @@ def issue_gateway(
 ) -> x509.Certificate:
     """Replace the serving key and certificate with new ones for `names`. The CA follows the leaf in the file.
 
-    `out` gets all that a gateway on another host needs: these two, and the certificates of the serving CA and of the
-    node CA, whose keys stay here.
+    `out` gets all that a gateway on another host needs: the new key and certificate, and the certificates of the
+    serving CA and of the node CA, whose keys stay here.
     """
     serving_ca = folder.authority(keyfiles.SERVING_CA)
     key = certificates.generate_key()

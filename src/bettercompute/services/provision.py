@@ -29,7 +29,7 @@ ATTESTOR = "operator"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProvisionedNode:
-    """A joined identity without its key, which stays with the caller."""
+    """A new node's identity. Its private key stays with the caller."""
 
     node_id: str
     chain_pem: bytes

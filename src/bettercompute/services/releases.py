@@ -24,14 +24,15 @@ from bettercompute.store.database import Queries
 from bettercompute.store.releases import NewRelease, StoredRelease
 from bettercompute.text.quoting import shown
 
-# Every backup contains all releases.
+# The limit on stored releases, because every backup contains all of them.
 RELEASES_MAX: Final = 100
 PAGE_ROWS: Final = 1_000
 NAMED_MAX: Final = 5
+"""How many versions or nodes an error message lists."""
 
 
 async def add(context: ServiceContext, *, file: bytes, signature: bytes, added_by: str) -> StoredRelease:
-    """Store a release. The same file again only replaces its signature, as after a change of keys."""
+    """Store a release. Adding the same file again only replaces its signature, for example after a key rotation."""
     archive = await asyncio.to_thread(read_release, file, name="the file")
     release = NewRelease(
         sha256=archive.sha256,
@@ -127,14 +128,14 @@ async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[
 
 
 def release_for(platform: str | None, available: Mapping[str, StoredRelease]) -> StoredRelease | None:
-    """Return the release for a node. One that has reported no platform gets the only release, and checks it itself."""
+    """Return the release for a platform. If the platform is unknown, a sole release is used: the node checks it."""
     if platform is not None:
         return available.get(platform)
     return next(iter(available.values())) if len(available) == 1 else None
 
 
 def payload_of(release: StoredRelease) -> dict[str, Any]:
-    """Return the payload of the `daemon.upgrade` that leads to a release."""
+    """Return the payload of the `daemon.upgrade` that installs a release."""
     return {
         "target_version": release.version,
         "sha256": base64.b64encode(release.sha256).decode(),

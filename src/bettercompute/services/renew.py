@@ -31,6 +31,7 @@ class ProvenRenewal:
     """A renewal whose proof of possession was checked, and not used yet."""
 
     shown: PossessionProof
+    """The certificate that the node presented."""
     request: Request
     proof_sha256: str
 
@@ -64,13 +65,15 @@ async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issu
     found = await certificate_lookup.look_up(transaction, proven.shown)
     node = found.node
     check_still_valid(found.certificate, identity_generation=node.identity_generation, now_ms=now_ms)
-    before = await find_previous_identity(transaction, node_id=node.node_id, request=proven.request, now_ms=now_ms)
-    if before is not None:
-        return before
+    already_issued = await find_previous_identity(
+        transaction, node_id=node.node_id, request=proven.request, now_ms=now_ms
+    )
+    if already_issued is not None:
+        return already_issued
     await certificate_lookup.use_proof(
         transaction, purpose=SignaturePurpose.RENEW_POP, proof_sha256=proven.proof_sha256, now_ms=now_ms
     )
-    await _drop_unused(transaction, node=node, shown_serial=proven.shown.serial, now_ms=now_ms)
+    await _drop_unused(transaction, node=node, presented_serial=proven.shown.serial, now_ms=now_ms)
     return await issuer.issue(
         transaction,
         proven.shown.identity,
@@ -81,7 +84,7 @@ async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issu
     )
 
 
-async def _drop_unused(transaction: Transaction, *, node: Node, shown_serial: str, now_ms: int) -> None:
+async def _drop_unused(transaction: Transaction, *, node: Node, presented_serial: str, now_ms: int) -> None:
     """Make room for one more unused serial; the one that is presented stays, used or not."""
     unused = [
         certificate
@@ -91,7 +94,7 @@ async def _drop_unused(transaction: Transaction, *, node: Node, shown_serial: st
         and certificate.superseded_at_ms is None
         and certificate.revoked_at_ms is None
         and certificate.not_after_ms > now_ms
-        and certificate.serial != shown_serial
+        and certificate.serial != presented_serial
     ]
     dropped = [certificate.serial for certificate in unused[UNUSED_SERIALS_MAX - 1 :]]
     await stored_certificates.supersede(transaction, node_id=node.node_id, serials=dropped)

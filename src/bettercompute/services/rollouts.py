@@ -49,11 +49,11 @@ from bettercompute.text.quoting import shown
 
 RUNNING_MAX: Final = 100
 SPECS_PAGE_ROWS: Final = 200
-"""A spec may have a megabyte, so those of a fleet are never in memory together."""
+"""How many specs are read at a time. Each may be a megabyte, so a whole fleet's would not fit in memory."""
 SPEC_ROLES: Final = frozenset({"node", "site"})
 
 _NO_CANARY: Final = frozenset({"", "0", "0%"})
-_SHARE = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
+_COUNT_OR_PERCENT = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,11 +117,11 @@ async def begin(context: ServiceContext, request: RolloutRequest) -> str:
         key = request.idempotency_key
         if key is None:
             return await _begin(context, transaction, request)
-        claimed = await idempotency.claim(
+        stored_response = await idempotency.claim(
             transaction, principal=request.asked_by, key=key, request_sha256=_request_sha256(request)
         )
-        if claimed is not None:
-            return str(claimed["rollout_id"])
+        if stored_response is not None:
+            return str(stored_response["rollout_id"])
         rollout_id = await _begin(context, transaction, request)
         await idempotency.complete(
             transaction, principal=request.asked_by, key=key, response={"rollout_id": rollout_id}
@@ -161,7 +161,7 @@ async def resume(
 ) -> None:
     """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits.
 
-    If the id names a batch that an older CLI left with held commands, that batch becomes a rollout.
+    If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
@@ -202,7 +202,7 @@ async def cancel_batch(
 ) -> tuple[list[str], list[str]]:
     """Cancel the rollout that makes the commands of a batch, if there is one, and then all of these commands.
 
-    Returns those that had not been sent, and those whose nodes are asked to stop.
+    Returns two lists of ids: commands that had not been sent, and commands that their nodes are asked to stop.
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=batch_id)
@@ -263,8 +263,8 @@ async def cancel_commands(
 
 
 def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
-    """Return `N` as it is, and `P%` of `total`, rounded down."""
-    match = _SHARE.fullmatch(text.strip())
+    """Parse a count such as `10`, or a percentage of `total` such as `25%`, rounded down."""
+    match = _COUNT_OR_PERCENT.fullmatch(text.strip())
     if match is None or (match[2] and int(match[1]) > 100):
         raise refuse(
             Reason.BAD_REQUEST, f"{name} {shown(text)}: write a number, such as 10, or a percentage, such as 25%"
@@ -455,8 +455,8 @@ async def _hold_commands(
         _command_request(request),
         targets=Targets(node_ids=[node.node_id for node in plan.nodes]),
         not_before_in_ms=request.not_before_in_ms,
-        # A signed deadline cannot be extended, and connected nodes must still get their turn. The controller cancels
-        # the commands of offline nodes, and unapproved ones, at the rollout's own deadline.
+        # Sign the latest possible deadline: it cannot be extended later, and connected nodes must still get their turn.
+        # The controller cancels the commands of offline nodes, and unapproved ones, at the rollout's own deadline.
         not_after_in_ms=MAX_NOT_AFTER_MS,
         batch_id=rollout_id,
         begins_batch=True,
@@ -540,7 +540,7 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Pl
     text = request.canary.strip()
     if text in _NO_CANARY:
         return 0, frozenset()
-    if _SHARE.fullmatch(text):
+    if _COUNT_OR_PERCENT.fullmatch(text):
         return max(1, parse_count_or_percent(text, len(plan.nodes), name="canary")), frozenset()
     targets = Targets(node_ids=None, requirements=selectors.parse(text))
     try:
@@ -596,7 +596,7 @@ async def find(queries: Queries, rollout_id: str) -> StoredRollout:
 
 
 async def approval_of(queries: Queries, rollout: StoredRollout) -> str:
-    """Return the state of a held rollout's approval. Empty: it needs none."""
+    """Return the approval state of a rollout, or "" if it needs no approval."""
     batch = await approvers.batch(queries, batch_id=rollout.rollout_id) if rollout.held else None
     if batch is None:
         return ""

@@ -80,12 +80,12 @@ class RotationService:
         self, *, purpose: Purpose, public_der: bytes, companion_der: bytes = b"", asked_by: str
     ) -> RotationResult:
         """Trust a new key in addition to the current one."""
-        new = _checked(purpose, public_der, companion_der, now_ms=self._world.clock.now_ms())
+        new = _parse_new_key(purpose, public_der, companion_der, now_ms=self._world.clock.now_ms())
 
-        async def after(_: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
+        async def next_keys(_: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
             return rotation.prepare(keys, new)
 
-        return await self._step(RotationStep.PREPARE, purpose, after, asked_by=asked_by)
+        return await self._step(RotationStep.PREPARE, purpose, next_keys, asked_by=asked_by)
 
     async def switch(
         self, *, purpose: Purpose, key_sha256: str, asked_by: str, excepted: Sequence[str] = ()
@@ -94,22 +94,22 @@ class RotationService:
 
         `excepted` nodes do not block the switch. Those that lack the key are returned and audited.
         """
-        self._require_held(purpose, key_sha256)
+        self._require_private_key(purpose, key_sha256)
 
-        async def after(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
-            dependents = await _before_switch(transaction, keys, purpose, excepted)
+        async def next_keys(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
+            dependents = await _switch_blockers(transaction, keys, purpose, excepted)
             return rotation.switch(keys, purpose, key_sha256=key_sha256, dependents=dependents)
 
-        return await self._step(RotationStep.SWITCH, purpose, after, asked_by=asked_by, excepted=excepted)
+        return await self._step(RotationStep.SWITCH, purpose, next_keys, asked_by=asked_by, excepted=excepted)
 
     async def retire(self, *, purpose: Purpose, asked_by: str, excepted: Sequence[str] = ()) -> RotationResult:
         """Stop trusting the replaced key. Refuses with CONFLICT while something depends on it."""
 
-        async def after(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
-            dependents = await _before_retiring(transaction, keys, purpose, excepted)
+        async def next_keys(transaction: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
+            dependents = await _retire_blockers(transaction, keys, purpose, excepted)
             return rotation.retire(keys, purpose, dependents=dependents)
 
-        return await self._step(RotationStep.RETIRE, purpose, after, asked_by=asked_by, excepted=excepted)
+        return await self._step(RotationStep.RETIRE, purpose, next_keys, asked_by=asked_by, excepted=excepted)
 
     async def publish(self, transaction: Transaction) -> int:
         """Publish the trust bundle in the transaction that changed its content. Return the current version.
@@ -125,7 +125,7 @@ class RotationService:
         self,
         step: RotationStep,
         purpose: Purpose,
-        after: Callable[[Transaction, Sequence[TrustedKey]], Awaitable[tuple[TrustedKey, ...]]],
+        next_keys: Callable[[Transaction, Sequence[TrustedKey]], Awaitable[tuple[TrustedKey, ...]]],
         *,
         asked_by: str,
         excepted: Sequence[str] = (),
@@ -133,14 +133,16 @@ class RotationService:
         async def work(transaction: Transaction) -> RotationResult:
             await stored_trust.lock(transaction)
             before = await stored_trust.keys(transaction)
-            left = await _left_behind(transaction, before, step, purpose, excepted)
-            moved = await after(transaction, before)
-            changed = await stored_trust.store_keys(transaction, before=before, after=moved, changed_by=asked_by)
+            left_behind = await _left_behind(transaction, before, step, purpose, excepted)
+            new_keys = await next_keys(transaction, before)
+            changed = await stored_trust.store_keys(transaction, before=before, after=new_keys, changed_by=asked_by)
             version = await self.publish(transaction)
             if changed:
-                await self._record(transaction, step, purpose, version=version, asked_by=asked_by, left_behind=left)
+                await self._record(
+                    transaction, step, purpose, version=version, asked_by=asked_by, left_behind=left_behind
+                )
             return RotationResult(
-                version=version, keys=await stored_trust.keys(transaction), left_behind=left if changed else ()
+                version=version, keys=await stored_trust.keys(transaction), left_behind=left_behind if changed else ()
             )
 
         return await self._database.retrying(work)
@@ -165,7 +167,7 @@ class RotationService:
         )
         await audit.record(transaction, entry)
 
-    def _require_held(self, purpose: Purpose, key_sha256: str) -> None:
+    def _require_private_key(self, purpose: Purpose, key_sha256: str) -> None:
         """Refuse to depend on a key whose private half this process could not use."""
         if purpose is Purpose.COMMAND_ROOT:
             if self._signing is not None:
@@ -185,7 +187,7 @@ class RotationService:
             )
 
 
-async def _before_switch(
+async def _switch_blockers(
     transaction: Transaction, keys: Sequence[TrustedKey], purpose: Purpose, excepted: Sequence[str]
 ) -> Dependents:
     prepared = in_stage(keys, purpose, KeyStage.NEXT)
@@ -194,10 +196,12 @@ async def _before_switch(
     gateways = NONE_BEHIND
     if purpose is Purpose.NODE_CA:
         gateways = await stored_trust.gateways_without_node_ca(transaction, key=prepared[0].key_sha256)
-    return Dependents(behind=await _nodes(transaction, keys, RotationStep.SWITCH, purpose, excepted), gateways=gateways)
+    return Dependents(
+        behind=await _blocking_nodes(transaction, keys, RotationStep.SWITCH, purpose, excepted), gateways=gateways
+    )
 
 
-async def _before_retiring(
+async def _retire_blockers(
     transaction: Transaction, keys: Sequence[TrustedKey], purpose: Purpose, excepted: Sequence[str]
 ) -> Dependents:
     now_ms = await server_time_ms(transaction)
@@ -212,10 +216,10 @@ async def _before_retiring(
     if purpose is Purpose.SERVING_CA:
         gateways = await stored_trust.gateways_serving_under(transaction, keys=known)
     if purpose is not Purpose.NODE_CA:
-        # A token pins every serving CA that is trusted when it is made, but only the current join keys.
+        # A join token pins every serving CA that is trusted when it is made, but only the current join keys.
         version = _current_version(keys, purpose) if purpose is Purpose.SERVING_CA else 0
         tokens = await stored_trust.tokens_before(transaction, version=version, moment_ms=_switched_at_ms(replaced))
-    behind = await _nodes(transaction, keys, RotationStep.RETIRE, purpose, excepted)
+    behind = await _blocking_nodes(transaction, keys, RotationStep.RETIRE, purpose, excepted)
     return Dependents(behind=behind, gateways=gateways, tokens=tokens, now_ms=now_ms)
 
 
@@ -228,10 +232,10 @@ async def _left_behind(
 ) -> tuple[str, ...]:
     if not excepted:
         return ()
-    return (await _nodes(transaction, keys, step, purpose, excepted, of_excepted=True)).names
+    return (await _blocking_nodes(transaction, keys, step, purpose, excepted, of_excepted=True)).names
 
 
-async def _nodes(
+async def _blocking_nodes(
     transaction: Transaction,
     keys: Sequence[TrustedKey],
     step: RotationStep,
@@ -240,7 +244,7 @@ async def _nodes(
     *,
     of_excepted: bool = False,
 ) -> NodesBehind:
-    """Return the nodes that a step waits for, or which of the excepted ones it would have waited for."""
+    """Return the nodes that a step waits for, or with `of_excepted` the excepted nodes that would block it."""
     exceptions: _Excepted = {"excepted": excepted, "of_excepted": of_excepted}
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)
@@ -269,7 +273,7 @@ def _switched_at_ms(replaced: Sequence[TrustedKey]) -> int:
     return max(key.changed_at_ms for key in replaced)
 
 
-def _checked(purpose: Purpose, public_der: bytes, companion_der: bytes, *, now_ms: int) -> TrustedKey:
+def _parse_new_key(purpose: Purpose, public_der: bytes, companion_der: bytes, *, now_ms: int) -> TrustedKey:
     """Return a new key in its stored form. Refuses with BAD_REQUEST if it is invalid or of the wrong kind."""
     if purpose is Purpose.JOIN_SIGNING:
         return of_pair(_join_key(public_der), _join_key(companion_der))

@@ -60,15 +60,15 @@ def put_in_place(folder: KeyFolder, purpose: Purpose) -> None:
     """After the switch, rename NAME to NAME-previous and NAME-next to NAME."""
     main = NAMES[purpose][0]
     for name in reversed(NAMES[purpose]):
-        for ending in ("key", "pem"):
-            if not folder.has(f"{name}{NEXT_SUFFIX}.{ending}"):
+        for extension in ("key", "pem"):
+            if not folder.has(f"{name}{NEXT_SUFFIX}.{extension}"):
                 continue
-            if name == main and ending == "pem" and purpose in LISTED:
+            if name == main and extension == "pem" and purpose in LISTED:
                 _put_list_in_place(folder, purpose)
                 continue
-            if folder.has(f"{name}.{ending}"):
-                folder.move(f"{name}.{ending}", f"{name}{PREVIOUS_SUFFIX}.{ending}")
-            folder.move(f"{name}{NEXT_SUFFIX}.{ending}", f"{name}.{ending}")
+            if folder.has(f"{name}.{extension}"):
+                folder.move(f"{name}.{extension}", f"{name}{PREVIOUS_SUFFIX}.{extension}")
+            folder.move(f"{name}{NEXT_SUFFIX}.{extension}", f"{name}.{extension}")
 
 
 def drop_previous(folder: KeyFolder, purpose: Purpose) -> None:
@@ -76,8 +76,8 @@ def drop_previous(folder: KeyFolder, purpose: Purpose) -> None:
     if purpose in LISTED and folder.has(f"{purpose}{PREVIOUS_SUFFIX}.pem"):
         folder.write_list(purpose, folder.certificate(purpose).public_bytes(Encoding.PEM))
     for name in NAMES[purpose]:
-        for ending in ("key", "pem"):
-            folder.remove(f"{name}{PREVIOUS_SUFFIX}.{ending}")
+        for extension in ("key", "pem"):
+            folder.remove(f"{name}{PREVIOUS_SUFFIX}.{extension}")
 
 
 def _next_root(folder: KeyFolder, *, world: World) -> CertificateAuthority:
@@ -110,7 +110,7 @@ def _next_authority(folder: KeyFolder, purpose: Purpose, *, world: World) -> Cer
     try:
         return folder.authority(slot)
     except Refused:
-        pass  # as above
+        pass  # missing, or incomplete after a crash
     make = {
         Purpose.COMMAND_ROOT: certificates.make_command_root,
         Purpose.SERVING_CA: certificates.make_serving_ca,

@@ -117,7 +117,7 @@ async def publish(
 ) -> int:
     """Publish the next generation of a locked node and return its number.
 
-    Its section `access` gets the present ticket keys, so that a replaced worker key opens no tunnel.
+    The `access` section gets the current keys for tunnel tickets, so that a replaced worker key opens no tunnel.
     """
     signer = await signer_of(signing, transaction)
     if signer is not None:
@@ -134,7 +134,7 @@ async def publish(
 
 
 def with_sections(current: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
-    """Return a spec with these sections or units replaced, each by the same one of its value. None removes it."""
+    """Return a copy of `current` with each named section or unit taken from the spec it maps to. None removes it."""
     spec = messages.NodeSpec()
     spec.CopyFrom(current)
     for name in sorted(sections):  # a section before its units

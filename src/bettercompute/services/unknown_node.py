@@ -13,7 +13,7 @@ from bettercompute.store.database import Queries
 from bettercompute.text.spelling import nearest
 
 NAMED_MAX: Final = 10
-# Node names resemble each other, so only a very close match is likely to be a typo.
+# The minimum similarity for a suggestion. It is high, because node names resemble each other anyway.
 NEAR: Final = 0.8
 
 

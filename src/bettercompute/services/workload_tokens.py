@@ -31,7 +31,9 @@ log = structlog.get_logger("bettercompute.workload_tokens")
 KEYS_SECRET: Final = f"{OWN_PREFIX}workload-token-keys"
 LIFETIME_S: Final = 3_600
 PER_MINUTE_MAX: Final = 60
+"""The rate limit of each instance."""
 INSTANCES_COUNTED_MAX: Final = 100_000
+"""The rate limiter is reset when it tracks more instances than this."""
 KEY_SET_PATH: Final = "/.well-known/jwks.json"
 
 
@@ -66,7 +68,7 @@ class WorkloadTokenIssuer:
         try:
             now_ms = await controller_runs.now_ms(self._context.database)
             audience = self._audience(request.audience)
-            await self._check_bound(request, node_id=node_id, now_ms=now_ms)
+            await self._check_entitled(request, node_id=node_id, now_ms=now_ms)
             self._check_rate_limit(request.instance_id, now_ms=now_ms)
             token = await self._token(request.instance_id, node_id=node_id, audience=audience, now_s=now_ms // 1000)
             response.jwe = _seal(request, token, now_ms=now_ms)
@@ -105,7 +107,7 @@ class WorkloadTokenIssuer:
             raise _NoToken("audience", f"[identity] does not list the audience {audience[:100]!a}")
         return audience
 
-    async def _check_bound(self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int) -> None:
+    async def _check_entitled(self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int) -> None:
         """Refuse an instance unless the newest signed spec of this node lists it as running."""
         database = self._context.database
         try:

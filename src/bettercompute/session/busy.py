@@ -1,7 +1,8 @@
 """BUSY: the daemon refuses a command for now, and the gateway puts it back to pending after a back-off.
 
 BUSY does not end a command, and the journal does not keep it. It is rare, because the gateway counts credits. It
-happens when both counts differ for a moment, or when the journal is full. See docs/sessions.md, "BUSY".
+happens when the credit counts of gateway and daemon differ for a moment, or when the journal is full. See
+docs/sessions.md, "BUSY".
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ BACK_OFF_MAX_MS = 30_000
 EARLY_ALLOWED_MS = 5 * 60_000
 """How long before its `not_before` a daemon accepts a command.
 
-The database's clock decides when it is sent, and the daemon's time may lag by a day's clock drift.
+The database's clock decides when a command is sent, and the daemon's time may lag by a day's clock drift.
 """
 
 
@@ -28,13 +29,13 @@ def back_off_ms(refusals: int) -> int:
 
 
 def on_refused(busy: Mapping[str, int], command_id: str) -> tuple[Mapping[str, int], int]:
-    """Return the session's counts after a BUSY, and the back-off of its command."""
+    """Count one more BUSY for a command. Return the new counts by command id, and the command's back-off."""
     refusals = busy.get(command_id, 0) + 1
     return {**busy, command_id: refusals}, back_off_ms(refusals)
 
 
 def on_settled(busy: Mapping[str, int], command_id: str) -> Mapping[str, int]:
-    """Return the session's counts after a command was accepted or has ended: its next BUSY starts at 1 s."""
+    """Return the BUSY counts without a command that was accepted or has ended, which resets its back-off."""
     if command_id not in busy:
         return busy
     return {other: refusals for other, refusals in busy.items() if other != command_id}
@@ -59,7 +60,8 @@ def why_busy(
 ) -> BusyReason | None:
     """Return why the answer to one more command of a lane is BUSY; None when there is a credit and room.
 
-    `kept`: the journal has the command already, from an earlier process.
+    `done_unacked` and `ids` count the journal's unacked results and command ids. `kept`: the journal has the command
+    already, from an earlier process.
     """
     if lane.free == 0:
         return BusyReason.NO_CREDIT

@@ -15,6 +15,7 @@ class Cause(Enum):
     LOCKED = auto()
     FACTS_FAILED = auto()
     FACTS_POISONED = auto()
+    """The database rejects the content of this session's reports, so retrying would not help."""
     SLOW_CONSUMER = auto()
     DRAINED = auto()
     STOPPING = auto()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from bettercompute.protocol.limits import MAX_BIGINT
 
 LAST_EPOCH_WITHIN = 1_000_000
-"""The largest credible lead of a Hello's `last_epoch`. A restored database is behind by minutes of reconnects."""
+"""How far a Hello's `last_epoch` may exceed the stored epoch and still be believed, as after a database restore."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class NextEpoch:
 
     epoch: int
     behind: bool
-    """The daemon knows a higher epoch than the row: the database was restored, or lost commits in a failover."""
+    """The daemon knows a higher epoch than the database, which was restored, or lost commits in a failover."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +49,8 @@ def is_possible(epoch: int) -> bool:
 def remembered(last_epoch: int, *, told: int) -> int:
     """Return the epoch that a daemon keeps after a Welcome: the Welcome's (`told`), even if it is lower.
 
-    A control plane that accepts a Hello's `last_epoch` answers with a higher one. A lower answer shows that it was not
-    credible, perhaps because a gateway had lied. An impossible epoch changes nothing.
+    A control plane that accepts a Hello's `last_epoch` answers with a higher one. A lower answer means that
+    `last_epoch` was implausible, perhaps because an earlier gateway had lied. An impossible epoch changes nothing.
     """
     return told if is_possible(told) else last_epoch
 
@@ -68,5 +68,5 @@ def holds(fence: EpochFence, *, row_epoch: int, row_session_id: str, row_gateway
 
 
 def zombies(flushed: Iterable[str], *, matched: Collection[str]) -> tuple[str, ...]:
-    """Return the nodes of a committed flush whose rows belong to newer sessions."""
+    """Return the nodes whose last-seen update matched no row, because a newer session has replaced theirs."""
     return tuple(node_id for node_id in flushed if node_id not in matched)

@@ -1,8 +1,8 @@
 """Liveness of nodes: heartbeats, silence at both ends, the flush of last-seen times, and nodes without a gateway.
 
 A heartbeat writes nothing. A gateway keeps last-seen times in memory, flushes them as ages, and ends a session after
-three silent intervals. No gateway can report its own death, so the Liveness controller finds lost sessions in the rows.
-None of its transitions releases anything. See docs/sessions.md, "Liveness".
+three silent intervals. No gateway can report its own death, so the Liveness controller finds lost sessions in the
+database. It changes only connectivity: commands in flight stay in flight. See docs/sessions.md, "Liveness".
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ HEARTBEATS_PER_S_MAX = 500
 """The heartbeats of 5,000 sessions at 10 s. With more sessions the interval grows."""
 OBEYED_INTERVAL_MIN_MS = 10
 OBEYED_INTERVAL_MAX_MS = 600_000
-"""Enough for 300,000 sessions at one gateway."""
+"""The longest heartbeat interval that a daemon accepts from Welcome: enough for 300,000 sessions at one gateway."""
 MISSED_MAX = 3
 FLUSH_PERIOD_MS = 15_000
 FLUSH_CHUNK = 500
 HASHES_EVERY = 10
 """Every 10th heartbeat carries the inventory hashes."""
 SERVER_SILENCE_MS = 60_000
-"""An idle gateway sends only answers to PINGs, every 20 s. After three missing answers it is lost."""
+"""An idle gateway sends only answers to PINGs, every 20 s. After three missed answers the daemon gives up on it."""
 
 GATEWAY_LOST_AFTER_MS = 120_000
 STALE_SLACK_MS = 30_000
@@ -33,6 +33,7 @@ UNREACHABLE_AFTER_MS = 300_000
 OUTAGE_MS = 20_000
 """After a longer outage of the database or the controller, old last-seen times prove nothing."""
 GRACE_MS = 300_000
+"""How long after an outage the controller leaves the connectivity of nodes unchanged."""
 
 
 def heartbeat_interval_ms(live_sessions: int) -> int:
@@ -40,9 +41,9 @@ def heartbeat_interval_ms(live_sessions: int) -> int:
     return max(HEARTBEAT_INTERVAL_MS, -(-live_sessions * 1_000 // HEARTBEATS_PER_S_MAX))
 
 
-def clamp_heartbeat_interval(told_ms: int) -> int:
+def clamp_heartbeat_interval(requested_ms: int) -> int:
     """Return the interval that a daemon uses, clamped so that a bad Welcome can neither overload nor silence it."""
-    return max(OBEYED_INTERVAL_MIN_MS, min(told_ms, OBEYED_INTERVAL_MAX_MS))
+    return max(OBEYED_INTERVAL_MIN_MS, min(requested_ms, OBEYED_INTERVAL_MAX_MS))
 
 
 def check_period_ms(interval_ms: int) -> int:
@@ -125,7 +126,7 @@ class NodeLiveness:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transition:
-    """A change of connectivity. The write compares the epoch and last_seen that were read."""
+    """A change of connectivity. It is written only if epoch and last_seen have not changed since they were read."""
 
     to: Connectivity
     reason: str
@@ -139,7 +140,7 @@ UNREACHABLE = Transition(to=Connectivity.UNREACHABLE, reason="unreachable")
 
 
 def stale_after_ms(interval_ms: int) -> int:
-    """Return the highest age of a last-seen time at a live gateway: three intervals, one flush period and 30 s."""
+    """Return the age at which a stored last-seen time is stale: three intervals, one flush period and 30 s."""
     return MISSED_MAX * interval_ms + FLUSH_PERIOD_MS + STALE_SLACK_MS
 
 
@@ -159,7 +160,7 @@ class Watch:
     """The times of the controller's last pass. A gap shows an outage."""
 
     database_ms: int | None = None
-    """compute_now() of the last pass; at the start that of an earlier process. None: there is none."""
+    """compute_now() of the last pass; after a restart, of the previous process. None: no pass yet."""
     monotonic_ms: int | None = None
     quiet_until_ms: int | None = None
     """No transition before this time, on the monotonic clock."""

@@ -27,8 +27,8 @@ ALIVE_INTERVAL_S: Final = 20.0
 """How often a client sends an empty keep-alive frame, even while its output is blocked."""
 CLIENT_SILENCE_S: Final = 60.0
 """A client that is silent for this long counts as gone."""
-# Small enough that a keystroke's echo does not wait long behind it, large enough that the overhead per frame is
-# negligible.
+# The most data in one frame. Small enough that a keystroke's echo does not wait long behind it, large enough that the
+# overhead per frame is negligible.
 DATA_BYTES_MAX: Final = 64 * 1024
 
 FAILED_EXIT_CODE: Final = 255
@@ -129,7 +129,7 @@ class TunnelReason(StrEnum):
     NOT_EXECUTABLE = "not-executable"
     CONNECT_REFUSED = "connect-refused"
     UNREACHABLE = "unreachable"
-    # It ran, and was ended.
+    # An open tunnel was ended.
     CLIENT_GONE = "client-gone"
     ENDED = "ended"
     NODE_LOCKED = "node-locked"

@@ -28,7 +28,7 @@ class Login(IntEnum):
 DEFAULT_LOGINS: Final[Mapping[str, Login]] = MappingProxyType(
     {"viewer": Login.NONE, "operator": Login.USER, "admin": Login.ROOT}
 )
-"""The login of a new token, by its role."""
+"""The default `Login` level of a new token, by its role."""
 
 
 def sha256_of(token: str) -> bytes:

@@ -23,7 +23,7 @@ WAITING = "waiting"
 APPROVED = "approved"
 REFUSED = "refused"
 EXPIRED = "expired"
-"""A batch that waits past its expiry. Never stored, because nothing has to happen at that time."""
+"""Shown for a waiting batch past its deadline. It is computed on reading and never stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,6 +49,7 @@ class ApprovalBatch:
     batch_id: str
     kind: str
     scope_root: bytes
+    """The root of the Merkle tree over the batch's commands."""
     scope_size: int
     not_after_ms: int
     trust_domain: str
@@ -208,7 +209,7 @@ async def release_step(transaction: Transaction, *, batch_id: str, command_ids: 
 
 
 async def not_of_batch(queries: Queries, *, batch_id: str, command_ids: Sequence[str]) -> list[str]:
-    """Return the first of these commands that do not belong to the batch."""
+    """Return the first few of these commands that do not belong to the batch."""
     rows = await queries.fetch(
         "approvers.not_of_batch", batch_id=batch_id, command_ids=list(command_ids), named_max=UNKNOWN_IDS_SHOWN_MAX
     )

@@ -32,6 +32,7 @@ class DueReport:
     report: bytes
     received_at: str
     newest_ms: int
+    """The time of the node's newest verified statement; 0: none."""
     now_ms: int
     """The database's clock, not the gateway's time of receipt."""
     attestation: str
@@ -40,7 +41,7 @@ class DueReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JudgedReport:
-    """The verdict on a report, with the statement if it is the newest verified one."""
+    """The verdict on a report, with its signed `body` if that is the node's newest verified statement."""
 
     due: DueReport
     judged: AttestationVerdict
@@ -77,13 +78,15 @@ async def due_updates(queries: Queries, *, page_size: int) -> list[DueUpdate]:
     ]
 
 
-async def record_updates(transaction: Transaction, judged: Sequence[tuple[str, AttestationVerdict]]) -> frozenset[str]:
+async def record_updates(
+    transaction: Transaction, verdicts: Sequence[tuple[str, AttestationVerdict]]
+) -> frozenset[str]:
     """Store verdicts by command id. Return the ids that had no verdict before."""
     rows = await transaction.fetch(
         "attestation.record_updates",
-        command_ids=[command_id for command_id, _ in judged],
-        attestations=[verdict.attestation.value for _, verdict in judged],
-        reasons=[verdict.reason for _, verdict in judged],
+        command_ids=[command_id for command_id, _ in verdicts],
+        attestations=[verdict.attestation.value for _, verdict in verdicts],
+        reasons=[verdict.reason for _, verdict in verdicts],
     )
     return frozenset(row["id"] for row in rows)
 
@@ -105,16 +108,16 @@ async def due_reports(queries: Queries, *, page_size: int) -> list[DueReport]:
     ]
 
 
-async def record_reports(transaction: Transaction, judged: Sequence[JudgedReport]) -> frozenset[str]:
+async def record_reports(transaction: Transaction, verdicts: Sequence[JudgedReport]) -> frozenset[str]:
     """Store verdicts on reports. Return the nodes that have not sent a newer report since."""
     rows = await transaction.fetch(
         "attestation.record_reports",
-        node_ids=[item.due.node_id for item in judged],
-        received_ats=[item.due.received_at for item in judged],
-        attestations=[item.judged.attestation.value for item in judged],
-        reasons=[item.judged.reason for item in judged],
-        bodies=[item.body for item in judged],
-        attested_at_ms=[item.at_ms for item in judged],
+        node_ids=[item.due.node_id for item in verdicts],
+        received_ats=[item.due.received_at for item in verdicts],
+        attestations=[item.judged.attestation.value for item in verdicts],
+        reasons=[item.judged.reason for item in verdicts],
+        bodies=[item.body for item in verdicts],
+        attested_at_ms=[item.at_ms for item in verdicts],
     )
     return frozenset(row["node_id"] for row in rows)
 

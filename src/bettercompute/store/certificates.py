@@ -79,7 +79,7 @@ async def insert(transaction: Transaction, certificate: NewCertificate, *, issue
 
 
 async def insert_missing(
-    transaction: Transaction, shown: PossessionProof, *, identity_generation: int
+    transaction: Transaction, presented: PossessionProof, *, identity_generation: int
 ) -> StoredCertificate:
     """Insert a certificate that a restore removed from the database. Refuse one that was replaced earlier.
 
@@ -87,31 +87,31 @@ async def insert_missing(
     gets the allowed kinds of the newest certificate. The caller holds the lock on the node's session row
     (`nodes.lock_session`) and has checked that the database lacks this serial.
     """
-    node_id = shown.identity.node_id
-    prefix = f"certificate {shown.serial} of node {node_id} is not on record, and older than"
+    node_id = presented.identity.node_id
+    prefix = f"certificate {presented.serial} of node {node_id} is not on record, and older than"
     recorded = await of_node(transaction, node_id=node_id)
     current = [certificate for certificate in recorded if certificate.identity_generation == identity_generation]
-    if current and min(certificate.not_before_ms for certificate in current) > shown.not_before_ms:
+    if current and min(certificate.not_before_ms for certificate in current) > presented.not_before_ms:
         raise refuse(Reason.OLD_GENERATION, f"{prefix} the node's current identity: {NEW_TOKEN}")
     if any(
-        certificate.not_before_ms > shown.not_before_ms
+        certificate.not_before_ms > presented.not_before_ms
         for certificate in current
         if certificate.first_used_at_ms is not None
     ):
         raise refuse(Reason.SUPERSEDED_CERTIFICATE, f"{prefix} one that the node has used: {NEW_TOKEN}")
     new = NewCertificate(
-        serial=shown.serial,
+        serial=presented.serial,
         node_id=node_id,
         identity_generation=identity_generation,
         # The certificate request is lost with the row. This digest matches no request.
-        csr_sha256=hashlib.sha256(shown.chain_der[0]).digest(),
-        chain=pki_certificates.chain_to_pem(shown.chain_der),
-        not_before_ms=shown.not_before_ms,
-        not_after_ms=shown.not_after_ms,
+        csr_sha256=hashlib.sha256(presented.chain_der[0]).digest(),
+        chain=pki_certificates.chain_to_pem(presented.chain_der),
+        not_before_ms=presented.not_before_ms,
+        not_after_ms=presented.not_after_ms,
         allowed_kinds=recorded[0].allowed_kinds if recorded else None,
     )
-    await insert(transaction, new, issued_at_ms=shown.not_before_ms + pki_certificates.BACKDATE_MS)
-    found = await find(transaction, serial=shown.serial)
+    await insert(transaction, new, issued_at_ms=presented.not_before_ms + pki_certificates.BACKDATE_MS)
+    found = await find(transaction, serial=presented.serial)
     assert found is not None, "it was inserted above"
     return found
 
@@ -139,8 +139,8 @@ async def revoke_generation(
 ) -> tuple[str, ...]:
     """Revoke every certificate of one identity, notify the gateways, and return the serials.
 
-    This includes expired certificates, because they can prove a re-join for a while. `notice` is the serialized
-    `RevocationNotice`; None: `reason` is enough. The caller holds the lock on the node's session row
+    This includes expired certificates, because a node can still re-join with them for a while. `notice` is the
+    serialized `RevocationNotice`; None: `reason` is enough. The caller holds the lock on the node's session row
     (`nodes.lock_session`), as Renew does, so that no certificate is issued at the same time.
     """
     rows = await transaction.fetch(
@@ -158,7 +158,7 @@ async def revoke_generation(
 
 
 async def supersede(transaction: Transaction, *, node_id: str, serials: Sequence[str]) -> None:
-    """End unused certificates. The caller holds the lock on the node's session row (`nodes.lock_session`)."""
+    """Mark unused certificates as superseded. The caller has locked the session row (`nodes.lock_session`)."""
     if serials:
         await transaction.execute("certificates.supersede", node_id=node_id, serials=list(serials))
 

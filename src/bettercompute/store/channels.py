@@ -22,7 +22,7 @@ ROLLOUTS = "bc_rollouts"
 TRUST = "bc_trust"
 # An operator asked gateways to drain, or to stop draining. Payload: gateway ids.
 GATEWAYS = "bc_gateways"
-# A Hello reported something for the controllers: a restart, another journal, or a generation above the node's own.
+# A Hello reported something for the controllers: a restart, another journal, or a spec newer than the stored one.
 # Payload: the node id.
 NODES = "bc_nodes"
 

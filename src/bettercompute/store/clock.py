@@ -1,8 +1,8 @@
 """The time of a database session, protected against jumps of the server's clock.
 
-`compute_now()` normally returns the server's clock. Each session also reports the time of its own host every few
+`compute_now()` normally returns the server's clock. Each client also reports its host's time to its session every few
 seconds (`clock.keep`). If the two clocks differ, the one closer to the last lease renewal of a gateway is used. Between
-two reports, the time of a session can move only by a few seconds more than real time. So a clock that jumps expires
+two reports, the time of a session can advance by at most 20 s. So a clock that jumps expires
 nothing early and dates nothing wrongly.
 """
 
@@ -19,11 +19,11 @@ from bettercompute.world import Clock
 # time may run ahead of a report, and the 3 s that a lease keeps in reserve. Otherwise a gateway that hung would not see
 # that its lease has expired.
 KEPT_MS = 5_000
-# After a longer round trip, the answer does not show when the server read its clock.
+# The longest round trip of a report. After a slower one, it is unclear when the server read its clock.
 ANSWER_MS = 10_000
-# Time services correct a clock in smaller steps, unless the clock was wrong.
+# A larger step of the wall clock is a jump. Routine NTP corrections are smaller.
 JUMP_MS = 30_000
-# After this time a jump counts as a correction.
+# A jump that persists for this long is accepted as a correction.
 JUMP_DOUBTED_MS = 600_000
 
 
@@ -32,9 +32,9 @@ class SteadyTime:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # One tuple, because the lease's thread reads it too.
-        self._read = (clock.now_ms(), clock.monotonic_ms())
-        self._doubted_since_ms: int | None = None
+        # One tuple, so that the thread that renews the lease reads both values atomically.
+        self._last_reading = (clock.now_ms(), clock.monotonic_ms())
+        self._jumped_at_ms: int | None = None
 
     def monotonic_ms(self) -> int:
         """Return the host's monotonic clock."""
@@ -43,16 +43,14 @@ class SteadyTime:
     def now_ms(self) -> int:
         """Return the time in Unix milliseconds."""
         wall_ms, monotonic_ms = self._clock.now_ms(), self._clock.monotonic_ms()
-        read_ms, read_at_ms = self._read
+        read_ms, read_at_ms = self._last_reading
         expected_ms = read_ms + monotonic_ms - read_at_ms
         if abs(wall_ms - expected_ms) > JUMP_MS:
-            since_ms = self._doubted_since_ms = (
-                monotonic_ms if self._doubted_since_ms is None else self._doubted_since_ms
-            )
+            since_ms = self._jumped_at_ms = monotonic_ms if self._jumped_at_ms is None else self._jumped_at_ms
             if monotonic_ms - since_ms < JUMP_DOUBTED_MS:
                 return expected_ms
-        self._doubted_since_ms = None
-        self._read = (wall_ms, monotonic_ms)
+        self._jumped_at_ms = None
+        self._last_reading = (wall_ms, monotonic_ms)
         return wall_ms
 
 

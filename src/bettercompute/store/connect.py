@@ -33,9 +33,9 @@ CLIENT_GRACE_MS = 2_000
 # Enough for every named statement on each connection.
 PREPARED_STATEMENTS_MAX = 512
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 10, 5, 3
-# After the first host has answered, the others get this time: an old primary may be the fastest.
+# How long to wait for the other hosts after the first has answered: an old primary may be the fastest.
 OTHER_HOSTS_WAIT_S = 1.0
-# How long a second client waits for a connection of its own behind a pooler.
+# The timeout of the check whether a pooler shares server connections between clients.
 POOLER_WAIT_S = 3.0
 
 # asyncpg's class is generic for the type checker only.
@@ -114,7 +114,7 @@ async def connect_to_primary(
                 row = await connection.fetchrow(_APPLY_SETTINGS, list(wanted), list(wanted.values()))
                 assert row is not None, "an aggregate returns one row"
                 if row["process"] != connection.get_server_pid() and server not in _SESSION_POOLERS:
-                    await _refuse_shared(connection, driver)
+                    await _refuse_transaction_pooler(connection, driver)
                     _SESSION_POOLERS.append(server)
                 return await _with_timeline(connection)
         except BaseException:
@@ -196,7 +196,7 @@ async def _newest(attempts: Sequence[Coroutine[Any, Any, _Candidate]]) -> _Candi
 
 
 def _all_failed(errors: Sequence[BaseException]) -> BaseException:
-    """Return the error that needs a correction, if there is one. Otherwise return one error that quotes them all."""
+    """Return the first error that retrying would not fix, if any. Otherwise return one error that quotes them all."""
     messages = dict.fromkeys(str(error) for error in errors)
     if len(messages) == 1 or not all(isinstance(error, Unavailable) for error in errors):
         return next((error for error in errors if not isinstance(error, Unavailable)), errors[0])
@@ -239,12 +239,14 @@ class _Timelines:
 _TIMELINES = _Timelines()
 
 
-# Poolers that have proved to give each client its own connection. The check needs a second connection, and a pooler may
-# have few.
+# Poolers known to run in session mode. They are not checked again, because the check takes a second connection from a
+# pool that may be small.
 _SESSION_POOLERS: list[Mapping[str, Any]] = []
 
 
-async def _refuse_shared(connection: asyncpg.Connection[asyncpg.Record], options: Mapping[str, Any]) -> None:
+async def _refuse_transaction_pooler(
+    connection: asyncpg.Connection[asyncpg.Record], options: Mapping[str, Any]
+) -> None:
     """Refuse a pooler that shares one server connection between clients.
 
     Behind a pooler, the process id of the connection differs from the id of the process that runs a query. A second

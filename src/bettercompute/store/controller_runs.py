@@ -1,4 +1,4 @@
-"""Last runs of controllers. A controller that was down itself must not judge how long others were silent."""
+"""Last runs of controllers. They let a controller tell its own downtime from the silence of nodes."""
 
 from __future__ import annotations
 

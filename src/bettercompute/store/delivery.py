@@ -30,6 +30,7 @@ COLUMN_SEPARATOR = "\x1f"
 # A shorter piece of output counts as this long, so that at most 4,096 pieces of a command are kept.
 OUTPUT_PIECE_BYTES_MIN = 16
 SEEN: Mapping[int, CommandState | None] = {2: None, 3: CommandState.ACKED, 4: CommandState.RUNNING}
+"""By stored state: the progress that the node has already reported, which is sent with each delivery."""
 
 
 class MergedCommand(NamedTuple):
@@ -62,8 +63,11 @@ class FactCounts:
     """The outcome of a batch, for metrics."""
 
     moved: int
+    """Commands whose rows were updated."""
     backwards: int
+    """Reports of an earlier state than the stored one."""
     late: int
+    """Results for commands that had already ended, or that are unknown."""
 
 
 class MergedStatus(NamedTuple):
@@ -311,7 +315,7 @@ async def dispatch(
 
 
 async def marked(queries: Queries, keys: Sequence[SessionKey]) -> dict[str, list[HeldCommand]]:
-    """Return the commands that are marked for these sessions and not acked yet, by node and in seq order."""
+    """Return the commands that were dispatched to these sessions and not acked yet, by node and in seq order."""
     rows = await queries.fetch(
         "delivery.marked",
         **columns(keys, "node_ids", "session_ids", "session_epochs"),
@@ -386,7 +390,7 @@ async def expire(
 ) -> list[tuple[str, str]]:
     """End pending commands whose deadline has passed, at most one per outbox id; return (node id, command id).
 
-    `message_unsure` is for commands that were sent once without an answer, and only then answered BUSY.
+    `message_unsure` is for commands that may have started, because one of their deliveries was never answered.
     """
     rows = await queries.fetch(
         "delivery.expire",

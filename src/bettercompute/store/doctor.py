@@ -98,7 +98,7 @@ async def quarantined(queries: Queries) -> list[AffectedNode]:
 
 
 async def unsettled(queries: Queries, *, within_ms: int, ends_min: int, event_type: str) -> list[AffectedNode]:
-    """Return the nodes with at least `ends_min` ended sessions within this time, the worst first."""
+    """Return flapping nodes, with at least `ends_min` ended sessions within this time, the worst first."""
     rows = await queries.fetch(
         "doctor.unsettled",
         within_ms=within_ms,

@@ -1,6 +1,6 @@
 """Parse the database address: a URL, or libpq's `host=... dbname=...`.
 
-The driver accepts only URLs, sends unknown names to the server as settings, and quotes the address in its errors. This
+asyncpg accepts only URLs, sends unknown names to the server as settings, and quotes the address in its errors. This
 module gives each name its libpq meaning and never puts a value, such as a password, into an error.
 """
 
@@ -98,13 +98,13 @@ class Server:
     """Its name or address, or the folder of its socket."""
     port: int
     ip: str = ""
-    """The address behind the name that answered. Empty for a socket."""
+    """The IP address that answered. Empty for a Unix socket."""
     timeline: int = 0
     """PostgreSQL's count of promotions. 0 if the server does not say."""
 
 
 def read(dsn: str) -> Address:
-    """Parse an address. Raises `Refused` with the wrong name and the cure, never with a value."""
+    """Parse an address. Raises `Refused`, which names the bad parameter but never quotes its value."""
     parameters = _parameters(dsn)
     hosts = _split(parameters.pop("host", ""))
     ports = _ports(parameters.pop("port", ""), hosts=len(hosts))

@@ -1,6 +1,7 @@
 """Dump and restore a whole database with PostgreSQL's own programs.
 
-A dump shows one moment, however long it takes. A restore is one transaction: it succeeds completely or changes nothing.
+A dump is a consistent snapshot, however long it takes. A restore is one transaction: it succeeds completely or changes
+nothing.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ SELECT current_database() AS name,
                 AND application_name NOT LIKE 'better-compute db%'
               ORDER BY 1 LIMIT 5) AS users
 """
-# A new database has this owner for its schema, so the next dump is like the first.
+# Empties the database. The schema gets the same owner as in a new database, so that later dumps do not differ.
 _EMPTY = """DROP SCHEMA public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
@@ -64,7 +65,7 @@ class Facts:
     users: tuple[str, ...]
     """The first five connected processes of the control plane."""
     server: Server
-    """The server of the address that has the database."""
+    """The primary among the hosts of the address."""
 
 
 class Snapshot:
@@ -158,20 +159,20 @@ def dump(dsn: str, programs: ClientPrograms, *, snapshot: Snapshot) -> Iterator[
 def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts) -> None:
     """Replace the contents of a database by a dump, in one transaction. `dumped_by` is pg_dump's major version."""
     # Only psql talks to the server, so a dump can also be restored to an older server.
-    read_by = client_programs.find(major=dumped_by, encrypted=False)
-    write_by = client_programs.find(major=into.major, encrypted=into.encrypted)
+    restore_programs = client_programs.find(major=dumped_by, encrypted=False)
+    psql_programs = client_programs.find(major=into.major, encrypted=into.encrypted)
     address = client_programs.address(dsn, into.server)
     with (
         tempfile.TemporaryFile() as read_errors,
         tempfile.TemporaryFile() as write_errors,
         subprocess.Popen(
-            read_by.command("pg_restore", "--no-owner", "--no-privileges", "--file=-"),
+            restore_programs.command("pg_restore", "--no-owner", "--no-privileges", "--file=-"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=read_errors,
         ) as reader,
         subprocess.Popen(
-            write_by.command(
+            psql_programs.command(
                 *("psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", "--no-password", "--file=-"),
                 f"--dbname={address.connection}",
             ),

@@ -38,16 +38,17 @@ DATABASE_NAME = "bettercompute"
 OWNER_ROLE = "bettercompute"
 # PostgreSQL refuses to run as root, so root hands it to this user.
 UNPRIVILEGED_USER = "nobody"
-# After its parent was killed, a server writes a last checkpoint before it releases the data folder.
+# How long to wait for the lock on the data folder. A server whose parent was killed first writes a last checkpoint.
 LOCK_WAIT_MS = 20_000
-# If a server stays ready for this long, another process uses it. It is not a server whose parent has just ended.
+# Stop waiting for the lock if its holder accepts connections for this long: that server is in use, not shutting down.
 IN_USE_WAIT_MS = 2_000
 READY_WAIT_MS = 60_000
 STOP_WAIT_MS = 20_000
 POLL_MS = 10
-# The path of a socket has at most 107 bytes, and TMPDIR may be long. `mkdtemp` makes the folder private.
+# The file in the data folder that records where the socket folder is.
 SOCKET_NOTE = "socket-folder"
 SOCKET_PREFIX = "bc-pg-"
+# Not TMPDIR, which may be long: the path of a socket has at most 107 bytes.
 SHORT_TEMPORARY = "/tmp"  # noqa: S108 - only the parent of a folder made by mkdtemp
 LOG_BYTES_MAX = 16 * 1024 * 1024
 
@@ -72,7 +73,7 @@ SETTINGS: Mapping[str, str] = {
 }
 HOST_BASED_ACCESS = "local all all peer map=owner\nhost all all all scram-sha-256\n"
 
-# This program runs between fork and exec, because Python code in a forked child of a threaded parent may deadlock. It
+# A launcher that replaces `preexec_fn`, because Python code in a forked child of a threaded parent may deadlock. It
 # changes the user first, because that clears the parent-death signal.
 _LAUNCHER = """
 import ctypes, os, signal, sys
@@ -135,7 +136,7 @@ class EmbeddedPostgres:
         self._initdb_options = initdb_options
         self._cluster = data_dir / "cluster"
         self._owner = _server_owner(data_dir)
-        self._fresh = data_dir / "cluster.new"
+        self._new_cluster = data_dir / "cluster.new"
         self._socket_dir = Path()
         self._lock = -1
         self._process: subprocess.Popen[bytes] | None = None
@@ -202,8 +203,10 @@ class EmbeddedPostgres:
         if not exists(self.data_dir):
             self._initialise(bin_dir)
             create = f"CREATE DATABASE {DATABASE_NAME} OWNER {OWNER_ROLE};\n"
-            self._run_tool([str(bin_dir / "postgres"), "--single", "-j", "-D"], self._fresh, "postgres", feed=create)
-            self._fresh.rename(self._cluster)
+            self._run_tool(
+                [str(bin_dir / "postgres"), "--single", "-j", "-D"], self._new_cluster, "postgres", feed=create
+            )
+            self._new_cluster.rename(self._cluster)
             return
         wanted = embedded_binaries.major_version(bin_dir)
         found = (self._cluster / "PG_VERSION").read_text(encoding="ascii").strip()
@@ -212,12 +215,14 @@ class EmbeddedPostgres:
 
     def _initialise(self, bin_dir: Path, *options: str) -> None:
         """Create an empty cluster in a temporary place, so that an incomplete one is never used."""
-        shutil.rmtree(self._fresh, ignore_errors=True)
-        self._fresh.mkdir(mode=0o700)
-        os.chown(self._fresh, self._owner.user, self._owner.group)
+        shutil.rmtree(self._new_cluster, ignore_errors=True)
+        self._new_cluster.mkdir(mode=0o700)
+        os.chown(self._new_cluster, self._owner.user, self._owner.group)
         basics = ("--no-locale", "--encoding=UTF8", f"--username={OWNER_ROLE}", "--no-instructions")
         auth = ("--auth-local=peer", "--auth-host=scram-sha-256")
-        self._run_tool([str(bin_dir / "initdb"), *basics, *auth, *self._initdb_options, *options, "-D"], self._fresh)
+        self._run_tool(
+            [str(bin_dir / "initdb"), *basics, *auth, *self._initdb_options, *options, "-D"], self._new_cluster
+        )
 
     def _upgrade(self, old_bin: Path, new_bin: Path) -> None:
         """Copy the data for a newer PostgreSQL and switch to the copy. The old data stay beside it as `PREVIOUS`."""
@@ -241,7 +246,7 @@ class EmbeddedPostgres:
         facts = self._run_tool([str(old_bin / "pg_controldata"), "-D"], self._cluster)
         has_checksums = re.search(r"^Data page checksum version: +[1-9]", facts, re.MULTILINE)
         self._initialise(new_bin, "--data-checksums" if has_checksums else "--no-data-checksums")
-        for cluster in (self._cluster, self._fresh):
+        for cluster in (self._cluster, self._new_cluster):
             self._write_access(cluster, user=self._owner.user)
         self._run_tool(
             [
@@ -250,11 +255,11 @@ class EmbeddedPostgres:
             ],
             self._cluster,
             "--new-datadir",
-            self._fresh,
+            self._new_cluster,
             then=_THEN_RUN_WITH_SERVERS,
         )
         self._cluster.rename(self.data_dir / PREVIOUS)
-        self._fresh.rename(self._cluster)
+        self._new_cluster.rename(self._cluster)
         _log.warning("copied the data", took_s=round(time.monotonic() - began, 1))
 
     def _restore_previous(self) -> None:
@@ -319,7 +324,7 @@ class EmbeddedPostgres:
             path.chmod(0o600)
 
     def _spawn(self, bin_dir: Path) -> subprocess.Popen[bytes]:
-        # A service may share the server that root started in its folder, as for a backup.
+        # Admit the folder's owner: root may have started this server, say for a backup, in a service's data folder.
         self._write_access(self._cluster, user=self.data_dir.stat().st_uid)
         (self._cluster / "postmaster.pid").unlink(missing_ok=True)  # stale, because this process has the lock
         folder = os.open(self._cluster, os.O_RDONLY | os.O_DIRECTORY)

@@ -21,7 +21,7 @@ _STATEMENTS: Mapping[IdKind, str] = MappingProxyType(
 )
 
 
-async def find(queries: Queries, things: IdKind, *, beginning: str, page_size: int) -> Mapping[str, str]:
+async def find(queries: Queries, kind: IdKind, *, beginning: str, page_size: int) -> Mapping[str, str]:
     """Return the first ids with this prefix, each with its node, kind or role to tell them apart."""
-    rows = await queries.fetch(_STATEMENTS[things], beginning=beginning, page_size=page_size)
+    rows = await queries.fetch(_STATEMENTS[kind], beginning=beginning, page_size=page_size)
     return {row["id"]: row["about"] for row in rows}

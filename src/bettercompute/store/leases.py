@@ -8,7 +8,7 @@ from bettercompute.store import channels
 from bettercompute.store.database import Queries, Row, Transaction
 
 LEASE_LIFETIME_MS = 15_000
-# An operator sees the names of this many nodes that a gateway still holds.
+# How many of a gateway's connected nodes are listed by name.
 HELD_NAMES_MAX = 100
 
 
@@ -29,7 +29,7 @@ class NewLease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldCertificates:
-    """The gateway's serving certificate and the node CAs that it trusts. Each key is the SHA-256 of its public half."""
+    """The gateway's serving certificate and the node CAs that it trusts. A CA is named by its public key's SHA-256."""
 
     serving_not_after_ms: int
     serving_ca_sha256: str | None
@@ -126,7 +126,7 @@ async def claim(queries: Queries, lease: NewLease) -> bool:
 async def renew(
     queries: Queries, *, name: str, token: str, stream_count: int, draining: bool = False, health: Health | None = None
 ) -> RenewedLease | None:
-    """Extend the lease. None: the lease was retired, so the gateway must fence for good."""
+    """Extend the lease. None: the lease was retired, so the gateway must never use this id again."""
     certificates = None if health is None else health.certificates
     row = await queries.fetch_one(
         "leases.renew",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 TRANSACTION_TIMEOUT_SINCE = 17
+"""The first major version of PostgreSQL that has `transaction_timeout`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +21,7 @@ class RoleLimits:
     neither of the two other timeouts applies. Available since PostgreSQL 17.
     """
     generic_plans: bool = False
-    """Plan each statement once per connection, without its arguments, instead of five more times.
+    """Use a generic plan from the start, instead of custom plans for a statement's first five runs.
 
     The server keeps such a plan. If it was made just after the installation, when every table was empty, it would scan
     whole tables for ever. So these connections use an index wherever one exists.
@@ -59,8 +60,8 @@ GATEWAY_LIMITS = RoleLimits(
 LEASE_LIMITS = RoleLimits(
     statement_timeout_ms=3_000, idle_in_transaction_timeout_ms=3_000, transaction_timeout_ms=6_000
 )
-# For the API and the controllers. Their longest statements touch some thousand rows. If a firewall drops a connection
-# silently, TCP would block a controller for a quarter of an hour.
+# For the API and the controllers. Their longest statements touch some thousand rows. Without timeouts, a connection
+# that a firewall drops silently would block a controller for a quarter of an hour.
 SERVER_LIMITS = RoleLimits(
     statement_timeout_ms=30_000, idle_in_transaction_timeout_ms=30_000, transaction_timeout_ms=120_000
 )

@@ -24,10 +24,10 @@ from bettercompute.store.errors import LockNotAvailable, StatementFailed
 from bettercompute.store.limits import MIGRATION_LIMITS
 
 FOLDER = Path(__file__).parent / "migrations"
-# First line of a file that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY. Its one statement can be
-# repeated.
+# First line of a file that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY. Such a file must hold one
+# idempotent statement.
 NO_TRANSACTION = "-- no-transaction"
-# Building an index on a large table takes long.
+# How long to wait for another runner, which may be building an index on a large table.
 TURN_WAIT_MS = 3_600_000
 TURN_POLL_MS = 100
 
@@ -90,7 +90,9 @@ class SchemaStatus:
     applied: tuple[Applied, ...]
     pending: tuple[Migration, ...]
     changed: tuple[Applied, ...]
+    """Applied migrations whose files have changed since."""
     newer: tuple[Applied, ...]
+    """Applied migrations that this program does not know."""
 
 
 def read(folder: Path = FOLDER) -> list[Migration]:
@@ -137,23 +139,23 @@ async def migrate(dsn: str, *, folder: Path = FOLDER, contract: bool = False) ->
 
     Trailing contract migrations run only if `contract` is true or the database is empty.
     """
-    guard = await DedicatedConnection.open(
+    lock_connection = await DedicatedConnection.open(
         dsn, application_name="better-compute db migrate (lock)", limits=MIGRATION_LIMITS
     )
     try:
-        info = await _database_info(guard)
+        info = await _database_info(lock_connection)
         _check_encoding(info)
         with _explaining_ownership(info):
-            return await _migrate(guard, dsn, folder=folder, contract=contract)
+            return await _migrate(lock_connection, dsn, folder=folder, contract=contract)
     finally:
-        await guard.close()
+        await lock_connection.close()
 
 
-async def _migrate(guard: DedicatedConnection, dsn: str, *, folder: Path, contract: bool) -> list[Migration]:
+async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Path, contract: bool) -> list[Migration]:
     runner = await DedicatedConnection.open(dsn, application_name="better-compute db migrate", limits=MIGRATION_LIMITS)
     try:
-        await _create_own_tables(guard)
-        async with _runner_lock(guard):
+        await _create_own_tables(lock_connection)
+        async with _runner_lock(lock_connection):
             found = _compare(await _applied(runner), read(folder))
             _refuse_changed(found)
             if found.newer:
@@ -200,7 +202,7 @@ def _explaining_ownership(info: Row) -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _runner_lock(guard: DedicatedConnection) -> AsyncIterator[None]:
+async def _runner_lock(lock_connection: DedicatedConnection) -> AsyncIterator[None]:
     """Hold the lock that admits one runner. It is a separate table, because migrations write to schema_migrations.
 
     Waiting runners poll instead of queueing for the lock. A waiting transaction would hold a snapshot, and CREATE INDEX
@@ -209,7 +211,7 @@ async def _runner_lock(guard: DedicatedConnection) -> AsyncIterator[None]:
     for _ in range(TURN_WAIT_MS // TURN_POLL_MS):
         locked = False
         try:
-            async with guard.transaction() as transaction:
+            async with lock_connection.transaction() as transaction:
                 await transaction.script("LOCK TABLE schema_migrations_lock IN ACCESS EXCLUSIVE MODE NOWAIT")
                 locked = True
                 yield

@@ -1,9 +1,9 @@
 """Lock, revoke and forget nodes, and end their commands. See docs/operations.md, "Lock, revoke or forget a node".
 
 A lock ends the node's session and blocks new ones until it is removed or expires. A revocation ends the identity: it
-revokes all certificates, even expired ones, because those could still prove a re-join. A forgotten node leaves only its
-revoked certificates, its history and the audit log. Each function runs under the lock on the node's session row
-(`nodes.lock_session`), so that no Hello, Renew or join runs at the same time.
+revokes all certificates, even expired ones, because the node could still re-join with those. A forgotten node leaves
+only its revoked certificates, its history and the audit log. Each function runs under the lock on the node's session
+row (`nodes.lock_session`), so that no Hello, Renew or join runs at the same time.
 """
 
 from __future__ import annotations

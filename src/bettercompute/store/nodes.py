@@ -155,7 +155,7 @@ async def existing(queries: Queries, *, node_ids: Sequence[str]) -> list[Selecte
 
 
 async def with_digits(queries: Queries, digits: str) -> list[str]:
-    """Return ids that have these digits in this order, a few hundred at most."""
+    """Return ids that have these digits in this order, a few hundred at most, as candidates for "did you mean"."""
     return [str(row["node_id"]) for row in await queries.fetch("nodes.with_digits", digits=digits)]
 
 

@@ -1,7 +1,7 @@
 """NOTIFY and LISTEN: hints that something was committed. Every listener also polls, so a lost hint costs only time.
 
-PostgreSQL commits one transaction with a NOTIFY at a time, and the next one waits until the first is on the disk. So
-hints get a transaction of their own that does not wait for the disk.
+PostgreSQL serializes the commits of transactions that NOTIFY, including their WAL flush. So notifications are sent in a
+separate transaction with asynchronous commit.
 """
 
 from __future__ import annotations

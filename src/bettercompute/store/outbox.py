@@ -65,8 +65,8 @@ async def publish(transaction: Transaction, events: Sequence[NewEvent]) -> None:
 async def assign_positions(database: Database, *, batch_size: int = PUBLISH_BATCH) -> int:
     """Number the next committed events. Return how many. Several publishers take turns.
 
-    An idle system skips the turn, because a turn writes a lock and waits for its fsync. The next call finds events that
-    are committed after the check.
+    If no event is waiting, the publisher's row lock is not taken, because that costs a write and an fsync. The next
+    call finds events that are committed after the check.
     """
     [waiting] = await database.fetch("outbox.any_waiting")
     if not waiting["found"]:

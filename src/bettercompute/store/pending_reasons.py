@@ -11,9 +11,10 @@ from bettercompute.store import approvers, channels, commands
 from bettercompute.store.database import Queries, Transaction
 
 ABANDONED_REASON = "abandoned"
-# A lane has at most eight credits, but a session whose credits were reduced may still hold more.
+# How many commands that hold a credit are listed. A lane has at most eight credits, but a session whose credits were
+# reduced may still hold more.
 HOLDERS_MAX = 32
-# Above this number the exact queue position does not matter.
+# Commands ahead in the queue are counted only up to this number.
 AHEAD_MAX = 10_000
 
 

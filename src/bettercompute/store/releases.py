@@ -10,7 +10,7 @@ from bettercompute.protocol.limits import KIB
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.store.database import Queries, Transaction
 
-# Half a stream's window, so that a piece does not hold up session frames on the same connection for long.
+# Half an HTTP/2 flow-control window, so that a piece does not hold up session frames on the same connection for long.
 PIECE_BYTES: Final = 256 * KIB
 
 

@@ -19,6 +19,7 @@ INSERT_ROWS = 5_000
 NEWEST: Final = "g"
 """Sorts after every id."""
 ONE_AT_A_TIME: Final = "workflows_one_at_a_time"
+"""The constraint that lets only one rollout work on a node at a time."""
 INVENTORY_MS: Final = 60_000
 """How long an upgrade waits for the first inventory of a node, which names its architecture."""
 
@@ -35,12 +36,16 @@ class RolloutTerms:
     version: str = ""
     """The version of `bcd` that an upgrade leads to."""
     at_once: int
+    """The maximum number of nodes in progress."""
     failures_max: int
     canaries: int = 0
     canaries_chosen: bool = False
+    """The canary nodes have been picked, by the operator or by the controller."""
     canaries_named: bool = False
+    """The operator picked the canaries with a selector."""
     soak_ms: int = 0
     hours: str = ""
+    """The maintenance window. Empty: any time."""
     timeout_ms: int = 0
     not_before_ms: int | None = None
     not_after_ms: int
@@ -89,6 +94,7 @@ class NewWorkflow:
 
     workflow_id: str
     subject: str
+    """The node id."""
     canary: bool = False
     command_id: str | None = None
 
@@ -170,6 +176,7 @@ class NodeOfRollout:
     upgrade_only: bool
     locked: bool
     other_work: bool
+    """Another rollout is working on this node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -321,7 +328,7 @@ async def start(transaction: Transaction, rollout: StoredRollout, started: Seque
 
 
 async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> int:
-    """Requeue these nodes and return how many were requeued. Commands that were held are held again."""
+    """Requeue these nodes and return how many were requeued. Their approved, unsent commands are held back again."""
     if nodes and rollout.held:
         wanted = [node.command_id for node in nodes if node.command_id is not None]
         rows = await transaction.fetch("rollouts.hold_again", command_ids=wanted)

@@ -1,8 +1,8 @@
-"""Answer nodes that ask for a secret: only if their spec or a running command was signed with its reference.
+"""Give a node a secret only if its signed spec, or a signed command that it is running, refers to that secret.
 
-The request comes through a gateway, which may be compromised and can write states into the database. So the broker
-itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and sealed to the
-node's one-use key. See docs/secrets.md, "How a secret reaches a node".
+The request comes through a gateway, which may be compromised and can change command states in the database. So the
+broker itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and sealed
+to the node's one-use key. See docs/secrets.md, "How a secret reaches a node".
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class SecretBroker:
         response = messages.SecretResponse(request_id=request.request_id)
         try:
             now_ms = await controller_runs.now_ms(self._database)
-            await self._check_bound(request, node_id=node_id, now_ms=now_ms)
+            await self._check_entitled(request, node_id=node_id, now_ms=now_ms)
             value = await self._value(parse_reference(request.ref))
             signer = await self._signing().signer(self._database)
             response.jwe = _seal(request, value, signer=signer, now_ms=now_ms)
@@ -85,7 +85,7 @@ class SecretBroker:
             log.info("secret sent", node_id=node_id, ref=request.ref, command_id=request.step_id)
         return response
 
-    async def _check_bound(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
+    async def _check_entitled(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
         """Refuse a reference unless it is in the node's signed spec or in one of its signed, running commands."""
         try:
             await check_node_signature(
@@ -107,7 +107,7 @@ class SecretBroker:
         if ref not in references_in(getattr(spec.host, unit)):
             raise NoSecret(SecretError.NOT_BOUND, f"host.{unit} of the node's spec does not name this reference")
         try:
-            # Unlike a command, a spec lasts for years: it may be older than the rules.
+            # Unlike a command, a spec lasts for years: the access rules may have changed since it was signed.
             await check_node_access(self._database, [ref], node_ids=[node_id], allowed=self._allowed_references)
         except Refused as refused:
             error = SecretError.NOT_FOUND if refused.reason == Reason.NOT_FOUND else SecretError.ACCESS_DENIED

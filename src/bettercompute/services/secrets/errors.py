@@ -10,6 +10,7 @@ class SecretError(StrEnum):
 
     NOT_FOUND = "not-found"
     NOT_BOUND = "not-bound"
+    """The request is not backed by a signed spec or a signed, running command of this node."""
     ACCESS_DENIED = "access-denied"
     UNAVAILABLE = "unavailable"
 

@@ -60,7 +60,7 @@ def parse_reference(text: str) -> Reference:
         if variable := _ENVIRONMENT.fullmatch(text):
             return EnvironmentReference(variable[1])
         vault = _VAULT.fullmatch(text)
-        # A path with empty parts or dots would leave the mount.
+        # An empty, `.` or `..` segment could escape the mount.
         if vault is not None and not {"", ".", ".."} & {vault[1], *vault[2].split("/")}:
             return VaultReference(mount=vault[1], path=vault[2], field=vault[3])
     raise refuse(

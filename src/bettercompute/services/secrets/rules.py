@@ -52,7 +52,7 @@ async def check_host_units(
     node_ids: Sequence[str],
     caller: Caller,
 ) -> None:
-    """Refuse a unit that the caller may not set, or that these nodes could not apply."""
+    """Refuse a host unit that the caller may not set or the nodes could not apply. `held` is the current section."""
     check_unit_rights(wanted, held=held, caller=caller)
     for field, unit in wanted.ListFields():
         if field.name in HOST_UNITS:
@@ -62,18 +62,20 @@ async def check_host_units(
 
 
 def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSection, caller: Caller) -> None:
-    """Refuse a new or changed unit that the caller may not set. Even a new address alone redirects its secret.
+    """Refuse a unit with secrets that differs from `held`, the current section, if the caller may not set it.
 
-    The node checks the values, and the broker checks whether the node may have the secret.
+    Any change counts, because a new address alone would send the secret elsewhere. The node checks the values, and the
+    broker checks whether the node may have the secret.
     """
     for unit in HOST_UNITS:
         references = references_in(getattr(wanted, unit))
         if not references or getattr(wanted, unit) == getattr(held, unit):
             continue
-        # A cluster runs programs as root on its members. Without a token, no node joins.
+        # Joining Kubernetes needs root rights: a cluster runs programs as root on its members. Every join refers to a
+        # token, so none skips this check.
         check_login(caller, root=unit == "k8s_join")
         if any("://" not in text for text in references - references_in(getattr(held, unit))):
-            # Not shown, because it may be the secret itself.
+            # Do not quote the value: it may be the secret itself.
             raise refuse(
                 Reason.BAD_REQUEST,
                 f"host.{unit} must name its secret as secret://NAME, because viewers read specs: see `secrets set`",

@@ -63,7 +63,7 @@ class SecretKeyFile:
         self._folder.write_file(FILE, Fernet.generate_key() + b"\n")
 
     def seal(self, name: str, value: bytes) -> SealedSecret:
-        """Encrypt a secret together with its name, so that no row can pass for another."""
+        """Encrypt a secret together with its name, so that the ciphertext cannot be copied to another secret."""
         first = self.keys()[0]
         return SealedSecret(sealed=first.cipher.encrypt(name.encode() + b"\0" + value), key_id=first.key_id)
 

@@ -89,7 +89,7 @@ class SecretStore:
         return self.keys.open(name, SealedSecret(sealed=found.sealed, key_id=found.key_id))
 
     async def reseal(self, context: ServiceContext, *, asked_by: str) -> int:
-        """Seal all secrets under the first key, and return how many were under another. It may be repeated."""
+        """Seal all secrets under the first key, and return how many had another key. Safe to repeat."""
         count = 0
         while batch := await context.database.retrying(self._reseal_batch):
             count += batch

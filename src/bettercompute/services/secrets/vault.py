@@ -21,9 +21,9 @@ from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import VaultReference
 from bettercompute.transport.proxy import is_this_machine
 
-# The node waits for 10 s, and a login may come first.
+# The timeout of one HTTP request. The node waits 10 s in total, and a read may need a login and a retry.
 REQUEST_S: Final = 3.0
-# A standby answers 412 until it has caught up with the write that the token belongs to.
+# A standby answers 412 until it has caught up with the write that created the token.
 BEHIND_RETRY_S: Final = 0.1
 BEHIND_ATTEMPTS_MAX: Final = 5
 
@@ -41,12 +41,12 @@ class VaultSettings:
 
 
 class Vault:
-    """A client of one Vault. Its files are read again at each login, because an agent may replace them."""
+    """A client of one Vault. Credential files are reread at each login, because Vault Agent may replace them."""
 
     def __init__(self, settings: VaultSettings) -> None:
         self._settings = settings
         self._token = ""
-        self._login = asyncio.Lock()
+        self._login_lock = asyncio.Lock()
         self._client: httpx.AsyncClient | None = None
 
     async def read(self, reference: VaultReference) -> bytes:
@@ -68,7 +68,7 @@ class Vault:
             )
         if response.status_code != HTTPStatus.OK:
             raise _unavailable(response)
-        fields = _part(_part(_body(response), "data"), "data")
+        fields = _child_object(_child_object(_body(response), "data"), "data")
         if reference.field not in fields:
             raise NoSecret(SecretError.NOT_FOUND, f"{where} has no field {reference.field}")
         value = fields[reference.field]
@@ -89,8 +89,8 @@ class Vault:
             await asyncio.sleep(BEHIND_RETRY_S)
 
     async def _log_in(self, *, refused: str) -> str:
-        """Return a token other than the one that Vault has refused."""
-        async with self._login:
+        """Log in and return the token, unless another task has already replaced the `refused` one."""
+        async with self._login_lock:
             if self._token != refused:
                 return self._token  # another task has logged in meanwhile
             settings = self._settings
@@ -111,7 +111,7 @@ class Vault:
                 )
             if response.status_code != HTTPStatus.OK:
                 raise _unavailable(response)
-            self._token = str(_part(_body(response), "auth").get("client_token", ""))
+            self._token = str(_child_object(_body(response), "auth").get("client_token", ""))
             return self._token
 
     async def _request(
@@ -159,8 +159,8 @@ def _body(response: httpx.Response) -> Any:
         raise NoSecret(SecretError.UNAVAILABLE, "Vault's answer is not JSON: is this its address?") from error
 
 
-def _part(value: Any, name: str) -> dict[str, Any]:
-    """Return an object in an answer. A deleted secret has null in its place."""
+def _child_object(value: Any, name: str) -> dict[str, Any]:
+    """Return the JSON object under `name`, or an empty one. Vault sends null for a deleted secret."""
     found = value.get(name) if isinstance(value, dict) else None
     return found if isinstance(found, dict) else {}
 

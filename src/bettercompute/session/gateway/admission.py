@@ -1,10 +1,10 @@
 """Admission: which streams, Joins and Hellos a gateway accepts, and when refused daemons must return.
 
 Cheap checks come first, and a refusal spends nothing: the gateway's own state, the stream limit, the revocation set,
-and only then a token of the handshake bucket. The bucket refuses with an *appointment*: the k-th refused daemon returns
-after k/rate, so a storm of daemons passes at the bucket's rate and none of them polls. A daemon that was refused twice
-despite its appointments is held on its stream and not refused again. The bucket's size does not depend on the fleet.
-See docs/sessions.md, "Admission".
+and only then the token bucket for handshakes. The bucket refuses with an *appointment*, a reserved retry time: the k-th
+refused daemon returns after k/rate, so a storm of daemons passes at the bucket's rate and none of them polls. A daemon
+that was refused twice despite its appointments is *held*: its stream stays open and waits in a queue. The bucket's size
+does not depend on the fleet. See docs/sessions.md, "Admission".
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RATE_PER_S = 200
 """Handshakes per second that one gateway core can do while serving its sessions (docs/performance.md)."""
 STREAMS_MAX = 5_000
 PENDING_HELLOS_MAX = 64
-"""Hello transactions at once. More of them delay the renewal of the gateway's lease until it fences itself."""
+"""The limit on concurrent Hello transactions. More would delay lease renewal until the gateway fences itself."""
 HORIZON_MS = 60_000
 """How far ahead an appointment may be. Beyond that, the gateway may no longer exist."""
 JITTER = 0.1
@@ -32,16 +32,17 @@ WAITED_ATTEMPTS = 2
 RESERVED_SHARE = 4
 """A quarter of the pending Hellos is reserved for such daemons.
 
-The bucket also lends them a quarter of a second's tokens, and recovers these before it admits any other daemon, so the
-rate stays the same.
+They may also overdraw the bucket by a quarter of a second's tokens. The debt is repaid before any other daemon is
+admitted, so the rate stays the same.
 """
 HELD_S = 5
-"""A gateway holds as many streams as the bucket admits in this time.
+"""Limits the queue of held streams to the number that the bucket admits in this time.
 
 A daemon waits 60 s for its Welcome, so a gateway at a tenth of its rate still admits all of them.
 """
 HELD_POLL_MS = 10
 """How often a held stream polls for a free Hello slot, since a Hello's duration is unpredictable."""
+# Ranges of the random retry delay, by the cause of the refusal.
 BEYOND_HORIZON_MS = (30_000, 60_000)
 ROOM_ELSEWHERE_MS = (1_000, 5_000)
 NO_ROOM_MS = (30_000, 60_000)
@@ -56,8 +57,10 @@ HELLOS_PUSHBACK_MIN_MS = 500
 HELLO_EVERY_MS = 1_000
 """One Hello a second per node and gateway; a second Hello is delayed, not refused."""
 PENDING_STREAMS_PER_NODE_MAX = 8
-"""Pending streams of one node. A daemon has one, and some lost ones on a bad network. More would take the tokens, the
-held places and the streams of other nodes."""
+"""How many streams of one node may wait for a session. More would starve other nodes.
+
+A daemon has one, plus a few abandoned ones on a bad network.
+"""
 ROLES: Mapping[int, str] = {
     messages.AGENT_ROLE_NODE: "node",
     messages.AGENT_ROLE_SITE: "site",
@@ -91,7 +94,7 @@ class GatewayCondition:
     hellos_max: int = PENDING_HELLOS_MAX
     """Near this number a stream gets no token, because its Hello would be refused."""
     held: int = 0
-    """Held streams: they go before all others."""
+    """The number of held streams, which are admitted before all others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,7 +109,7 @@ class AdmissionState:
     join_tokens: float
     """Tokens for Joins while sessions queue."""
     sources: Mapping[str, tuple[float, int]] = field(default_factory=dict)
-    """Join tokens of each source, and when they were counted. Full entries are dropped."""
+    """The rate limit on Joins from each source network: tokens left, and when they were counted."""
 
 
 def open_admission(*, now_ms: int, rate_per_s: float = RATE_PER_S) -> AdmissionState:
@@ -171,8 +174,8 @@ def _wait_ms(state: AdmissionState, condition: GatewayCondition, *, waited: bool
     reserved = 0 if waited else condition.hellos_max // RESERVED_SHARE
     if condition.hellos_pending >= condition.hellos_max - reserved:
         return HELD_POLL_MS
-    lent = state.rate_per_s / RESERVED_SHARE if waited else 0.0
-    return max(0, math.ceil((1 - state.tokens - lent) * 1000 / state.rate_per_s))
+    overdraft = state.rate_per_s / RESERVED_SHARE if waited else 0.0
+    return max(0, math.ceil((1 - state.tokens - overdraft) * 1000 / state.rate_per_s))
 
 
 def admit_join(
@@ -248,7 +251,7 @@ def admit_pending_stream(*, node_id: str, opening: int, drawn: float) -> None:
 
 def refuse_database(*, drawn: float) -> Refused:
     """Return the refusal of a Hello whose transaction failed. A stream without a session row must end."""
-    wait_ms = _between(DATABASE_MS, drawn)
+    wait_ms = _random_between(DATABASE_MS, drawn)
     return refuse(
         Reason.DATABASE,
         f"the database did not commit this Hello; nothing was changed; retry in {wait_ms} ms",
@@ -317,7 +320,7 @@ def _refused_by_condition(condition: GatewayCondition, *, drawn: float) -> Refus
         case GatewayState.FENCED:
             return refuse(Reason.FENCED, "the gateway lost its lease and is fenced; try another gateway")
         case GatewayState.DRAINING:
-            wait_ms = _between(DRAINING_MS, drawn)
+            wait_ms = _random_between(DRAINING_MS, drawn)
             return refuse(Reason.DRAINING, f"the gateway is draining; try another in {wait_ms} ms", pushback_ms=wait_ms)
         case GatewayState.SERVING:
             pass
@@ -328,7 +331,7 @@ def _refused_by_condition(condition: GatewayCondition, *, drawn: float) -> Refus
             "try again",
         )
     if condition.streams >= condition.streams_max:
-        wait_ms = _between(ROOM_ELSEWHERE_MS if condition.room_elsewhere else NO_ROOM_MS, drawn)
+        wait_ms = _random_between(ROOM_ELSEWHERE_MS if condition.room_elsewhere else NO_ROOM_MS, drawn)
         return refuse(
             Reason.STREAMS,
             f"the gateway holds {condition.streams} sessions, at most {condition.streams_max} are allowed; "
@@ -342,7 +345,7 @@ def _refuse_with_appointment(state: AdmissionState, *, now_ms: int, drawn: float
     """Refuse a stream with the next free appointment, or without one beyond the horizon."""
     next_at_ms = max(state.next_at_ms, now_ms) + 1000 / state.rate_per_s
     if next_at_ms - now_ms > HORIZON_MS:
-        wait_ms = _between(BEYOND_HORIZON_MS, drawn)
+        wait_ms = _random_between(BEYOND_HORIZON_MS, drawn)
     else:
         wait_ms = max(1, round((next_at_ms - now_ms) * (1 - JITTER + 2 * JITTER * drawn)))
         state = replace(state, next_at_ms=next_at_ms)
@@ -375,13 +378,13 @@ def _update_source(
 ) -> Mapping[str, tuple[float, int]]:
     sources = {**state.sources, source: (tokens, now_ms)}
     if len(sources) > SOURCES_MAX:
-        # A source is full again after a second of silence, so its entry can go. The bucket itself bounds a flood from
-        # more sources than fit.
+        # A source's bucket is full again after a second of silence, so its entry can go. The handshake bucket bounds a
+        # flood from more sources than fit.
         sources = {name: count for name, count in sources.items() if now_ms - count[1] < HELLO_EVERY_MS}
         sources = dict(list(sources.items())[-SOURCES_MAX:])
     return sources
 
 
-def _between(bounds_ms: tuple[int, int], drawn: float) -> int:
+def _random_between(bounds_ms: tuple[int, int], drawn: float) -> int:
     low, high = bounds_ms
     return low + int(drawn * (high - low))

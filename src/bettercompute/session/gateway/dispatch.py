@@ -76,7 +76,7 @@ def kinds_lacking(capabilities: Iterable[str]) -> frozenset[str]:
 
 
 def answered(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) -> CommandsMarked:
-    """Return the answer to a demand, once the transaction with these marks has committed."""
+    """Return the session's input after a dispatch commit. Held commands that were not dispatched count as settled."""
     commands = tuple(marked)
     settled: set[str] = set()
     for lane in demand.lanes:
@@ -88,8 +88,9 @@ def answered(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) -> Comma
 def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], settled: Iterable[str] = ()) -> Outcome:
     """Send marked commands in seq order while credits last, hold the others back, and forget settled ones.
 
-    A held command may have ended unnoticed, if the dispatcher read its row before the result was committed and handed
-    it over afterwards. Without `settled` the session would ask for it for ever, and enough of them would block a lane.
+    `settled` are held commands that turned out to have ended. That happens if the dispatcher read its row before the
+    result was committed and handed it over afterwards. Without `settled` the session would ask for such commands for
+    ever, and enough of them would block a lane.
     """
     effects: list[GatewayEffect] = [PokeDispatch()] if settled else []
     handled_ids = set(settled)
@@ -123,5 +124,5 @@ def marks_found(state: GatewaySession, commands: Iterable[HeldCommand]) -> Outco
 
 
 def back_off_over(state: GatewaySession, command: HeldCommand) -> Outcome:
-    """Hold back a command that was refused BUSY after it had been accepted once, unless it was settled meanwhile."""
+    """Queue an acked or running command for resending after its BUSY back-off, unless it was reported since."""
     return marks_found(state, (command,)) if command.command_id in state.busy else (state, ())

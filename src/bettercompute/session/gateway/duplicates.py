@@ -1,10 +1,10 @@
 """Detects several machines that use one certificate.
 
 There are two signs. The boot id changes while the previous session is live: a clone, or a machine that crashed and came
-back. The continuity nonce does not match the stored one: the identity has forked. A clone of a live snapshot forks
-although boot and journal ids are the same. Each takeover of a live session counts as an alternation. Past the limit the
-certificate is quarantined only with proof of two machines: a boot id that came back, or a fork. A machine in a crash
-loop has a new boot id each time and proves nothing. See docs/sessions.md, "Duplicate identities".
+back. The continuity nonce does not match the stored one: the identity has forked. This also detects a clone of a
+running VM, which has the same boot and journal ids. A takeover of a live session with either sign is an *alternation*.
+After too many, the certificate is quarantined only with proof of two machines: a boot id that came back, or a fork. A
+machine in a crash loop has a new boot id each time and proves nothing. See docs/sessions.md, "Duplicate identities".
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class HelloIdentity:
     hello_nonce: bytes
     previous_hello_nonce: bytes
     epoch_behind: bool = False
-    """The daemon knows a later session than the row: the database was restored, and its nonce is too old to compare."""
+    """The daemon knows a later session than the database, as after a restore. The stored nonce is then stale."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,10 +51,10 @@ class DuplicateVerdict:
 
 
 def has_forked(row_nonce: bytes, claim: HelloIdentity) -> bool:
-    """Return whether the row's nonce is neither of the Hello's pair.
+    """Return whether the stored nonce matches neither the current nor the previous nonce of the Hello.
 
-    A missing nonce switches the check off. So does a row that is older than the daemon: after a restore of the database
-    the whole fleet would seem to have forked.
+    A missing nonce switches the check off. So does `epoch_behind`: otherwise the whole fleet would seem to have forked
+    after a database restore.
     """
     if claim.epoch_behind or not (row_nonce and claim.hello_nonce and claim.previous_hello_nonce):
         return False
@@ -72,7 +72,7 @@ def was_live(row: SessionRow, *, now_ms: int) -> bool:
 
 
 def detect_duplicate(row: SessionRow, claim: HelloIdentity, gateway: GatewayFacts, *, now_ms: int) -> DuplicateVerdict:
-    """Compare a Hello with the row. A Hello that a proxy could have written never counts as an alternation."""
+    """Compare a Hello with the previous session. A Hello that a proxy could have forged is never an alternation."""
     forked = has_forked(row.hello_nonce, claim)
     boot_changed = bool(row.boot_id) and claim.boot_id != row.boot_id
     duplicate = gateway.hello_proven and was_live(row, now_ms=now_ms) and (boot_changed or forked)
@@ -84,7 +84,7 @@ def detect_duplicate(row: SessionRow, claim: HelloIdentity, gateway: GatewayFact
         alternations += 1
         since_ms = now_ms if since_ms is None else since_ms
     past_limit = duplicate and alternations > gateway.duplicate_hellos_max
-    quarantine = past_limit and (forked or _two_machines(row, claim, window_start_ms))
+    quarantine = past_limit and (forked or _proves_two_machines(row, claim, window_start_ms))
     return DuplicateVerdict(
         forked=forked,
         boot_changed=boot_changed,
@@ -97,7 +97,7 @@ def detect_duplicate(row: SessionRow, claim: HelloIdentity, gateway: GatewayFact
     )
 
 
-def _two_machines(row: SessionRow, claim: HelloIdentity, window_start_ms: int) -> bool:
+def _proves_two_machines(row: SessionRow, claim: HelloIdentity, window_start_ms: int) -> bool:
     """Return whether the row proves two machines within the window: a boot id came back, or a Hello forked."""
     recent = [boot for boot in row.recent_boots if boot.seen_at_ms >= window_start_ms]
     if any(boot.forked for boot in recent):

@@ -69,8 +69,8 @@ class Close:
     """End the stream with this status, after the frames that are queued. Always the last effect of a session.
 
     With `disconnect_write` the disconnect is recorded, fenced by the epoch, once the facts of this session have
-    committed or failed; node.disconnected carries `reason`. Without it the row belongs to another session and stays as
-    it is.
+    committed or failed; node.disconnected carries `reason`. Without `disconnect_write` the session row belongs to
+    another session and stays as it is.
     """
 
     status: Status

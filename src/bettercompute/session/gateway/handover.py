@@ -26,15 +26,16 @@ TOLERANCE = 1.2
 SETTLED = 1.1
 """A rebalance ends at this factor. The gap to `TOLERANCE` provides hysteresis."""
 EXCESS_MIN = 5
-"""A smaller excess is random noise."""
+"""How many sessions above its fair share a gateway must have to start a rebalance. Fewer are random noise."""
 IMBALANCED_CHECKS_MIN = 2
 """A rebalance begins after this many checks, because a restart of a gateway also looks like an imbalance."""
 CHECK_EVERY_MS = 60_000
 SHED_SHARE_MAX = 0.05
 """The share of a gateway's sessions that may leave until the next check."""
 SHED_MAX = 300
-"""The number that may leave until the next check: 5 a second, a fortieth of the handshake rate."""
+"""How many sessions may leave between two checks: 5 a second, a fortieth of the handshake rate."""
 RETURNED_SHARE = 0.8
+"""Rebalancing pauses if this share of the sessions that were sent away comes back."""
 RETURN_SAMPLE_MIN = 5
 """The smallest sample from which to conclude that sessions come back."""
 PAUSE_CHECKS_MAX = 60
@@ -67,6 +68,7 @@ class Rebalance:
     pause_looks: int = 0
     """The length of the last pause, in checks; 0: sessions stay away, or none was sent yet."""
     paused_left: int = 0
+    """How many more checks the current pause lasts."""
 
 
 def drain_per_s(handshakes_per_s: float) -> float:

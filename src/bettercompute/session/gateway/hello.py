@@ -1,4 +1,4 @@
-"""The decision of the Hello transaction: facts that were read under the row's lock become a plan, or a refusal.
+"""Decide on a Hello: turn the facts read under the lock on the node's session row into a plan or a refusal.
 
 The plan holds every write of the transaction and everything that the session begins with. See docs/sessions.md,
 "Hello".
@@ -55,7 +55,7 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
         return HelloRefusal(
             node_locks.refuse_locked(hello.node_id, lock, now_ms=facts.now_ms, drawn=facts.gateway.drawn)
         )
-    judgement = duplicates.detect_duplicate(
+    verdict = duplicates.detect_duplicate(
         row,
         duplicates.HelloIdentity(
             boot_id=hello.boot_id,
@@ -66,9 +66,9 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
         facts.gateway,
         now_ms=facts.now_ms,
     )
-    if judgement.quarantine:
-        return hello_events.quarantined(facts, row, hello, judgement)
-    return _plan(facts, row, hello, judgement)
+    if verdict.quarantine:
+        return hello_events.quarantined(facts, row, hello, verdict)
+    return _plan(facts, row, hello, verdict)
 
 
 def _refused_certificate(facts: HelloFacts) -> HelloRefusal | None:
@@ -116,11 +116,9 @@ def _refused_certificate(facts: HelloFacts) -> HelloRefusal | None:
 # The plan
 
 
-def _plan(
-    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.DuplicateVerdict
-) -> HelloPlan:
+def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: duplicates.DuplicateVerdict) -> HelloPlan:
     gateway = facts.gateway
-    journal = _journal(row, hello, forked=judgement.forked)
+    journal = _journal(row, hello, forked=verdict.forked)
     negotiated = negotiate(
         ProtocolRange(min=gateway.protocol_min, max=gateway.protocol_max),
         proto_min=hello.proto_min,
@@ -131,7 +129,7 @@ def _plan(
     stored = frozenset(map(attrgetter("command_id"), results))
     replayed = replay(
         facts,
-        _reconnect(facts, row, hello, judgement, journal, results=stored | frozenset(hello.done_ids)),
+        _reconnect(facts, row, hello, verdict, journal, results=stored | frozenset(hello.done_ids)),
         stored=stored,
         upgrade_only=negotiated.upgrade_required,
         withheld=journal.rolled_back,
@@ -153,17 +151,17 @@ def _plan(
     gap = journal.cursor.gap
     return HelloPlan(
         node_id=facts.certificate.node_id,
-        row=_row_values(facts, hello, judgement, journal, epoch=epoch.epoch, negotiated=negotiated),
+        row=_row_values(facts, hello, verdict, journal, epoch=epoch.epoch, negotiated=negotiated),
         first_use=facts.certificate.recorded and not facts.certificate.used,
         results=results,
         replay=replayed,
-        events=hello_events.events_to_publish(facts, row, hello, judgement, journal, epoch),
+        events=hello_events.events_to_publish(facts, row, hello, verdict, journal, epoch),
         capability_labels=capabilities.labels(hello.capabilities)
         | capabilities.driver_labels({driver.name: driver.version for driver in hello.drivers}),
         inventory_hashes=reported,
-        conditions=hello_events.conditions(facts, judgement),
+        conditions=hello_events.conditions(facts, verdict),
         event_gap=None if gap is None else MissingEvents(*gap),
-        wake_nodes=ahead or judgement.boot_changed or journal.changed,
+        wake_nodes=ahead or verdict.boot_changed or journal.changed,
         protocol_version=negotiated.protocol_version,
         upgrade_required=negotiated.upgrade_required,
         new_journal=journal.rolled_back,
@@ -182,9 +180,9 @@ def _plan(
 
 
 def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalComparison:
-    """Compare the journal with the row. A fork, or an ack past the journal's end, shows that it was rolled back.
+    """Compare the daemon's journal with the session row. A fork, or an ack past the journal's end, means a rollback.
 
-    The row then keeps the id with the `ROLLED_BACK` mark, and the next Hello with the same id counts as rolled back
+    The row then keeps the id with the `ROLLED_BACK` prefix, and the next Hello with the same id counts as rolled back
     even if its nonce matches. Otherwise a lost Welcome would leave the old journal in use.
     """
     same = row.journal_id == hello.journal_id
@@ -204,7 +202,7 @@ def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> Journal
 
 
 def _results(hello: messages.Hello, *, authenticated_only: bool) -> tuple[CommandFact, ...]:
-    """Return the terminal facts among the done results."""
+    """Return the results in a Hello as facts, skipping those without a terminal state."""
     results = []
     for update in hello.done_results:
         fact = command_fact(update, authenticated=not authenticated_only or update.HasField("signature"))
@@ -216,7 +214,7 @@ def _results(hello: messages.Hello, *, authenticated_only: bool) -> tuple[Comman
 def _row_values(
     facts: HelloFacts,
     hello: messages.Hello,
-    judgement: duplicates.DuplicateVerdict,
+    verdict: duplicates.DuplicateVerdict,
     journal: JournalComparison,
     *,
     epoch: int,
@@ -228,7 +226,7 @@ def _row_values(
         session_id=facts.gateway.session_id,
         session_epoch=epoch,
         boot_id=hello.boot_id,
-        recent_boots=judgement.recent_boots,
+        recent_boots=verdict.recent_boots,
         journal_id=ROLLED_BACK + hello.journal_id if journal.rolled_back else hello.journal_id,
         hello_nonce=hello.hello_nonce,
         role=hello.role,
@@ -244,8 +242,8 @@ def _row_values(
         upgrade_only=negotiated.upgrade_required,
         signed_only=facts.gateway.signed_only,
         heartbeat_interval_ms=facts.gateway.heartbeat_interval_ms,
-        duplicate_hellos=judgement.alternations,
-        duplicate_since_ms=judgement.since_ms,
+        duplicate_hellos=verdict.alternations,
+        duplicate_since_ms=verdict.since_ms,
         peer_address=facts.gateway.peer_address,
     )
 
@@ -254,7 +252,7 @@ def _reconnect(
     facts: HelloFacts,
     row: SessionRow,
     hello: messages.Hello,
-    judgement: duplicates.DuplicateVerdict,
+    verdict: duplicates.DuplicateVerdict,
     journal: JournalComparison,
     *,
     results: frozenset[str],
@@ -265,8 +263,8 @@ def _reconnect(
         previous_role=row.role,
         daemon_version=hello.daemon_version,
         journal_changed=journal.changed,
-        boot_changed=judgement.boot_changed,
-        doubtful=judgement.duplicate or judgement.forked,
+        boot_changed=verdict.boot_changed,
+        doubtful=verdict.duplicate or verdict.forked,
         proven=facts.gateway.hello_proven,
         running=frozenset(hello.running_command_ids),
         results=results,

@@ -29,7 +29,7 @@ QUARANTINE_REASON = "duplicate-identity"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalComparison:
-    """The daemon's journal compared with the one in the row."""
+    """The daemon's journal compared with the one recorded in the node's session row."""
 
     changed: bool
     """It is another journal, or an earlier state of the same one."""
@@ -42,7 +42,7 @@ def events_to_publish(
     facts: HelloFacts,
     row: SessionRow,
     hello: messages.Hello,
-    judgement: duplicates.DuplicateVerdict,
+    verdict: duplicates.DuplicateVerdict,
     journal: JournalComparison,
     epoch: epochs.NextEpoch,
 ) -> tuple[HelloEvent, ...]:
@@ -55,17 +55,17 @@ def events_to_publish(
         "epoch": epoch.epoch,
         "bootId": hello.boot_id,
         "journalChanged": journal.changed,
-        "bootChanged": judgement.boot_changed,
-        "duplicateIdentity": judgement.duplicate,
+        "bootChanged": verdict.boot_changed,
+        "duplicateIdentity": verdict.duplicate,
         "epochBehind": epoch.behind,
         "newJournal": journal.rolled_back,
     }
     if journal.cursor.gap is not None:
         attributes["eventGap"] = list(journal.cursor.gap)
     connected = HelloEvent(name=telemetry.EVENT_NODE_CONNECTED, node_id=node_id, attributes=attributes)
-    if not judgement.duplicate:
+    if not verdict.duplicate:
         return (connected,)
-    return (connected, _duplicate_event(facts, row, hello, judgement))
+    return (connected, _duplicate_event(facts, row, hello, verdict))
 
 
 def superseded_certificate(facts: HelloFacts) -> HelloEvent:
@@ -84,7 +84,7 @@ def superseded_certificate(facts: HelloFacts) -> HelloEvent:
 
 
 def _duplicate_event(
-    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.DuplicateVerdict
+    facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: duplicates.DuplicateVerdict
 ) -> HelloEvent:
     node_id = facts.certificate.node_id
     return HelloEvent(
@@ -95,26 +95,26 @@ def _duplicate_event(
             "gatewayId": facts.gateway.gateway_id,
             "previousBootId": row.boot_id,
             "bootId": hello.boot_id,
-            "alternations": judgement.alternations,
+            "alternations": verdict.alternations,
             "windowSeconds": facts.gateway.duplicate_window_ms // 1000,
-            "quarantined": judgement.quarantine,
+            "quarantined": verdict.quarantine,
         },
     )
 
 
-def conditions(facts: HelloFacts, judgement: duplicates.DuplicateVerdict) -> tuple[ConditionChange, ...]:
+def conditions(facts: HelloFacts, verdict: duplicates.DuplicateVerdict) -> tuple[ConditionChange, ...]:
     """Raise the conditions that this Hello proves; clear them after a window without an alternation."""
     changes: list[ConditionChange] = []
-    if judgement.duplicate:
-        times = "once" if judgement.alternations == 1 else f"{judgement.alternations} times"
+    if verdict.duplicate:
+        times = "once" if verdict.alternations == 1 else f"{verdict.alternations} times"
         message = f"another machine or boot took over the live session, {times} within the window"
         changes.append(_duplicate_condition(message))
-    if judgement.reboot_loop:
+    if verdict.reboot_loop:
         message = (
-            f"{judgement.alternations} boots took over a live session within the window, and no boot id was repeated"
+            f"{verdict.alternations} boots took over a live session within the window, and no boot id was repeated"
         )
         changes.append(ConditionChange(type=duplicates.REBOOT_LOOP, holds=True, reason="reboot-loop", message=message))
-    if judgement.alternations == 0 and facts.node.conditions:
+    if verdict.alternations == 0 and facts.node.conditions:
         owned = (duplicates.DUPLICATE_IDENTITY, duplicates.REBOOT_LOOP)
         changes += [ConditionChange(type=name, holds=False) for name in owned if name in facts.node.conditions]
     return tuple(changes)
@@ -125,14 +125,14 @@ def _duplicate_condition(message: str) -> ConditionChange:
 
 
 def quarantined(
-    facts: HelloFacts, row: SessionRow, hello: messages.Hello, judgement: duplicates.DuplicateVerdict
+    facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: duplicates.DuplicateVerdict
 ) -> HelloRefusal:
-    """Refuse the Hello that trips the quarantine. Revocation, events and counter commit; the epoch stays."""
+    """Refuse the Hello that trips the quarantine. The revocation and events are committed, but no new epoch."""
     node_id = facts.certificate.node_id
     notice = messages.RevocationNotice(
         reason=QUARANTINE_REASON,
         message=f"certificate quarantined: duplicate identity: two machines claim to be {node_id}, "
-        f"{judgement.alternations} alternations; all certificates of this identity are revoked",
+        f"{verdict.alternations} alternations; all certificates of this identity are revoked",
         cure=duplicates.CURE,
         claimants=(
             messages.IdentityClaimant(boot_id=row.boot_id, address=row.peer_address, seen_at_ms=row.last_seen_ms or 0),
@@ -145,10 +145,10 @@ def quarantined(
     quarantined = HelloEvent(
         name=telemetry.EVENT_NODE_QUARANTINED,
         node_id=node_id,
-        attributes={"nodeId": node_id, "reason": QUARANTINE_REASON, "alternations": judgement.alternations},
+        attributes={"nodeId": node_id, "reason": QUARANTINE_REASON, "alternations": verdict.alternations},
     )
     writes = RefusalWrites(
-        events=(_duplicate_event(facts, row, hello, judgement), quarantined),
+        events=(_duplicate_event(facts, row, hello, verdict), quarantined),
         revoke=IdentityRevocation(node_id=node_id, generation=facts.node.identity_generation, reason=QUARANTINE_REASON),
         reset_duplicates=True,
         conditions=(_duplicate_condition(message),),

@@ -117,7 +117,10 @@ class GatewayFacts:
     It is sent only signed content, and its unsigned reports are stored as unauthenticated.
     """
     hello_proven: bool = True
-    """False: a WebSocket Hello without `hsh`. It never causes a quarantine, nor resume rules 5 and 6."""
+    """False for a WebSocket Hello that the node's proof does not cover (no `hsh` claim), so a proxy could forge it.
+
+    Such a Hello never causes a quarantine, and never ends a command by resume rule 5 or 6 (docs/reference/states.md).
+    """
     trust_version: int = 0
     """The version of the newest published bundle; 0: none."""
     duplicate_hellos_max: int = 3
@@ -241,7 +244,7 @@ class Replay:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HelloPlan:
-    """The writes of the Hello transaction, in the lock order of delivery, and the beginning of the session."""
+    """The writes of the Hello transaction, in the order of their row locks, and the session's initial values."""
 
     node_id: str
     row: RowValues

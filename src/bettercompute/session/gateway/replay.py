@@ -1,8 +1,8 @@
 """Decide which in-flight commands end, move to the new epoch, or are sent again when a node reconnects.
 
-The resume rules settle each command. Then the session's limits decide what is sent now, in seq order. A command
-above the credits, unsigned on a WebSocket session, or withheld from an upgrade-only session stays in flight: it is held
-back without a credit and goes before anything that is pending. See docs/sessions.md, "Resume rules".
+The resume rules settle each command. Then the session's limits decide what is sent now, in seq order. A command is held
+back if its lane has no free credit, if it is unsigned on a WebSocket session, or if an upgrade-only session cannot take
+it. It stays in flight, uses no credit, and is sent before any pending command. See docs/sessions.md, "Resume rules".
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def replay(
 ) -> Replay:
     """Return the replay set of a Hello.
 
-    `stored` are the commands that the results of this Hello end. `withheld`: nothing at all is sent.
+    `stored` are the ids of commands whose results came with this Hello. With `withheld`, nothing is sent.
     """
     ends: list[CommandEnd] = []
     in_flight: list[str] = []

@@ -35,10 +35,10 @@ from bettercompute.session.gateway.welcome import cancel_frame, desired_frame, o
 __all__ = ["DispatchDemand", "GatewaySession", "LaneDemand", "answered", "open_session", "step", "wants"]
 
 DRAIN_GRACE_MS = 10_000
-"""How long a draining daemon may stay past its time before the gateway ends the stream."""
+"""How long a draining daemon may stay past its reconnect time before the gateway ends the stream."""
 
 CANCELS_SENT_MAX = MAX_RUNNING_COMMANDS
-"""More than a node ever has in flight."""
+"""How many sent cancels a session remembers: more than a node ever has commands in flight."""
 
 
 def open_session(
@@ -58,7 +58,7 @@ def open_session(
     offered = spec_to_offer(plan, spec)
     offered_generation = plan.applied_generation
     if plan.send_spec:
-        # 0 where a spec is due and could not be read, or must not be sent unsigned: the poll looks for it.
+        # 0 if the spec could not be read or must not be sent unsigned, so that the poll for specs tries again.
         offered_generation = spec.generation if spec is not None and offered is not None else 0
     frames = opening_frames(plan, offered=offered, trust=trust, server_time_ms=server_time_ms)
     sent = dict(plan.replay.running)
@@ -102,12 +102,12 @@ def open_session(
     return state, (*map(SendFrame, frames), PokeDispatch())
 
 
-def step(state: GatewaySession, given: inputs.GatewayInput, now_ms: int) -> Outcome:
+def step(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Outcome:
     """Return the state and the effects after one input. A closed session ignores everything."""
     if state.closed:
         return state, ()
     try:
-        state, effects = _route(state, given, now_ms)
+        state, effects = _route(state, event, now_ms)
     except Refused as error:
         effects = (closing.close_refused(error),)
     if effects and isinstance(effects[-1], Close):
@@ -195,7 +195,7 @@ def _on_facts_committed(state: GatewaySession, event: inputs.FactsCommitted) -> 
 def _on_cancel_requested(state: GatewaySession, command_id: str, reason: str) -> Outcome:
     """Send one cancel frame for a command on this stream. The next session repeats it if the command has not ended.
 
-    A command that is held back is not sent any more: the daemon answers that it does not know the id, which ends it.
+    A command that is held back is not sent any more: the daemon reports the unknown id as cancelled.
     """
     if any(held.command_id == command_id for held in state.held):
         state = without(state, (command_id,))

@@ -1,8 +1,8 @@
 """The signature and the approvals that a daemon requires of a command.
 
 The gateway only relays commands. The trust bundle names the roots that may sign them and the people who must approve
-them. A command without them is rejected before it is written to the journal. See docs/security.md, "Signed commands and
-specs" and docs/approvals.md.
+them. A command without a valid signature or a required approval is rejected before it is written to the journal. See
+docs/security.md, "Signed commands and specs" and docs/approvals.md.
 """
 
 from __future__ import annotations

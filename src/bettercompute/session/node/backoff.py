@@ -15,9 +15,9 @@ from bettercompute.session.node.effects import Redial
 BASE_MS = 1_000
 CAP_MS = 60_000
 SUPERSEDED_MIN_MS = 5_000
-"""Keeps two clones from superseding each other without a pause."""
+"""The minimum wait after being superseded, so that two clones do not replace each other in a tight loop."""
 KEEP_CONNECTION_MAX_MS = 30_000
-"""A TLS handshake costs more than an idle connection for this long."""
+"""The longest wait during which the connection stays open. Up to here, idling is cheaper than a new TLS handshake."""
 ATTEMPT_MAX = 1_000_000
 
 _KEEPS_CONNECTION = frozenset({Reason.HANDSHAKES, Reason.HELLOS})

@@ -17,8 +17,11 @@ from dataclasses import dataclass, replace
 BACKWARDS_ALLOWED_MS = 5 * 60_000
 """How far a Welcome's time may be behind the mark, because the clocks of gateways differ."""
 AHEAD_ALLOWED_MS = 3_600_000
+"""How far the mark may run ahead of confirmed time."""
 AGREEMENT_MS = 3_600_000
+"""The host's clock confirms a server time that is at most this far from it."""
 LEAF_SLACK_MS = 5 * 60_000
+"""How far a Welcome's time may lie outside the validity of the gateway's certificate."""
 STORE_EVERY_MS = 60_000
 READING_GAP_MAX_MS = 60_000
 """The longest gap between two clock readings that counts as elapsed time.
@@ -42,7 +45,7 @@ class NodeClock:
     """Session time at `session_at_ms`; None: no Welcome yet in this process."""
     session_at_ms: int = 0
     unconfirmed: bool = False
-    """This session's time is too far ahead to be trusted after its end: condition `ClockUnconfirmed`."""
+    """This session's time is too far ahead to be kept beyond the session: condition `ClockUnconfirmed`."""
     host_off: bool = False
     """The host's own clock is far from this session's time: condition `HostClockOff`."""
     stored_at_ms: int | None = None
@@ -162,7 +165,7 @@ def on_stored(clock: NodeClock, *, now_ms: int) -> NodeClock:
 def proof_time(clock: NodeClock, *, refusal_server_time_ms: int | None, now_ms: int) -> int:
     """Return the time for a proof of possession, at renewal or re-join.
 
-    The server time of a refusal corrects it, down to 5 min before the mark.
+    If a refusal carried the server's time, that time is used, but no earlier than 5 min before the mark.
     """
     if refusal_server_time_ms is None:
         return session_time(clock, now_ms=now_ms)

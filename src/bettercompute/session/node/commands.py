@@ -84,7 +84,8 @@ def on_delivery(state: DaemonSession, frame: messages.Command, *, now_ms: int) -
         kind=delivery.kind,
     )
     if verdict in (AtDelivery.DONE, AtDelivery.RUNNING):
-        # An honest gateway repeats a command after a lost answer, too. Only a number that keeps rising shows a replay.
+        # An honest gateway repeats a command after a lost answer, too. Only a count that keeps rising shows a replay
+        # attack.
         state = refusals.count_refusal(state, Relayed.COMMAND, "repeated")
     if verdict is AtDelivery.DONE and entry is not None:
         return state, updates.stored_result(state, entry)
@@ -141,8 +142,8 @@ def _journal_counts(state: DaemonSession) -> tuple[int, int]:
 def _has_same_body(entry: JournalEntry, delivery: _Delivery) -> bool:
     """Return whether a delivery has the body of the command that an earlier process left under its id.
 
-    The approval, the hourly count and the decision that it may run again belong to that body. A valid signature of
-    another body changes nothing.
+    The approval, the hourly count and the decision that it may run again belong to that body. A different body must not
+    inherit them, even with a valid signature.
     """
     if entry.kind != delivery.body.kind:
         return False
@@ -336,30 +337,30 @@ def on_cancel(state: DaemonSession, frame: messages.Cancel, *, now_ms: int) -> O
 # Progress and end
 
 
-def on_progress(state: DaemonSession, given: HandlerProgressed, *, now_ms: int) -> Outcome:
+def on_progress(state: DaemonSession, event: HandlerProgressed, *, now_ms: int) -> Outcome:
     """Report progress of a running command. It is not kept: without a stream it is lost."""
-    entry = state.entries.get(given.command_id)
+    entry = state.entries.get(event.command_id)
     if entry is None or entry.done or state.phase is not StreamPhase.LIVE:
         return state, ()
-    update = updates.update_of(state, given.command_id, entry.attempt, CommandState.RUNNING, now_ms=now_ms)
-    if given.progress is not None:
-        update.progress.CopyFrom(given.progress)
-    if given.output is not None:
-        update.output.CopyFrom(given.output)
+    update = updates.update_of(state, event.command_id, entry.attempt, CommandState.RUNNING, now_ms=now_ms)
+    if event.progress is not None:
+        update.progress.CopyFrom(event.progress)
+    if event.output is not None:
+        update.output.CopyFrom(event.output)
     return state, updates.answer(state, update)
 
 
-def on_handler_finished(state: DaemonSession, given: HandlerFinished, *, now_ms: int) -> Outcome:
+def on_handler_finished(state: DaemonSession, event: HandlerFinished, *, now_ms: int) -> Outcome:
     """Write a result to the journal, then send it, which frees the credit."""
-    entry = state.entries.get(given.command_id)
+    entry = state.entries.get(event.command_id)
     if entry is None or entry.done:
         return state, ()
-    update = updates.update_of(state, given.command_id, entry.attempt, given.state, now_ms=now_ms)
-    update.result = given.result
-    update.reason = given.reason
-    update.message = given.message
-    if given.signature is not None:
-        update.signature.CopyFrom(given.signature)
+    update = updates.update_of(state, event.command_id, entry.attempt, event.state, now_ms=now_ms)
+    update.result = event.result
+    update.reason = event.reason
+    update.message = event.message
+    if event.signature is not None:
+        update.signature.CopyFrom(event.signature)
     return _finish(state, entry, update)
 
 

@@ -37,7 +37,7 @@ class AdoptCommand:
 
 @dataclass(frozen=True, slots=True)
 class StartCommand:
-    """Record that a command starts. After a reboot or an upgrade, boot, role and version show whether it worked."""
+    """Record that a command starts. The boot id, role and version later show whether a reboot or upgrade worked."""
 
     command_id: str
     boot_id: str

@@ -25,19 +25,19 @@ from bettercompute.session.node.state import DaemonSession, Outcome, StreamPhase
 from bettercompute.session.node.welcome import clock_condition, host_clock_change
 
 WELCOME_WITHIN_MS = 60_000
-"""A gateway accepts or refuses a Hello well within this time; otherwise it is lost."""
+"""How long a daemon waits for the answer to its Hello before it reconnects."""
 TICK_MAX_MS = 5_000
 
 
-def on_tick(state: DaemonSession, given: DaemonTick, *, now_ms: int) -> Outcome:
+def on_tick(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> Outcome:
     """Return the state and the effects after a tick."""
-    state = fast_replace(state, last_heard_ms=max(state.last_heard_ms, given.last_heard_ms))
+    state = fast_replace(state, last_heard_ms=max(state.last_heard_ms, tick.last_heard_ms))
     ending = _reason_to_end(state, now_ms=now_ms)
     if ending is not None:
         return fast_replace(state, phase=StreamPhase.ENDING), (ending,)
     if state.phase is not StreamPhase.LIVE or state.next_heartbeat_at_ms is None or now_ms < state.next_heartbeat_at_ms:
         return state, ()
-    return _send_heartbeat(state, given, now_ms=now_ms)
+    return _send_heartbeat(state, tick, now_ms=now_ms)
 
 
 def next_tick_ms(state: DaemonSession, *, now_ms: int) -> int:

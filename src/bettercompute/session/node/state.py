@@ -99,7 +99,7 @@ class DaemonSession:
     clock: NodeClock
     unbatched: UnbatchedRuns
     uncounted: tuple[str, UnbatchedRuns] | None = None
-    """The last command that was counted in `unbatched`, and the count before it."""
+    """The last command that was counted in `unbatched`, and the count to restore if the journal refuses it."""
     authority: CommandAuthority = UNRESTRICTED
     # the journal as this process knows it
     journal_id: str

@@ -48,7 +48,7 @@ def _result_frame(entry: JournalEntry) -> SendAgentFrame:
 
 
 def answer(state: DaemonSession, *updates: messages.CommandUpdate) -> tuple[DaemonEffect, ...]:
-    """Return the frames of these updates: a single one if the gateway accepts batches. None without a session."""
+    """Return the frames of these updates: a single one if the gateway accepts batches. Empty without a session."""
     if state.phase is not StreamPhase.LIVE or not updates:
         return ()
     if len(updates) > 1 and state.update_batches:
@@ -120,8 +120,8 @@ def forgotten(state: DaemonSession, command_ids: Iterable[str]) -> DaemonSession
     """Return the state without these ids."""
     removed_ids = frozenset(command_ids)
 
-    def keep(held: Mapping[str, JournalEntry]) -> Mapping[str, JournalEntry]:
-        return {name: entry for name, entry in held.items() if name not in removed_ids}
+    def keep(entries: Mapping[str, JournalEntry]) -> Mapping[str, JournalEntry]:
+        return {name: entry for name, entry in entries.items() if name not in removed_ids}
 
     cancelled_ids = {name: mark for name, mark in state.cancelled.items() if name not in removed_ids}
     return fast_replace(state, entries=keep(state.entries), settled=keep(state.settled), cancelled=cancelled_ids)

@@ -2,7 +2,7 @@
 
 It is a barrier: the daemon handles no other frame of a session before it has accepted Welcome.
 
-Above all it checks `server_time`, which is not signed. See docs/sessions.md, "Welcome".
+The main check is that of `server_time`, which is not signed. See docs/sessions.md, "Welcome".
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NEW_JOURNAL = "new-journal"
 
 
 def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int, now_ms: int) -> Outcome:
-    """Return the state after a Welcome: live, or ending because of its time or of a journal that was rolled back.
+    """Return the state after a Welcome: live, or ending if the server time is refused or the journal was rolled back.
 
     On a live session the caller then sends sections, results, events and status.
     """
@@ -113,24 +113,24 @@ def _live(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: i
     )
 
 
-def clock_condition(judged: clock.NodeClock) -> SetCondition:
-    """Return the condition `ClockUnconfirmed`: this session's time is not trusted after its end."""
+def clock_condition(new_clock: clock.NodeClock) -> SetCondition:
+    """Return the condition `ClockUnconfirmed`: this session's time is not kept beyond the session."""
     return SetCondition(
         CLOCK_UNCONFIRMED,
-        holds=judged.unconfirmed,
-        reason="server-time-ahead" if judged.unconfirmed else "",
+        holds=new_clock.unconfirmed,
+        reason="server-time-ahead" if new_clock.unconfirmed else "",
         message=(
             "the server's time is more than 1 h ahead of any confirmed time and this host's clock does not agree: "
             "it is used for this session only. Set the host's clock, or run `bcd clock reset`"
         )
-        if judged.unconfirmed
+        if new_clock.unconfirmed
         else "",
     )
 
 
-def host_clock_change(before: clock.NodeClock, judged: clock.NodeClock) -> tuple[SetCondition, ...]:
+def host_clock_change(before: clock.NodeClock, new_clock: clock.NodeClock) -> tuple[SetCondition, ...]:
     """Return the condition `HostClockOff` if it holds or has just cleared. It means that the host's clock is wrong."""
-    off = judged.host_off and not judged.unconfirmed
+    off = new_clock.host_off and not new_clock.unconfirmed
     if not off:
         return (SetCondition(HOST_CLOCK_OFF, holds=False),) if before.host_off else ()
     message = (
