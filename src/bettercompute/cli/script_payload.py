@@ -30,13 +30,13 @@ def describe(payload: Mapping[str, Any]) -> dict[str, str]:
         "directory": payload.get("directory", ""),
         "input": _input(payload.get("input", "")),
     }
-    return {name: _marked(text) for name, text in parts.items() if text}
+    return {name: _quote_lines(text) for name, text in parts.items() if text}
 
 
 def _input(encoded: str) -> str:
     try:
         data = base64.b64decode(encoded, validate=True)
-    except ValueError:  # cut for a listing
+    except ValueError:  # the API truncates it in listings
         return encoded
     try:
         return data.decode()
@@ -44,6 +44,6 @@ def _input(encoded: str) -> str:
         return f"{len(data):,} bytes of binary data, SHA-256 {hashlib.sha256(data).hexdigest()}"
 
 
-def _marked(text: str) -> str:
+def _quote_lines(text: str) -> str:
     lines = [output.printable(line) for line in text.removesuffix("\n").split("\n")]
     return lines[0] if len(lines) == 1 else "\n".join(f"| {line}" for line in lines)

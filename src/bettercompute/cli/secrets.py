@@ -1,4 +1,4 @@
-"""`better-compute secrets`: values that commands use and never contain."""
+"""`better-compute secrets`: manage the secrets that commands refer to by name."""
 
 from __future__ import annotations
 
@@ -87,8 +87,10 @@ def delete(name: str, api: Api = None) -> None:
 @app.command()
 def reseal(api: Api = None) -> None:
     """Encrypt all secrets under the first key of secrets.key. It may be repeated after an interruption."""
-    done = output.run(lambda: ApiClient.from_environment(api).post("/v1/secrets/reseal", {}))
-    output.console.print(f"{output.pluralize(done['resealed'], 'secret')} encrypted under the new key", markup=False)
+    response = output.run(lambda: ApiClient.from_environment(api).post("/v1/secrets/reseal", {}))
+    output.console.print(
+        f"{output.pluralize(response['resealed'], 'secret')} encrypted under the new key", markup=False
+    )
 
 
 def _path(name: str) -> str:

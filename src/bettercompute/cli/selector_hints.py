@@ -9,10 +9,10 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Status
 from bettercompute.text.spelling import hint, nearest
 
-# A few hundred nodes nearly always cover all labels in the fleet.
-NODES_SEEN: Final = 500
-# Stricter than for commands: any word can be a label, so a loose likeness is chance.
-NEAR: Final = 0.65
+# How many nodes are sampled. A few hundred nearly always cover all labels in the fleet.
+SAMPLE_NODES: Final = 500
+# The minimum similarity for a suggestion. It is higher than for command names, because any word can be a label.
+SIMILARITY_MIN: Final = 0.65
 
 
 def post(client: ApiClient, path: str, body: dict[str, Any], *, idempotency_key: str | None = None) -> Any:
@@ -32,7 +32,7 @@ def likely_label(client: ApiClient, selector: str) -> str:
     # Imported lazily: it pulls in cryptography, which few commands need.
     from bettercompute.delivery import selectors
 
-    page = client.get("/v1/nodes", limit=NODES_SEEN)
+    page = client.get("/v1/nodes", limit=SAMPLE_NODES)
     values: dict[str, set[str]] = {}
     for node in page["items"]:
         fields = {name: node[name] for name in selectors.NODE_FIELDS if name in node}
@@ -50,6 +50,6 @@ def likely_label(client: ApiClient, selector: str) -> str:
         if not fleet_values:
             name, known, what = requirement.key, sorted(values), "labels"
         # A sample of the fleet cannot prove that a label does not exist.
-        if page["next"] is None or nearest(name, known, near=NEAR):
-            return hint(name, known, what=what, near=NEAR)
+        if page["next"] is None or nearest(name, known, near=SIMILARITY_MIN):
+            return hint(name, known, what=what, near=SIMILARITY_MIN)
     return ""

@@ -75,7 +75,7 @@ async def _run(config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole]) 
 
     stop = stop_event()
     if not config.database.dsn:
-        # An embedded database has no administrator of its own.
+        # Migrate an embedded database automatically: it has no administrator who would.
         await migrations.migrate(dsn)
     async with control_plane(config, dsn=dsn, roles=roles, world=system_world()) as running:
         tune_collector()

@@ -1,4 +1,4 @@
-"""How long-running commands are stopped: SIGTERM, Ctrl-C, or the end of their terminal."""
+"""How long-running commands are stopped: SIGTERM, Ctrl-C, or SIGHUP when their terminal closes."""
 
 from __future__ import annotations
 

@@ -43,8 +43,8 @@ def _compare(path: str, before: object, after: object) -> list[SpecChange]:
             ]
         )
     if isinstance(before, list) and isinstance(after, list):
-        places = range(max(len(before), len(after)))
-        return _compare_pairs([(f"{path}[{at}]", _entry(before, at), _entry(after, at)) for at in places])
+        indexes = range(max(len(before), len(after)))
+        return _compare_pairs([(f"{path}[{index}]", _entry(before, index), _entry(after, index)) for index in indexes])
     return [SpecChange(path, before, after)]
 
 
@@ -52,8 +52,8 @@ def _compare_pairs(pairs: Sequence[tuple[str, object, object]]) -> list[SpecChan
     return [change for path, before, after in pairs for change in _compare(path, before, after)]
 
 
-def _entry(items: list[Any], at: int) -> object:
-    return items[at] if at < len(items) else _ABSENT
+def _entry(items: list[Any], index: int) -> object:
+    return items[index] if index < len(items) else _ABSENT
 
 
 def print_differences(changes: Sequence[SpecChange], *, title: str) -> None:

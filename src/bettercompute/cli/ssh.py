@@ -28,13 +28,13 @@ SUFFIX: Final = ".bc"
 """Appended to a node id, it forms a host name that ssh, scp and similar tools route through a tunnel."""
 
 # The control plane has authenticated the node behind the tunnel, so its host key can be trusted on first use.
-_FIRST_KEY: Final = "accept-new"
+_HOST_KEY_CHECKING: Final = "accept-new"
 
 CONFIG: Final = """\
 # Nodes by their ids, as in web-7{suffix}, for ssh, scp, rsync, git and ansible.
 Host *{suffix}
     ProxyCommand {proxy} %n
-    StrictHostKeyChecking {first_key}
+    StrictHostKeyChecking {host_key_checking}
 """
 
 
@@ -55,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
     """Print the configuration, act as ssh's ProxyCommand, or start ssh."""
     proxy = _proxy_command(options)
     if options.config:
-        sys.stdout.write(CONFIG.format(suffix=SUFFIX, proxy=proxy, first_key=_FIRST_KEY))
+        sys.stdout.write(CONFIG.format(suffix=SUFFIX, proxy=proxy, host_key_checking=_HOST_KEY_CHECKING))
         sys.stdout.flush()
         return 0
     if not options.words:
@@ -67,7 +67,7 @@ def run(options: argparse.Namespace) -> int:
     settings = {
         "ProxyCommand": f"{proxy} {shlex.quote(node).replace('%', '%%')}",
         "HostKeyAlias": f"{node}{SUFFIX}",
-        "StrictHostKeyChecking": _FIRST_KEY,
+        "StrictHostKeyChecking": _HOST_KEY_CHECKING,
     }
     ssh_options = [word for name, value in settings.items() for word in ("-o", f"{name}={value}")]
     try:

@@ -1,7 +1,7 @@
 """Format tables: fitted to the terminal for people, or complete and tab-separated for programs.
 
 On a terminal, columns appear in order of importance. Columns that are empty or do not fit are left out, and cells never
-wrap. Wide characters count as two cells.
+wrap. Widths are in terminal cells, of which a wide character takes two.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 # A long listing is laid out and printed in pages of this many rows.
 PAGE_ROWS: Final = 500
 GAP: Final = 2
-# A text is cut to fit, but not to less than this.
+# The minimum width to which a free-text column is truncated.
 TEXT_CELLS_MIN: Final = 16
 
 # Matches text that a spreadsheet would treat as a formula. Numbers and a lone dash do not match.
 _FORMULA = re.compile(r"[=+\-@](?![\d.]*$).")
 
-_STATES: Final[Mapping[str, str]] = {
+_STATE_COLOURS: Final[Mapping[str, str]] = {
     **dict.fromkeys(("connected", "succeeded", "ok", "approved"), "green"),
     **dict.fromkeys(("disconnected", "overdue", "warning", "locked", "expired"), "yellow"),
     **dict.fromkeys(("unreachable", "failed", "rejected", "revoked", "quarantined", "refused", "error"), "red"),
@@ -67,14 +67,14 @@ class _Layout:
 
     widths: Mapping[int, int] = field(default_factory=dict)
 
-    def holds(self, other: _Layout) -> bool:
+    def accommodates(self, other: _Layout) -> bool:
         return list(self.widths) == list(other.widths) and all(
             width <= self.widths[index] for index, width in other.widths.items()
         )
 
 
 class Table:
-    """All columns for piped output, and the columns for a terminal in order of importance."""
+    """A table. Piped output has `columns` as given; a terminal shows those named in `order` first."""
 
     def __init__(self, columns: Sequence[str | Column], *, order: Sequence[str] = ()) -> None:
         self._columns = [Column(name=column) if isinstance(column, str) else column for column in columns]
@@ -89,27 +89,27 @@ class Table:
             yield "\t".join(_escape_formula(printable(_plain(value), keep="")) for value in row)
 
     def fitted(self, rows: Iterable[Sequence[object]], *, room: int | None) -> Iterator[Text]:
-        """Yield a header and each row as they fit into `room` cells; None: with all columns.
+        """Yield a header and each row fitted to a line width of `room`. If it is None, show all columns.
 
         Rows that need a different layout from earlier rows get a header of their own.
         """
         remaining, layout = iter(rows), _Layout()
         while page := list(islice(remaining, PAGE_ROWS)):
-            cells = [self._shown(row) for row in page]
+            cells = [self._format_row(row) for row in page]
             needed = self._layout(cells, room=room)
-            if not layout.holds(needed):
+            if not layout.accommodates(needed):
                 layout = needed
                 titles = [column.name.upper() for column in self._columns]
                 yield _line(titles, layout, styles=dict.fromkeys(layout.widths, "bold"))
             for line in cells:
                 styles = {
-                    index: _STATES.get(line[index].partition(" ")[0], "")
+                    index: _STATE_COLOURS.get(line[index].partition(" ")[0], "")
                     for index in layout.widths
                     if self._columns[index].state
                 }
                 yield _line(line, layout, styles=styles)
 
-    def _shown(self, row: Sequence[object]) -> list[str]:
+    def _format_row(self, row: Sequence[object]) -> list[str]:
         return [printable(column.show(value), keep="") or "-" for column, value in zip(self._columns, row, strict=True)]
 
     def _layout(self, cells: Sequence[Sequence[str]], *, room: int | None) -> _Layout:

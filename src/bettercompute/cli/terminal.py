@@ -35,7 +35,7 @@ class Terminal:
 
     @property
     def width(self) -> int:
-        """How many characters a line has."""
+        """The terminal's width in characters."""
         return self.rich.width
 
     def print(self, *objects: Any, end: str = "\n", **options: Any) -> None:

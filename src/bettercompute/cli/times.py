@@ -46,7 +46,7 @@ def _clock_time(text: str, *, now: datetime) -> datetime:
 
 
 def relative(moment: str | None) -> str:
-    """Return an RFC 3339 timestamp as `3m ago` or `in 23h`; a dash for None, and for a dash."""
+    """Return an RFC 3339 timestamp as `3m ago` or `in 23h`. None and "-" become "-"."""
     if not moment or moment == "-":
         return "-"
     distance_ms = int((datetime.fromisoformat(moment) - datetime.now(UTC)).total_seconds() * 1000)

@@ -38,12 +38,13 @@ SUBPROTOCOL: Final = Subprotocol("bc.tunnel.v1")
 CONNECT_S: Final = 30.0
 # Long enough for the API to publish keys to the node, and for the gateway to wait for the node.
 OPEN_S: Final = 60.0
-# The limit on received but unread bytes. Beyond it the API has to wait.
-HELD_BYTES_MAX: Final = 256 * KIB
+# The limit on received but unread bytes. Beyond it, reading pauses. It also limits the write buffer.
+BUFFER_BYTES_MAX: Final = 256 * KIB
 MESSAGE_BYTES_MAX: Final = DATA_BYTES_MAX + 4 * KIB
 
-# A live API host acknowledges something at least every 120 s, the longest interval between TCP zero-window probes.
-# Without this limit, the kernel gives up on a dead connection after 15 minutes.
+# The connection is dead after this long without a TCP ACK. A live API host sends one at least every 120 s, the longest
+# interval between TCP zero-window probes. Without this limit, the kernel gives up on a dead connection after 15
+# minutes.
 UNACKNOWLEDGED_S_MAX: Final = 150
 _LAST_ACK_OFFSET: Final = 56
 """The offset of `tcpi_last_ack_recv`, in milliseconds, in Linux's `struct tcp_info`."""
@@ -99,7 +100,7 @@ async def open_tunnel(
             async with asyncio.timeout(CONNECT_S):
                 await api.http.route.connect_protocol(link)
                 await link.upgraded()
-        except (OSError, DialFailed) as error:  # with TimeoutError, which is an OSError
+        except (OSError, DialFailed) as error:  # includes TimeoutError, which is an OSError
             failure = HttpError(str(error) or f"no connection within {CONNECT_S:g} s")
             failure.__cause__ = error
             raise explain_failure(failure, address=api.address) from None
@@ -130,25 +131,25 @@ class _WebSocketLink(asyncio.Protocol):
         uri = WebSocketURI(route.secure, plain_host(route.host), route.port, path, "", None, None)
         self._protocol = ClientProtocol(uri, subprotocols=[SUBPROTOCOL], max_size=MESSAGE_BYTES_MAX)
         self._alive_interval_s = alive_interval_s
-        self._alive: asyncio.TimerHandle | None = None
+        self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
-        self._answer: Response | None = None
-        self._pieces: list[bytes] = []
+        self._response: Response | None = None
+        self._fragments: list[bytes] = []
         self._messages: deque[bytes] = deque()
-        self._held_bytes = 0
+        self._buffered_bytes = 0
         self._paused = False
         self._arrived, self._writable = asyncio.Event(), asyncio.Event()
         self._writable.set()
-        self._end = ""
+        self._close_reason = ""
         """Why the connection ended. Empty while it is open."""
 
     # The caller's side.
 
     async def upgraded(self) -> None:
         """Wait until the API has accepted the WebSocket. Raises the API's error if it refuses, or `OSError`."""
-        while self._answer is None:
-            if self._end or self._protocol.handshake_exc is not None:
-                raise ConnectionResetError(self._end or "its answer is not HTTP")
+        while self._response is None:
+            if self._close_reason or self._protocol.handshake_exc is not None:
+                raise ConnectionResetError(self._close_reason or "its answer is not HTTP")
             await self._next_arrival()
         failure = self._protocol.handshake_exc
         if failure is None:
@@ -156,9 +157,9 @@ class _WebSocketLink(asyncio.Protocol):
             return
         if isinstance(failure, InvalidStatus):
             headers = Message()
-            for name, value in self._answer.headers.raw_items():
+            for name, value in self._response.headers.raw_items():
                 headers[name] = value
-            answer = Answer(self._answer.status_code, bytes(self._answer.body), headers)
+            answer = Answer(self._response.status_code, bytes(self._response.body), headers)
             raise explain_answer(answer, address=self._api.address)
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -169,12 +170,12 @@ class _WebSocketLink(asyncio.Protocol):
     async def receive(self) -> bytes:
         """Return the next message. Raises `TunnelLost` after the last one."""
         while not self._messages:
-            if self._end:
-                raise TunnelLost(self._end)
+            if self._close_reason:
+                raise TunnelLost(self._close_reason)
             await self._next_arrival()
         message = self._messages.popleft()
-        self._held_bytes -= len(message)
-        if self._paused and self._held_bytes <= HELD_BYTES_MAX // 2 and self._transport is not None:
+        self._buffered_bytes -= len(message)
+        if self._paused and self._buffered_bytes <= BUFFER_BYTES_MAX // 2 and self._transport is not None:
             self._paused = False
             self._transport.resume_reading()
         return message
@@ -201,8 +202,8 @@ class _WebSocketLink(asyncio.Protocol):
 
     def close(self) -> None:
         """End the connection."""
-        if self._alive is not None:
-            self._alive.cancel()
+        if self._keep_alive_timer is not None:
+            self._keep_alive_timer.cancel()
         if self._transport is not None and not self._transport.is_closing():
             if self._protocol.state is OPEN:
                 self._protocol.send_close(1000)
@@ -214,7 +215,7 @@ class _WebSocketLink(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the WebSocket handshake."""
         self._transport = cast("asyncio.Transport", transport)
-        self._transport.set_write_buffer_limits(high=HELD_BYTES_MAX)
+        self._transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
         request = self._protocol.connect()
         for name, value in self._api.http.headers.items():
             request.headers[name] = value
@@ -226,7 +227,7 @@ class _WebSocketLink(asyncio.Protocol):
         self._protocol.receive_data(data)
         self._take_events()
         self._flush()
-        if self._held_bytes > HELD_BYTES_MAX and not self._paused and self._transport is not None:
+        if self._buffered_bytes > BUFFER_BYTES_MAX and not self._paused and self._transport is not None:
             self._paused = True
             self._transport.pause_reading()
 
@@ -241,7 +242,9 @@ class _WebSocketLink(asyncio.Protocol):
         self._take_events()
         close = self._protocol.close_rcvd
         detail = str(error) if error else f"{close.code} {close.reason}".strip() if close else ""
-        self._end = f"the connection to the API at {self._api.address} was lost{f' ({detail})' if detail else ''}"
+        self._close_reason = (
+            f"the connection to the API at {self._api.address} was lost{f' ({detail})' if detail else ''}"
+        )
         self._arrived.set()
         self._writable.set()
 
@@ -256,13 +259,13 @@ class _WebSocketLink(asyncio.Protocol):
     def _take_events(self) -> None:
         for event in self._protocol.events_received():
             if isinstance(event, Response):
-                self._answer = event
+                self._response = event
             elif isinstance(event, WebSocketFrame) and event.opcode.value < 8:  # not a control frame
-                self._pieces.append(bytes(event.data))
+                self._fragments.append(bytes(event.data))
                 if event.fin:
-                    message, self._pieces = b"".join(self._pieces), []
+                    message, self._fragments = b"".join(self._fragments), []
                     self._messages.append(message)
-                    self._held_bytes += len(message)
+                    self._buffered_bytes += len(message)
         self._arrived.set()
 
     def _flush(self) -> None:
@@ -277,14 +280,14 @@ class _WebSocketLink(asyncio.Protocol):
     def _keep_alive(self) -> None:
         """Send keep-alives to the API, even while local output is blocked."""
         if self._is_silent():
-            self._end = f"the API at {self._api.address} has not answered for {UNACKNOWLEDGED_S_MAX} s"
+            self._close_reason = f"the API at {self._api.address} has not answered for {UNACKNOWLEDGED_S_MAX} s"
             self._arrived.set()
             return
         self.send(tunnel_frames.ALIVE)
         self._schedule_keep_alive()
 
     def _schedule_keep_alive(self) -> None:
-        self._alive = asyncio.get_running_loop().call_later(self._alive_interval_s, self._keep_alive)
+        self._keep_alive_timer = asyncio.get_running_loop().call_later(self._alive_interval_s, self._keep_alive)
 
     def _is_silent(self) -> bool:
         if self._transport is None or not hasattr(socket, "TCP_INFO"):

@@ -28,7 +28,7 @@ class LocalStreams:
     """The descriptors at this end of a tunnel."""
 
     input: int | None = 0
-    """None: the program reads EOF at once."""
+    """None: the remote program reads EOF at once."""
     output: int = 1
     errors: int = 2
     edit_input: Callable[[bytes], bytes] | None = None
@@ -46,9 +46,9 @@ class BlockingThread:
 
     async def call(self, function: Callable[[], T]) -> T:
         """Return what `function` returns, or raise what it raises."""
-        answer: asyncio.Future[T] = self._loop.create_future()
-        self._calls.put((function, answer))
-        return await answer
+        future: asyncio.Future[T] = self._loop.create_future()
+        self._calls.put((function, future))
+        return await future
 
     def close(self) -> None:
         """End the thread after its present call."""
@@ -56,7 +56,7 @@ class BlockingThread:
 
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
-            function, answer = call
+            function, future = call
             result: Any = None
             error: Exception | None = None
             try:
@@ -64,25 +64,25 @@ class BlockingThread:
             except Exception as raised:  # noqa: BLE001 - raised where the result is awaited
                 error = raised
             try:
-                self._loop.call_soon_threadsafe(_settle, answer, result, error)
+                self._loop.call_soon_threadsafe(_settle, future, result, error)
             except RuntimeError:  # the loop has ended
                 return
 
 
-def _settle(answer: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
-    if answer.cancelled():
+def _settle(future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+    if future.cancelled():
         return
     if error is None:
-        answer.set_result(result)
+        future.set_result(result)
     else:
-        answer.set_exception(error)
+        future.set_exception(error)
 
 
 async def attach(tunnel: Tunnel, streams: LocalStreams) -> Closed:
     """Carry bytes both ways until the tunnel is closed, and return its closing frame.
 
     Raises:
-        TunnelLost: it ended without one.
+        TunnelLost: the connection ended without a closing frame.
         OSError: the output cannot be written.
     """
     return await both_ways(_receive(tunnel, streams), _send(tunnel, streams))
@@ -130,7 +130,7 @@ async def _receive(tunnel: Tunnel, streams: LocalStreams) -> Closed:
                 await writer.call(lambda descriptor=descriptor, data=data: write_all(descriptor, data))  # type: ignore[misc]
             elif isinstance(frame, InputEnd):
                 # Signal EOF to the reader, but keep the descriptor number in use.
-                await writer.call(lambda: _end(streams.output))
+                await writer.call(lambda: _redirect_to_devnull(streams.output))
     finally:
         writer.close()
 
@@ -142,7 +142,7 @@ def _read(descriptor: int) -> bytes:
         except BlockingIOError:  # another process has set O_NONBLOCK
             select.select([descriptor], [], [])
         except OSError as error:
-            if error.errno in {errno.EIO, errno.EBADF}:  # the terminal has gone, or it is another job's
+            if error.errno in {errno.EIO, errno.EBADF}:  # the terminal has gone, or this job is in the background
                 return b""
             raise
 
@@ -161,7 +161,7 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
             raise OSError(error.errno, f"the output cannot be written: {error.strerror}") from None
 
 
-def _end(descriptor: int) -> None:
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, descriptor)
-    os.close(nowhere)
+def _redirect_to_devnull(descriptor: int) -> None:
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, descriptor)
+    os.close(devnull)

@@ -59,7 +59,7 @@ def list_tunnels(
                 "yes" if item["root"] else "",
                 _describe_request(item),
                 output.cell(item["why"]),
-                _end(item),
+                _describe_outcome(item),
             )
             for item in tunnels
         ),
@@ -89,7 +89,7 @@ def show(tunnel_id: str, api: Api = None, json: Json = False) -> None:
             "state": tunnel["state"],
             "started": dated(tunnel["started_at"]),
             "ended": dated(tunnel["ended_at"]),
-            "end": _end(tunnel),
+            "end": _describe_outcome(tunnel),
             "message": tunnel["message"],
             "input": f"{tunnel['input_bytes']:,} bytes",
             "output": f"{tunnel['output_bytes']:,} bytes",
@@ -123,7 +123,7 @@ def _describe_request(tunnel: Mapping[str, Any]) -> str:
     return f"ssh {request.get('instance', '')}".strip()
 
 
-def _end(tunnel: Mapping[str, Any]) -> str:
+def _describe_outcome(tunnel: Mapping[str, Any]) -> str:
     """Return the exit code, or the reason why there is none."""
     if tunnel["state"] == "open":
         return f"asked by {tunnel['end_asked_by']}" if tunnel["end_asked_by"] else ""

@@ -33,8 +33,8 @@ import importlib, pkgutil, bettercompute
 for module in pkgutil.walk_packages(bettercompute.__path__, "bettercompute."):
     importlib.import_module(module.name)
 """
-_FIRST_ENVIRONMENT: Final = "# Environment variables for the service.\n#HTTPS_PROXY=http://proxy.example:3128\n"
-_PLAIN: Final = re.compile(r"[\w@:+,./-]+", re.ASCII)
+_INITIAL_ENVIRONMENT: Final = "# Environment variables for the service.\n#HTTPS_PROXY=http://proxy.example:3128\n"
+_NEEDS_NO_QUOTES: Final = re.compile(r"[\w@:+,./-]+", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class ServicePaths:
 
 
 def service_paths(name: str, *, own: bool, config: Path | None, variables: Mapping[str, str]) -> ServicePaths:
-    """Return the system's folders, or the current user's. `config` overrides the configuration file."""
+    """Return the system's folders, or with `own` the current user's. `config` overrides the config file."""
     config = config and config.absolute()
     if not own:
         return ServicePaths(
@@ -83,9 +83,9 @@ def program(name: str) -> Path:
     return Path(sys.prefix).parent / "bin" / name if _is_release() else Path(sys.executable).with_name(name)
 
 
-def unit(name: str, where: ServicePaths, *, command: Sequence[str], unit_name: str = "") -> str:
+def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: str = "") -> str:
     """Return the unit of a program with the paths of this installation; `command` is a module and its arguments."""
-    edit = f"{where.systemctl} edit {unit_name or name}"
+    edit = f"{paths.systemctl} edit {unit_name or name}"
     lines = [f"# Written for {sys.prefix}. Reinstalling overwrites this file: customize it with `{edit}`."]
     template = read_template(f"{name}.service")
     for line in template[template.index("[Unit]") :].splitlines():
@@ -93,39 +93,39 @@ def unit(name: str, where: ServicePaths, *, command: Sequence[str], unit_name: s
             module, *arguments = command
             # -P: do not import modules from the working directory.
             start = [str(program(name))] if _is_release() else [sys.executable, "-P", "-m", module]
-            words = [*start, *arguments, "--config", str(where.config)]
+            words = [*start, *arguments, "--config", str(paths.config)]
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))
         elif line.startswith("EnvironmentFile="):
-            lines.append("EnvironmentFile=-" + str(_environment_file(where)).replace("%", "%%"))
-        elif where.own and line.startswith("WantedBy="):
+            lines.append("EnvironmentFile=-" + str(_environment_file(paths)).replace("%", "%%"))
+        elif paths.own and line.startswith("WantedBy="):
             lines.append("WantedBy=default.target")
-        elif not (where.own and (line.startswith("#") or _SYSTEM_ONLY.match(line))):
+        elif not (paths.own and (line.startswith("#") or _SYSTEM_ONLY.match(line))):
             lines.append(line)
     return "\n".join(lines) + "\n"
 
 
-def install(name: str, where: ServicePaths, units: Mapping[str, str], *, user: str = "") -> list[Path]:
-    """Write units by their names, and the folders and configuration that they need; return the files written.
+def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: str = "") -> list[Path]:
+    """Write `units` (name to text), and the folders and configuration that they need; return the files written.
 
     `user` is the account of the service, if not root. It is created if it is missing. An existing configuration is
     kept. Raises `Refused` if this user or this installation cannot have such a service.
     """
-    if not where.own and os.geteuid() != 0:
-        raise refuse(Reason.INVALID_CONFIG, f"{where.units} belongs to root: run this as root, or with --user")
+    if not paths.own and os.geteuid() != 0:
+        raise refuse(Reason.INVALID_CONFIG, f"{paths.units} belongs to root: run this as root, or with --user")
     if user:
-        _check_reachable(user)
-        _make_account(user, home=where.state)
+        _check_installation_readable(user)
+        _make_account(user, home=paths.state)
     group = pwd.getpwnam(user).pw_gid if user else -1
     written = []
-    for folder in (where.units, where.config.parent, where.state.parent):
+    for folder in (paths.units, paths.config.parent, paths.state.parent):
         folder.mkdir(parents=True, exist_ok=True)
-    if not where.state.exists():
-        where.state.mkdir(mode=0o700)
+    if not paths.state.exists():
+        paths.state.mkdir(mode=0o700)
         if user:
-            shutil.chown(where.state, user, group)
+            shutil.chown(paths.state, user, group)
     for path, text, mode in (
-        (where.config, _first_configuration(name, where), 0o640 if user else 0o644),
-        (_environment_file(where), _FIRST_ENVIRONMENT, 0o600),
+        (paths.config, _initial_configuration(name, paths), 0o640 if user else 0o644),
+        (_environment_file(paths), _INITIAL_ENVIRONMENT, 0o600),
     ):
         if not path.exists():
             path.write_text(text, encoding="utf-8")
@@ -133,7 +133,7 @@ def install(name: str, where: ServicePaths, units: Mapping[str, str], *, user: s
             os.chown(path, -1, group)
             written.append(path)
     for unit_name, text in units.items():
-        path = where.units / f"{unit_name}.service"
+        path = paths.units / f"{unit_name}.service"
         if path.exists() and path.read_text(encoding="utf-8", errors="replace") != text:
             path.replace(path.with_suffix(".service.before"))
         path.write_text(text, encoding="utf-8")
@@ -141,19 +141,22 @@ def install(name: str, where: ServicePaths, units: Mapping[str, str], *, user: s
     return written
 
 
-def installed(name: str, where: ServicePaths) -> dict[str, Path]:
+def installed(name: str, paths: ServicePaths) -> dict[str, Path]:
     """Return the unit files of a program by service name, including those of single roles."""
-    return {path.stem: path for path in sorted(where.units.glob(f"{name}*.service"))}
+    return {path.stem: path for path in sorted(paths.units.glob(f"{name}*.service"))}
 
 
-def start_steps(where: ServicePaths, services: Collection[str], *, existing: Collection[str]) -> list[str]:
-    """Return the commands that put freshly written units into effect. `existing` had a unit before."""
+def start_steps(paths: ServicePaths, services: Collection[str], *, existing: Collection[str]) -> list[str]:
+    """Return the commands that put freshly written units into effect.
+
+    `existing` are the services that were already installed.
+    """
     steps = []
     if rewritten := [service for service in services if service in existing]:
-        steps += [f"{where.systemctl} daemon-reload", f"{where.systemctl} restart {' '.join(rewritten)}"]
+        steps += [f"{paths.systemctl} daemon-reload", f"{paths.systemctl} restart {' '.join(rewritten)}"]
     if added := [service for service in services if service not in existing]:
-        steps.append(f"{where.systemctl} enable --now {' '.join(added)}")
-        if where.own:
+        steps.append(f"{paths.systemctl} enable --now {' '.join(added)}")
+        if paths.own:
             steps.append("loginctl enable-linger  # or the service runs only while you are logged in")
     return steps
 
@@ -162,10 +165,10 @@ def start_command(name: str, config: Path | None) -> str | None:
     """Return the command that starts the installed services with this configuration, or None if there are none."""
     for own in (False, True):
         with suppress(OSError, RuntimeError):  # another user's home, or none at all
-            where = service_paths(name, own=own, config=config, variables=environment())
-            option = os.fsencode(f"--config {_quoted(str(where.config))}\n")
-            if services := [service for service, path in installed(name, where).items() if option in path.read_bytes()]:
-                return f"{where.systemctl} enable --now {' '.join(services)}"
+            paths = service_paths(name, own=own, config=config, variables=environment())
+            option = os.fsencode(f"--config {_quoted(str(paths.config))}\n")
+            if services := [service for service, path in installed(name, paths).items() if option in path.read_bytes()]:
+                return f"{paths.systemctl} enable --now {' '.join(services)}"
     return None
 
 
@@ -203,28 +206,28 @@ def _is_release() -> bool:
     return prefix.name == "python" and prefix.with_name("release.json").is_file()
 
 
-def _environment_file(where: ServicePaths) -> Path:
-    return where.config.with_name("environment")
+def _environment_file(paths: ServicePaths) -> Path:
+    return paths.config.with_name("environment")
 
 
-def _first_configuration(name: str, where: ServicePaths) -> str:
+def _initial_configuration(name: str, paths: ServicePaths) -> str:
     """Return the example with every key commented out, so that later changes to the defaults take effect."""
     example = read_template(f"{name}.toml")
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
-    if where.own:
-        text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {json.dumps(str(where.state))}")
+    if paths.own:
+        text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {json.dumps(str(paths.state))}")
     return "# Every key with its default. Uncomment a key to change it.\n" + text.removeprefix("\n")
 
 
 def _quoted(word: str) -> str:
     """Quote an argument for systemd's ExecStart."""
-    if _PLAIN.fullmatch(word):
+    if _NEEDS_NO_QUOTES.fullmatch(word):
         return word
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return f'"{escaped}"'
 
 
-def _check_reachable(user: str) -> None:
+def _check_installation_readable(user: str) -> None:
     for path in (Path(sys.prefix), Path(sys.base_prefix), Path(__file__)):
         if any(path.resolve().is_relative_to(home) for home in _HOMES):
             raise refuse(

@@ -19,9 +19,9 @@ from bettercompute.text.redaction import redacted
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 
-# Any: typer brings its own click, whose classes have no public name.
+# typer vendors click without exporting its classes, so click's objects are typed `Any` in this module.
 _UsageError: type[Exception] = typer.BadParameter.__bases__[0]
-_TYPO: Final = 0.85
+_TYPO_SIMILARITY_MIN: Final = 0.85
 _EXTRA = re.compile(r"Got unexpected extra arguments?(?:\(s\))? \((.*)\)", re.DOTALL)
 _REWORDED: Final = (
     (re.compile(r"^Invalid value for '([^']+)': "), r"\1: "),
@@ -66,8 +66,9 @@ def unknown_command(name: str, command: Any) -> str:
     """Return the error message for an unknown subcommand."""
     if name.startswith("-"):
         return f"{name} must come after the command"
-    # A slip such as `node` for `nodes` is likelier than a forgotten group, and needs no import of every group.
-    if not spelling.nearest(name, command.commands, near=_TYPO) and (paths := _paths_to(name, command)):
+    # Check for a typo (`node` for `nodes`) before an omitted group (`backup` for `db backup`). Typos are likelier, and
+    # searching the groups imports them all.
+    if not spelling.nearest(name, command.commands, near=_TYPO_SIMILARITY_MIN) and (paths := _paths_to(name, command)):
         return f"there is no command {name}; did you mean {' or '.join(paths)}?"
     return f"there is no command {name}; {spelling.hint(name, command.commands, what='commands')}"
 
@@ -83,7 +84,7 @@ def _paths_to(name: str, group: Any) -> list[str]:
 def sentence(error: Any) -> str:
     """Return what is wrong with a command line, and what to do about it."""
     if error.ctx is None:
-        return _clause(error)
+        return _reworded_message(error)
     path, command = error.ctx.command_path, error.ctx.command
     if hasattr(error, "possibilities"):
         return f"{path} has no option {error.option_name}: {_suggest_option(error.option_name, command, path)}"
@@ -98,10 +99,10 @@ def sentence(error: Any) -> str:
             else f"`{path} --help` shows how it is used"
         )
         return f"{path}: unexpected argument {extra[1]}; {cure}"
-    return f"{path}: {_clause(error)}"
+    return f"{path}: {_reworded_message(error)}"
 
 
-def _clause(error: Any) -> str:
+def _reworded_message(error: Any) -> str:
     message = str(error.format_message())
     for pattern, words in _REWORDED:
         message = pattern.sub(words, message)
@@ -122,7 +123,7 @@ def _suggest_option(option: str, command: Any, path: str) -> str:
 
 def _missing(error: Any, path: str) -> str:
     if error.param is None:
-        return _clause(error)
+        return _reworded_message(error)
     name = error.param.opts[0] if error.param.param_type_name == "option" else error.param.name.upper()
     listed_by = _LISTED_BY.get(error.param.name)
     cure = f"`{path.partition(' ')[0]} {listed_by}` shows them" if listed_by else f"`{path} --help` describes it"

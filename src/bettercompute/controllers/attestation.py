@@ -1,9 +1,9 @@
 """The attestation controller: verifies the nodes' signatures of command results and status reports.
 
 Gateways store results without checking them. This controller verifies them with the certificates that the control plane
-issued. A forged result stays stored, but it is marked, counted and published as an event. A signature includes the
-node's certificate, so a certificate that is missing after a restore of the database can be inserted again. See
-docs/security.md, "Attested results".
+issued. A forged result stays stored, but it is flagged, counted in a metric and published as an event. A signature
+includes the node's certificate, so a certificate that is missing after a restore of the database can be inserted again.
+See docs/security.md, "Attested results".
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class AttestationController:
             if item.due.node_id not in recorded:
                 continue
             self._verdicts.labels("attested-report", item.judged.attestation.value).inc()
-            # Publish this only once for each node, because every report of an older daemon is unsigned.
+            # Publish only the change to FORGED. Unsigned reports are normal: older daemons sign none.
             if item.judged.attestation is Attestation.FORGED and item.due.attestation != Attestation.FORGED:
                 findings.append((item.due.node_id, _verdict_fields(item.judged)))
         await self._publish(telemetry.EVENT_REPORT_NOT_ATTESTED, findings)
@@ -197,7 +197,7 @@ def unknown_in_updates(due: Iterable[DueUpdate]) -> list[UnknownSigner]:
         for item in due
         if item.signature
         and (
-            unknown := _unknown(
+            unknown := _unknown_signer(
                 item.node_id,
                 item.signature,
                 command_update_input(command_id=item.command_id, state=item.state, result=item.result),
@@ -217,13 +217,15 @@ def unknown_in_reports(due: Iterable[DueReport]) -> list[UnknownSigner]:
             continue
         signature = attested.signature.SerializeToString()
         if signature and (
-            unknown := _unknown(item.node_id, signature, attested_report_input(attested.body), item.chains_pem)
+            unknown := _unknown_signer(item.node_id, signature, attested_report_input(attested.body), item.chains_pem)
         ):
             found.append(unknown)
     return found
 
 
-def _unknown(node_id: str, signature: bytes, covered: bytes, chains_pem: Sequence[bytes]) -> UnknownSigner | None:
+def _unknown_signer(
+    node_id: str, signature: bytes, covered: bytes, chains_pem: Sequence[bytes]
+) -> UnknownSigner | None:
     try:
         parsed = messages.Signature.FromString(signature)
     except DecodeError:
@@ -236,7 +238,7 @@ def _unknown(node_id: str, signature: bytes, covered: bytes, chains_pem: Sequenc
 def check_update(due: DueUpdate) -> AttestationVerdict:
     """Return the verdict on a command result. A command that was never sent needs no signature.
 
-    Only the gateway knows whether it was sent, but a success proves that it was.
+    `sent` is only the gateway's claim. A success implies that the command was sent, so it always needs a signature.
     """
     if not due.sent and due.state != CommandState.SUCCEEDED:
         return AttestationVerdict(Attestation.NONE)
@@ -252,13 +254,14 @@ def check_update(due: DueUpdate) -> AttestationVerdict:
 def is_suspicious(verdict: Attestation, *, state: int) -> bool:
     """Return whether to publish a verdict.
 
-    A daemon signs every success, but some failures come from the control plane.
+    A daemon signs every success, so an unsigned one is suspicious. An unsigned failure is not, because the control
+    plane fails some commands itself.
     """
     return verdict is Attestation.FORGED or (verdict is Attestation.UNSIGNED and state == CommandState.SUCCEEDED)
 
 
 def check_report(due: DueReport) -> JudgedReport:
-    """Return the verdict on a status report, with its statement if that is the newest verified one."""
+    """Return the verdict on a status report, with its signed body if that is the node's newest verified one."""
     try:
         report = messages.StatusReport.FromString(due.report)
     except DecodeError:

@@ -1,7 +1,8 @@
 """The expiry controller: ends pending commands whose `not_after` has passed.
 
-It expires only commands that no session has: those that were never sent, and those that a busy node returned. A command
-in flight on a silent node is shown as overdue, because its result is unknown. See docs/gateway.md, "Controllers".
+It expires only commands that are not in flight: those that were never sent, and those that a busy node returned. A
+command in flight on a silent node is shown as overdue, because its result is unknown. See docs/gateway.md,
+"Controllers".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The controller of the system labels that come from the inventory, such as `bc.dev/os`.
 
-Gateways only store sections. Labelling them here also covers sections that an older release has stored.
+Gateways only store inventory sections. Deriving the labels here also covers sections that an older release has stored.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ BATCH = 500
 
 
 class InventoryLabelsController:
-    """Labels the nodes of a page of new sections in each run."""
+    """Derives node labels from one page of new inventory sections in each run."""
 
     name = NAME
     interval_ms = INTERVAL_MS

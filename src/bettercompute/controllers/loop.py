@@ -1,8 +1,8 @@
 """The loop that runs a controller periodically and on request.
 
-A controller has no input. It reads the current state, decides with a pure function, and writes with guards. So an extra
-run changes nothing, and a lost request delays the work by one interval at most. Several workers may run the same
-controller at the same time.
+A controller has no input. It reads the current state, decides with a pure function, and writes only if that state is
+unchanged. So an extra run changes nothing, and a lost request delays the work by one interval at most. Several workers
+may run the same controller at the same time.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ BATCH: Final = 100
 ISSUED_BY: Final = "controller/node_spec"
 SIGNED_WITH_NEW_ROOT: Final = "signed again: the command root was replaced"
 SIGNED_LATE: Final = "signed: command signing was switched on"
-# A transaction that publishes a spec may commit this much later than the time that it writes.
+# How far scans for unsigned specs overlap: a spec may be committed this long after its timestamp.
 COMMIT_MS_MAX: Final = 60_000
 
 
@@ -49,16 +49,16 @@ class Republish:
     above: int
 
 
-def decide(held: NodeGenerations) -> Republish | None:
+def decide(generations: NodeGenerations) -> Republish | None:
     """Return what to do for a node. None if it never had a spec."""
-    above = overtaken_by(held)
-    if held.generation == 0 or above is None:
+    above = overtaken_by(generations)
+    if generations.generation == 0 or above is None:
         return None
-    return Republish(next_generation(held), above)
+    return Republish(next_generation(generations), above)
 
 
 class NodeSpecController:
-    """Finds affected nodes with an index that is almost always empty."""
+    """Republishes and re-signs specs. It finds the nodes through an index that is almost always empty."""
 
     name = NAME
     interval_ms = INTERVAL_MS
@@ -106,7 +106,7 @@ class NodeSpecController:
     async def _sign_with_new_root(self) -> bool:
         """Re-sign one page of specs that were signed under a replaced root. Return whether there may be more.
 
-        A page always starts at the beginning, because corrected specs no longer match.
+        No cursor is needed, because re-signed specs no longer match the query.
         """
         keys = await trust.keys(self._database)
         replaced = [key.key_sha256 for key in in_stage(keys, Purpose.COMMAND_ROOT, KeyStage.PREVIOUS)]

@@ -61,10 +61,10 @@ log = structlog.get_logger("bettercompute.controllers.rollouts")
 NAME: Final = "rollouts"
 # Also runs when a command ends or a node connects.
 INTERVAL_MS: Final = 5_000
-# A node's spec report usually arrives at once, but triggers no notification.
+# The interval just after specs were published. Nodes usually report at once, but a report triggers no notification.
 REPORTS_INTERVAL_MS: Final = 200
 ACTOR: Final = "controller/rollouts"
-# A node that disconnected within this time keeps its turn when the rollout gives up on offline nodes.
+# A node that disconnected within this time is spared when the rollout gives up on offline nodes.
 RECONNECT_MS: Final = 60_000
 
 _NODES_AWAITED: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
@@ -215,7 +215,7 @@ class RolloutController:
             else:
                 started = await self._send_commands(transaction, rollout, nodes)
         except Refused as refused:
-            # For example, approvers are needed now.
+            # For example, the command needs approval now, but did not when the rollout began.
             await self._halt(transaction, rollout, reason="refused", message=refused.message)
             return False
         if started:
@@ -227,7 +227,7 @@ class RolloutController:
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
         if await self._fail_incapable(transaction, rollout, nodes):
-            return []  # the next step decides whether these failures halt it
+            return []  # the next step decides whether these failures halt the rollout
         if rollout.held:
             held = [node.command_id for node in nodes if node.command_id is not None]
             await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held)
@@ -238,7 +238,7 @@ class RolloutController:
     async def _fail_incapable(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> bool:
-        """End the work on nodes to which no gateway would send the command. Return whether there were any."""
+        """Fail the nodes that lack the capability that the command needs. Return whether there were any."""
         needed = KINDS[rollout.kind].capability
         incapable = [node for node in nodes if needed is not None and needed not in node.capabilities]
         reason = WaitingFor.CAPABILITY_MISSING
@@ -285,7 +285,8 @@ class RolloutController:
                 payload=payload,
                 targets=Targets(node_ids=[node.subject for node in nodes]),
                 asked_by=rollout.created_by,
-                # The leader's token was checked for this permission when the rollout began, and has not been revoked.
+                # The permission to run programs was checked when the rollout began. `_step` pauses the rollout if the
+                # operator's token is revoked.
                 login=Login.ROOT,
                 timeout_ms=rollout.timeout_ms,
                 # A node that disconnects now must not start the command hours later.
@@ -301,7 +302,7 @@ class RolloutController:
     async def _publish_sections(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Publish the sections to these nodes. A node that already has them can still fail, by its report."""
+        """Publish the sections to these nodes. A node that already has them still fails if it reports an error."""
         _, spec = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
         wanted = messages.NodeSpec.FromString(spec)
         started = []

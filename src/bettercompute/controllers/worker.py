@@ -37,7 +37,7 @@ class Worker:
         trust_domain: str | None = None,
         allowed_references: tuple[str, ...] = (),
     ) -> None:
-        """`holder` names this process in the database. Without `trust_domain` it makes no commands."""
+        """`holder` names this process in the database. Without `trust_domain` it runs no rollouts."""
         command_controllers: list[Controller] = []
         if trust_domain is not None:
             context = ServiceContext(
@@ -87,7 +87,7 @@ class Worker:
         self.controllers.poke(node_spec.NAME)
 
     def _poke_for_events(self) -> None:
-        """Number new events. One of them may report the end of a command, which other controllers wait for."""
+        """Wake the outbox controller for new events, and the controllers that wait for commands to finish."""
         self.controllers.poke(outbox.NAME)
         self.controllers.poke(rollouts.NAME)
         self.controllers.poke(attestation.NAME)

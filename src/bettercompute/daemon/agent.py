@@ -1,8 +1,8 @@
-"""The process of `bcd node`: it runs a `Node`, and another one when that ends, until it is stopped.
+"""The process of `bcd node`: it runs a `Node`, and starts a new one whenever that ends, until it is stopped.
 
-A journal that is found damaged in use, or a re-join under another name, ends the node but not the process. The process
-ends with a message only for a fault that a person must correct: no identity, the identity of another machine, or a
-wrong configuration. After any other fault it waits and retries. See docs/daemon.md, "Commands" and
+A journal that is found damaged in use, or a re-join under another name, ends the `Node` but not the process. The
+process ends with a message only for a fault that a person must correct: no identity, the identity of another machine,
+or a wrong configuration. After any other fault it waits and retries. See docs/daemon.md, "Commands" and
 docs/architecture.md, "Layers".
 
 The systemd unit is active once journal and identity are open. SIGTERM ends programs first, then the session, then the
@@ -42,7 +42,7 @@ JOURNAL_RETRY_S = 10.0
 
 
 class Agent:
-    """Runs nodes on one state folder. `stop` may be set at any time."""
+    """Runs one `Node` at a time on a state folder. `stop` may be set at any time."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Threads for calls that may never return: to a driver or a disk that hangs.
 
 The event loop's own pool has few threads, and the session's writes need them. A few hung calls to a GPU driver would
-block the session and the end of the daemon. Here each call has a thread of its own, and the daemon ends without waiting
+block the session and the daemon's shutdown. Here each call has a thread of its own, and the daemon ends without waiting
 for it. The number of threads is limited, so that hung calls become an error instead of piling up. See docs/delivery.md,
 "On the node".
 """
@@ -16,7 +16,8 @@ from typing import Any, Final, TypeVar
 
 from bettercompute.errors import Unavailable
 
-# Equal to a lane's credits. On a healthy host, commands never need more threads than this.
+# The most concurrent calls: as many as the commands that one lane runs at once. On a healthy host, commands never need
+# more threads than this.
 THREADS_MAX: Final = 8
 HANGS: Final = "host-hangs"
 
@@ -24,17 +25,17 @@ T = TypeVar("T")
 
 
 class BlockingCalls(Executor):
-    """An executor that starts each call at once, or refuses it."""
+    """An executor that starts each call at once, or refuses it if `places` calls are already running."""
 
     def __init__(self, places: int = THREADS_MAX) -> None:
         self._slots = threading.BoundedSemaphore(places)
-        self._count = places
+        self._threads_max = places
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Start a call. Raises `Unavailable` if the limit of unfinished calls is reached."""
         if not self._slots.acquire(blocking=False):
             raise Unavailable(
-                f"{self._count} earlier calls on this host have not returned: a driver or a disk is hung; check "
+                f"{self._threads_max} earlier calls on this host have not returned: a driver or a disk is hung; check "
                 "the kernel log, and reboot if it does not recover",
                 reason=HANGS,
             )
@@ -58,5 +59,5 @@ THREADS: Final = BlockingCalls()
 
 
 async def run_blocking(work: Callable[[], T]) -> T:
-    """Run `work` in a thread and return its result. After a cancel the call still counts until it returns."""
+    """Run `work` in a thread and return its result. A cancelled call occupies its thread until it returns."""
     return await asyncio.get_running_loop().run_in_executor(THREADS, work)

@@ -1,7 +1,7 @@
 """The configuration file of bcd: its keys, their defaults and limits, and the messages about wrong values.
 
-`docs/examples/bcd.toml` shows all of it, commented; a test keeps the two equal. It uses no validation library, because
-that would double the memory of an idle bcd. See docs/daemon.md, "Commands".
+`docs/examples/bcd.toml` shows all of it, commented; a test keeps the two equal. This module uses no validation library,
+because that would double the memory of an idle bcd. See docs/daemon.md, "Commands".
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ NAME_BYTES_MAX = 255
 # The names that useradd accepts, plus the dots, capitals and domains of directory services.
 _USER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@\\-]{0,255}\$?", re.ASCII)
 
-# A collection takes about one CPU-second. Running it more than once a minute would show in the host's load.
+# The range of `inventory.refresh_s`. A refresh takes about one CPU-second, so more frequent ones would load the host.
 REFRESH_MIN_S = 60
 REFRESH_MAX_S = 7 * 24 * 3600
 
@@ -79,7 +79,7 @@ class UpdateSettings:
     version_min: str = ""
     """The oldest version that the host accepts. Empty: the one that was installed by hand."""
     trial_s: int = 60
-    """How long a new version must hold its session."""
+    """How long a new version must stay connected before its upgrade succeeds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,7 +225,7 @@ def _flatten(values: Mapping[str, Any]) -> dict[str, Any]:
     return flat
 
 
-_BOOLEANS: Mapping[str, bool] = {"true": True, "false": False}  # in quotes
+_BOOLEANS: Mapping[str, bool] = {"true": True, "false": False}  # quoted booleans are accepted too
 
 
 class _Reader:
@@ -237,30 +237,30 @@ class _Reader:
         self._known: list[str] = []
 
     def host(self, key: str) -> str:
-        limit = "must be a host name or an IP address, as in gateway.example.com"
-        return self._take(key, "", limit, lambda text: text == "" or is_host(text))
+        requirement = "must be a host name or an IP address, as in gateway.example.com"
+        return self._take(key, "", requirement, lambda text: text == "" or is_host(text))
 
     def websocket_url(self, key: str) -> str:
-        limit = "must be a URL of the form wss://HOST:PORT, as in wss://gateway.example.com:8445"
+        requirement = "must be a URL of the form wss://HOST:PORT, as in wss://gateway.example.com:8445"
         return self._take(
             key,
             "",
-            limit,
+            requirement,
             lambda text: text == "" or (text.startswith("wss://") and is_gateway_url(f"https{text[3:]}")),
         )
 
     def http_url(self, key: str) -> str:
-        limit = "must be a URL of the form http://HOST:PORT, as in http://[fd00:ec2::254]:80"
+        requirement = "must be a URL of the form http://HOST:PORT, as in http://[fd00:ec2::254]:80"
         return self._take(
             key,
             "",
-            limit,
+            requirement,
             lambda text: text == "" or (text.startswith("http://") and is_gateway_url(f"https{text[4:]}")),
         )
 
     def path(self, key: str) -> Path | None:
-        limit = f"must be an absolute path, of at most {PATH_BYTES_MAX} bytes and {NAME_BYTES_MAX} in each name"
-        text = self._take(key, "", limit, lambda text: text == "" or _is_path(text))
+        requirement = f"must be an absolute path, of at most {PATH_BYTES_MAX} bytes and {NAME_BYTES_MAX} in each name"
+        text = self._take(key, "", requirement, lambda text: text == "" or _is_path(text))
         return Path(text) if text else None
 
     def choice(self, key: str, choices: tuple[str, ...], *, default: str) -> str:
@@ -276,41 +276,43 @@ class _Reader:
         return self._take(key, default, "must be true or false", lambda _: True)
 
     def integer(self, key: str, low: int, high: int, *, default: int) -> int:
-        limit = f"must be a whole number from {low} to {high}"
+        requirement = f"must be a whole number from {low} to {high}"
         value = self._values.get(key)
         if isinstance(value, str):
             quantity = quantities.parse_for_field(key, value)
             self._values[key] = value if quantity is None else quantity
         elif isinstance(value, float) and value.is_integer():
             self._values[key] = int(value)
-        return self._take(key, default, limit, lambda number: low <= number <= high)
+        return self._take(key, default, requirement, lambda number: low <= number <= high)
 
     def argv(self, key: str) -> tuple[str, ...]:
-        limit = f'must be a list of strings, the program first, as in ["/usr/sbin/reboot", "-f"], at most {LIST_MAX}'
+        requirement = (
+            f'must be a list of strings, the program first, as in ["/usr/sbin/reboot", "-f"], at most {LIST_MAX}'
+        )
         empty: list[str] = []
 
         def is_valid(found: list[str]) -> bool:
             can_be_run = _are_strings(found) and not any("\0" in word for word in found) and "" not in found[:1]
             return can_be_run and len(found) <= LIST_MAX
 
-        words: list[str] = self._take(key, empty, limit, is_valid)
+        words: list[str] = self._take(key, empty, requirement, is_valid)
         return tuple(words)
 
     def name(self, key: str, *, default: str) -> str:
-        limit = "must be the name of a user of this host, as in nobody"
-        return self._take(key, default, limit, lambda text: _USER_NAME.fullmatch(text) is not None)
+        requirement = "must be the name of a user of this host, as in nobody"
+        return self._take(key, default, requirement, lambda text: _USER_NAME.fullmatch(text) is not None)
 
     def version(self, key: str) -> str:
         return self._take(key, "", "must be a version, as in 1.4.2", lambda text: text == "" or _is_version(text))
 
     def release_keys(self, key: str) -> tuple[Path, ...]:
-        limit = f'must be a list of absolute paths, as in ["/etc/bcd/release.pub"], at most {RELEASE_KEYS_MAX}'
+        requirement = f'must be a list of absolute paths, as in ["/etc/bcd/release.pub"], at most {RELEASE_KEYS_MAX}'
         empty: list[str] = []
 
         def is_valid(found: list[str]) -> bool:
             return len(found) <= RELEASE_KEYS_MAX and _are_strings(found) and all(map(_is_path, found))
 
-        paths: list[str] = self._take(key, empty, limit, is_valid)
+        paths: list[str] = self._take(key, empty, requirement, is_valid)
         return tuple(map(Path, paths))
 
     def drivers(self) -> dict[str, Path]:
@@ -330,38 +332,38 @@ class _Reader:
                 self._path, f'{key} = {table!r}: write [drivers.NAME], and only socket = "PATH" below it'
             )
         self._values[f"{key}.socket"] = table["socket"]
-        limit = f"must be an absolute path of at most {SOCKET_BYTES_MAX} bytes"
+        requirement = f"must be an absolute path of at most {SOCKET_BYTES_MAX} bytes"
         socket = self._take(
-            f"{key}.socket", "", limit, lambda text: _is_path(text) and len(text.encode()) <= SOCKET_BYTES_MAX
+            f"{key}.socket", "", requirement, lambda text: _is_path(text) and len(text.encode()) <= SOCKET_BYTES_MAX
         )
         return name, Path(socket)
 
     def address(self, key: str, *, default: str) -> str:
-        limit = f"must be an address with its port, as in {default or '127.0.0.1:80'}"
+        requirement = f"must be an address with its port, as in {default or '127.0.0.1:80'}"
 
         def is_valid(text: str) -> bool:
             return text == default or (_is_tcp_rule(text) and "*" not in text and "/" not in text)
 
-        return self._take(key, default, limit, is_valid)
+        return self._take(key, default, requirement, is_valid)
 
     def texts(
-        self, key: str, kind: str, holds: Callable[[str], bool], *, default: tuple[str, ...] = ()
+        self, key: str, kind: str, accepts: Callable[[str], bool], *, default: tuple[str, ...] = ()
     ) -> tuple[str, ...]:
-        limit = f"must be {kind}, at most {LIST_MAX}"
+        requirement = f"must be {kind}, at most {LIST_MAX}"
 
         def is_valid(found: list[str]) -> bool:
-            return len(found) <= LIST_MAX and _are_strings(found) and all(map(holds, found))
+            return len(found) <= LIST_MAX and _are_strings(found) and all(map(accepts, found))
 
-        texts: list[str] = self._take(key, list(default), limit, is_valid)
+        texts: list[str] = self._take(key, list(default), requirement, is_valid)
         return tuple(texts)
 
     def urls(self, key: str) -> tuple[str, ...]:
         value = self._values.get(key)
         if isinstance(value, str):
             self._values[key] = [value] if value else []
-        limit = f"must be a URL, or a list of at most {GATEWAYS_MAX}, as in https://gateway.example.com:8443"
+        requirement = f"must be a URL, or a list of at most {GATEWAYS_MAX}, as in https://gateway.example.com:8443"
         empty: list[str] = []
-        found = self._take(key, empty, limit, lambda urls: len(urls) <= GATEWAYS_MAX and _are_strings(urls))
+        found = self._take(key, empty, requirement, lambda urls: len(urls) <= GATEWAYS_MAX and _are_strings(urls))
         return tuple(self._checked_url(key, url) for url in found)
 
     def _checked_url(self, key: str, url: str) -> str:
@@ -381,11 +383,11 @@ class _Reader:
                 raise _config_error(self._path, f"{key} = {value!r}: it is a table; write [{key}], and its keys below")
             raise _config_error(self._path, f"{key} is not a known key; {spelling.hint(key, self._known)}")
 
-    def _take(self, key: str, default: T, limit: str, holds: Callable[[T], bool]) -> T:
+    def _take(self, key: str, default: T, requirement: str, accepts: Callable[[T], bool]) -> T:
         self._known.append(key)
         value = self._values.pop(key, default)
-        if type(value) is not type(default) or not holds(value):
-            raise _config_error(self._path, f"{key} = {value!r}: it {limit}")
+        if type(value) is not type(default) or not accepts(value):
+            raise _config_error(self._path, f"{key} = {value!r}: it {requirement}")
         return value
 
 

@@ -1,4 +1,4 @@
-"""Runs commands: one task each, with a deadline and a cancel, and exactly one report of how it ended.
+"""Runs commands: one cancellable task each, with a deadline and exactly one report of how it ended.
 
 The session (`session.node.state_machine`) has already decided which commands run, on which lane and with which credit,
 and the start of a command is durable in the journal before `start` is called. The end is reported when the handler has
@@ -39,7 +39,7 @@ class Executor:
         return tuple(self._running)
 
     def start(self, command_id: str, *, attempt: int, body: messages.CommandBody) -> None:
-        """Start a command. Its start is durable in the journal."""
+        """Start a command. The caller has already committed its start to the journal."""
         execution = CommandExecution(
             parts=self._parts,
             command_id=command_id,

@@ -4,8 +4,8 @@
 journal has its process id. Then it switches to the user, enters the directory and executes the program. If that works,
 the socket closes without an answer; otherwise the answer is the step that failed, its errno and its path.
 
-It is a separate program, because neither code between fork and exec in a process with threads, nor uvloop's
-subprocesses, can do this. It costs about 20 ms of CPU, and no memory once the program runs.
+It is a separate program because `preexec_fn` is unsafe in a process with threads, and uvloop's subprocesses cannot do
+these steps. It costs about 20 ms of CPU, and no memory once the program runs.
 """
 
 import errno
@@ -78,7 +78,7 @@ def _execute(argv: list[bytes], login: bool, environment: dict[bytes, bytes]) ->
     folders = [b""] if b"/" in argv[0] else environment.get(b"PATH", os.fsencode(os.defpath)).split(b":")
     last_error = OSError(errno.ENOENT, "", argv[0])
     for folder in folders:
-        path = os.path.join(folder, argv[0])  # noqa: PTH118 - pathlib would double the time of the start
+        path = os.path.join(folder, argv[0])  # noqa: PTH118 - pathlib would double the start-up time
         name = b"-" + os.path.basename(argv[0]) if login else argv[0]  # noqa: PTH119
         try:
             os.execve(path, [name, *argv[1:]], environment)  # noqa: S606 - no shell is wanted

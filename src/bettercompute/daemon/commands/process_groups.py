@@ -85,7 +85,7 @@ async def end_session(
 async def reap_orphans() -> None:
     """Reap the children that no other code of this process waits for, until cancelled.
 
-    For the first process of a container: the kernel makes it the parent of every orphan, which keeps its process
+    Needed when bcd is pid 1 of a container: the kernel makes it the parent of every orphan, which keeps its process
     id until it is reaped.
     """
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
@@ -170,7 +170,7 @@ def _live_members(session_id: int, *, among: Sequence[int] | None = None) -> lis
 
 
 def _stat(process_id: int) -> list[str] | None:
-    """Return the fields of /proc/PID/stat from the third on (state, parent, group, session, ...); None without one."""
+    """Return the fields of /proc/PID/stat from the third on (state, parent, group, session, ...); None if missing."""
     try:
         text = (_PROC / str(process_id) / "stat").read_text(errors="replace")
     except OSError:

@@ -1,8 +1,8 @@
 """Programs that commands and tunnels run. Each is in the journal, and none outlives its command, tunnel or the daemon.
 
 A program waits behind the *gate* (`gate.py`) until its process id and start time are durable in the journal. If the
-daemon dies before that, the gate ends. If it dies later, the next process finds the program by its mark and ends it
-before it runs any command. See docs/delivery.md, "On the node".
+daemon dies before that, the gate ends. If it dies later, the next process finds the program by that record
+(`ProcessMark`) and ends it before it runs any command. See docs/delivery.md, "On the node".
 
 A handler calls `context.run_program`. A tunnel starts its program itself:
 
@@ -74,7 +74,7 @@ _LINGER_POLL_S: Final = 0.05
 
 _END_OF_TERMINAL_INPUT: Final = b"\x04"  # what Ctrl-D types
 
-# Backspace then removes a whole character. Python's termios does not name it.
+# The terminal flag that makes Backspace erase a whole UTF-8 character. Python's termios lacks this constant.
 _IUTF8: Final = 0o40000
 
 
@@ -116,7 +116,7 @@ class ProgramStarter:
     """Starts programs and records them in the journal."""
 
     space: str
-    """`process_groups.process_space` of this process."""
+    """Identifies the boot and pid namespace in which process ids are valid (`process_groups.process_space`)."""
     write: Callable[[Write], Coroutine[None, None, None]]
     """Makes a journal write durable."""
 
@@ -142,8 +142,8 @@ class ProgramStarter:
                 try:
                     await running.close()
                 finally:
-                    # This fails if the daemon stops with a full journal. The next daemon finds that the session has
-                    # ended.
+                    # This fails if the daemon stops with a full journal. That is harmless: the next daemon finds that
+                    # the program has ended.
                     with contextlib.suppress(Unavailable):
                         await asyncio.shield(self.write(DropProcess(running.process_id)))
 
@@ -204,7 +204,7 @@ class ProgramOutput(_Stream):
         self._reader_ready.set()
 
     async def linger(self) -> None:
-        """Wait up to `LINGER_S` until nothing has the pipe open for writing. Pauses of the reader do not count."""
+        """Wait up to `LINGER_S` until nothing has the pipe open for writing. Time spent on backpressure is extra."""
         hang_up = select.poll()
         hang_up.register(self._descriptor, select.POLLHUP)
         for _ in range(round(LINGER_S / _LINGER_POLL_S)):
@@ -391,7 +391,7 @@ async def _spawn(program: Program, control: int, ending: StopPolicy) -> RunningP
             our_input, our_errors = our_output, -1
             stdin = stdout = stderr = terminal
         if program.user is not None and os.geteuid() == 0:
-            # The user's programs open them by name, as /dev/stdin, /dev/stderr or /dev/pts/1.
+            # The user's programs can reopen these streams by name, such as /dev/stdin, only if the user owns them.
             for end in {stdin, stdout, stderr}:
                 os.fchown(end, program.user.uid, -1)
         transport, child = await asyncio.get_running_loop().subprocess_exec(
@@ -534,7 +534,7 @@ class Programs:
             try:
                 timed_out, was_cancelled = await self._wait(running, timeout_s=timeout_ms / 1000)
             finally:
-                # The output is read until the end: a program that waits to write could not end by itself.
+                # The output is read until the end: a program that is blocked on a full pipe could not end by itself.
                 await running.end()
                 await asyncio.gather(*copying)
             if was_cancelled:
@@ -600,7 +600,7 @@ async def _feed(stream: ProgramInput, data: bytes) -> None:
 async def stop_leftover_programs(
     marks: Iterable[ProcessMark], *, space: str, grace_s: float = TERM_GRACE_S
 ) -> tuple[ProcessMark, ...]:
-    """End the programs that an earlier process of the daemon left running; return the marks of those still alive."""
+    """End the programs that an earlier process of the daemon left running; return the records of those it ended."""
     alive = tuple(
         mark for mark in marks if mark.boot_id == space and session_started_at(mark.process_group, mark.start_ticks)
     )

@@ -29,7 +29,7 @@ class ProgressReporter:
         self._progress: messages.CommandProgress | None = None
         self._output = bytearray()
         self._offset = 0
-        """The position of `_output` in everything that the command has printed."""
+        """The offset of the first byte of `_output` in the command's whole output."""
         self._dropped_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
         self._reported_at = float("-inf")

@@ -98,7 +98,7 @@ class DriverLink:
             return self._connection
 
     async def _watch_health(self, connection: DriverConnection) -> None:
-        """Return when the connection has ended. An unhealthy driver keeps it, because methods may be running."""
+        """Return when the connection has ended. An unhealthy driver stays connected: methods may be running."""
         while connection.transport.end is None:
             try:
                 await connection.check_health()

@@ -59,13 +59,13 @@ class ProgramOutcome:
     stdout: bytes
     stderr: bytes
     timed_out: bool = False
-    truncated: bool = False  # more was printed than asked for; the rest was read and dropped
+    truncated: bool = False  # the output exceeded `limit_bytes`; the rest was read and dropped
     stdout_dropped_bytes: int = 0
     stderr_dropped_bytes: int = 0
 
 
 class ProgramRunner(Protocol):
-    """Starts a program in a session of its own, which is journaled before the program may begin.
+    """Starts a program in its own POSIX session, after recording its process id in the journal.
 
     The program gets exactly the given environment. When this returns, the program and its descendants have ended: on
     their own, at `timeout_ms`, or because the command was cancelled (which raises `HandlerCancelled`) or timed out.
@@ -125,7 +125,7 @@ class HandlerConfig(Protocol):
 class HandlerContext(Protocol):
     """One delivery of one command, as its handler sees it.
 
-    It does not grow with new kinds: a handler's constructor gets any extras from `HandlerDependencies`.
+    Do not extend it for a new kind. A handler that needs more gets it from `HandlerDependencies`.
     """
 
     @property
@@ -242,7 +242,7 @@ class HandlerDependencies:
     """The host's file system, as the collectors of the inventory read it."""
     inventory: InventoryCache
     authority: Callable[[], CommandAuthority] = lambda: UNRESTRICTED
-    """Who may command this node now."""
+    """Returns the current keys against which commands and approvals are verified."""
     releases: Releases | None = None
     """None: this daemon cannot replace its own program."""
     pinned_version: Callable[[], str] = lambda: ""
@@ -268,5 +268,5 @@ def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:
 def handler_modules() -> Iterator[tuple[str, Any]]:
     """Import the module of each handler, and return it with its name."""
     for module_info in pkgutil.iter_modules(__path__):
-        if not module_info.name.startswith("_"):  # shared by several handlers
+        if not module_info.name.startswith("_"):  # private modules hold shared code, not handlers
             yield module_info.name, importlib.import_module(f"{__name__}.{module_info.name}")

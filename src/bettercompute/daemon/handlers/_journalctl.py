@@ -17,8 +17,8 @@ _STDERR_BYTES = 4_096
 _NO_FILES = "No journal files"
 
 # The last program in the pipeline keeps the first or the last bytes, plus one to detect truncation. A failure of any
-# program counts, as with `pipefail`, which not every /bin/sh has. Two exit codes are not failures: 141 (SIGPIPE, the
-# output exceeded the limit), and grep's 1 (no match).
+# program fails the script, as with `pipefail`, which not every /bin/sh has. Two exit codes are not failures: 141
+# (SIGPIPE, the output exceeded the limit), and grep's 1 (no match).
 _READ = """
 spool=$1 end=$2 limit=$3 text=$4; shift 4
 report() { [ "$1" = 141 ] || echo "$1" >&3; }
@@ -41,7 +41,7 @@ async def read(
     options: tuple[str, ...] = (),
     end: str = "head",
 ) -> list[messages.Unreadable]:
-    """Write the requested lines into `raw`: the first `limit_bytes` + 1 bytes, or the last ones with `tail`.
+    """Write the requested lines into `raw`: the first `limit_bytes` + 1 bytes, or the last ones if `end` is "tail".
 
     Return what journalctl left out, such as a damaged file of the journal.
     """
@@ -77,7 +77,8 @@ async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, 
 async def _notice(context: HandlerContext) -> str:
     """Return why journalctl may find nothing: the host has no journal, or this user may not read it.
 
-    `--quiet` hides it; without that option journalctl adds lines of its own to the logs.
+    This takes a separate run: the real one needs `--quiet`, which hides the notice. Without that option journalctl adds
+    lines of its own to the logs.
     """
     outcome = await context.run_program(
         [_program(), "--no-pager", "--lines=0"],

@@ -18,7 +18,8 @@ from bettercompute.daemon.log_sources import LINE_MAX_BYTES, LastLines
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_OUTPUT_BYTES
 
-# More journal lines than can fit into a command's output, since each starts with a timestamp and a host name.
+# The most journal lines to read. No more can fit into a command's output, since each starts with a timestamp and a host
+# name.
 JOURNAL_LINES_MAX = 4_096
 FOLLOW_EVERY_S = 0.5
 
@@ -28,7 +29,7 @@ Reading = Callable[[LastLines, Callable[[], None]], Coroutine[None, None, None]]
 async def write(
     context: HandlerContext, payload: messages.LogsCollectPayload, *, reading: Reading
 ) -> messages.LogsCollectResult:
-    """Write the requested lines as the command's output. `reading` runs a blocking read until the command ends."""
+    """Write the requested lines as the command's output. `reading` runs a blocking read in a cancellable thread."""
     if payload.follow and payload.units and payload.files:
         raise HandlerFailed("invalid-payload", "follow either the journal or files")
     lines_max = payload.lines_max or MAX_OUTPUT_BYTES

@@ -80,7 +80,7 @@ def processes_of(nvml: Any, handle: Any) -> GpuProcesses:
 
 
 def _add_processes(nvml: Any, handle: Any, function: str, processes: GpuProcesses) -> bool:
-    """Call the newest version of a function that the driver has. Return False if it has none."""
+    """Call the newest version of `function` that the driver supports. Return False if there is none."""
     for version in ("", "_v2"):
         try:
             processes.memory_bytes |= {

@@ -128,7 +128,7 @@ async def _variables(payload: messages.ScriptPayload, context: HandlerContext) -
 def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None]:
     """Provide the script as an unnamed file that the user owns, so that it leaves no trace. None without a script.
 
-    Its interpreter reads it, so it may be on a file system that is mounted `noexec`. It is not executed from memory,
+    The file is passed to its interpreter, not executed, so a `noexec` mount works. It is not run from a memfd,
     because security tools treat that as an attack.
     """
     if not text:

@@ -1,9 +1,10 @@
 """Uploads with a single PUT to a presigned address, after checking the address.
 
 The control plane names the address. Without checks, anyone who can send commands could make a node connect to
-addresses that only the node can reach. So the upload uses https, and refuses addresses of the host itself, link-local
-addresses and metadata services of clouds; the configuration can allow them. It connects to the address that was
-checked, follows no redirect, uses no proxy and reports only the status of the answer. See docs/commands.md, "Kinds".
+addresses that only the node can reach (SSRF). So the upload uses https, and refuses addresses of the host itself,
+link-local addresses and metadata services of clouds; the configuration can allow them. It connects to the address that
+was checked, follows no redirect, uses no proxy and reports only the status of the answer. See docs/commands.md,
+"Kinds".
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ METADATA = tuple(
 )
 # "This host on this network" (RFC 6890): never the address of another host.
 THIS_NETWORK = ipaddress.ip_network("0.0.0.0/8")
-# These headers control the routing and framing of a request.
-_OWN_HEADERS = frozenset({"host", "content-length", "transfer-encoding", "connection", "te", "trailer", "upgrade"})
-_TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
+# A command may not set these headers, because they control the routing and framing of a request.
+_RESERVED_HEADERS = frozenset({"host", "content-length", "transfer-encoding", "connection", "te", "trailer", "upgrade"})
+_HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -127,7 +128,7 @@ async def put(target: Target, body: AsyncIterator[bytes], *, size_bytes: int, se
 async def send(
     method: str, target: Target, body: bytes | AsyncIterator[bytes], *, size_bytes: int, ca_file: Path | None, cure: str
 ) -> int:
-    """Return the status of one request; raises `HandlerFailed`. `cure` says how to make a CA known."""
+    """Return the status of one request; raises `HandlerFailed`. `cure` is the advice for an untrusted CA."""
     # Imported late to keep an idle daemon small.
     import httpx
 
@@ -145,9 +146,9 @@ async def send(
             client,
             client.stream(
                 method, url, content=body, headers=headers, extensions={"sni_hostname": plain_host(target.host)}
-            ) as answer,
+            ) as response,
         ):
-            status = answer.status_code
+            status = response.status_code
     except (httpx.HTTPError, OSError) as error:
         reason = https.explain(error, cure=cure) or str(error) or type(error).__name__
         raise HandlerFailed("upload-failed", f"the upload to {target.host}:{target.port} failed: {reason}") from None
@@ -176,7 +177,7 @@ def checked_headers(headers: Sequence[tuple[str, str]]) -> Mapping[str, str]:
     if len(headers) > HEADERS_MAX:
         raise _not_allowed(f"{len(headers)} upload_headers, at most {HEADERS_MAX} are allowed")
     for name, value in headers:
-        if _TOKEN.fullmatch(name) is None or name.lower() in _OWN_HEADERS:
+        if _HEADER_NAME.fullmatch(name) is None or name.lower() in _RESERVED_HEADERS:
             raise _not_allowed(f"the upload header {name[:64]!r} is not allowed")
         fits = len(value) <= HEADER_VALUE_MAX_CHARS and value.isascii() and (value.isprintable() or not value)
         if not fits:

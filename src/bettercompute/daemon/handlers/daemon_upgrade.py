@@ -1,7 +1,8 @@
 """`daemon.upgrade`: fetch a release from the gateway, check it, and let it take the place of this process.
 
 A refused release leaves the running `bcd` and the disk as they were. The command does not end here: the new version
-ends it when it has passed its trial, or the previous version reports the rollback. See docs/daemon.md, "Upgrades".
+ends it after staying connected for `trial_s`, or the previous version reports the rollback. See docs/daemon.md,
+"Upgrades".
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class DaemonUpgrade:
     async def _switch(
         self, context: HandlerContext, payload: messages.DaemonUpgradePayload, releases: Releases, *, until: float
     ) -> None:
-        """Switch to the release. `until` is the time of the event loop at which it gives up."""
+        """Switch to the release. `until` is the deadline, on the event loop's clock."""
         version = payload.target_version
         folder = releases.folder / f"{version}-{self._ids.random_bytes(4).hex()}"
         try:

@@ -1,4 +1,4 @@
-"""`driver.invoke.destructive`: run a method that its driver calls destructive."""
+"""`driver.invoke.destructive`: run a method that its driver declares destructive."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from bettercompute.daemon.inventory.gpus import MAX_GPUS, MAX_NVLINKS
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
-# Resetting takes seconds; a GPU that takes longer hangs.
+# Resetting takes seconds; a GPU that exceeds this timeout is hung.
 RESET_TIMEOUT_MS = 120_000
 MESSAGE_MAX_CHARS = 1_024
 _ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
@@ -151,7 +151,7 @@ def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) ->
 
 
 def _link_ends(nvml: Any) -> dict[str, frozenset[str]]:
-    """Return the PCI address of each GPU with those at the other ends of its links: GPUs or switches."""
+    """Map each GPU's UUID to its own PCI address and those of its NVLink peers (GPUs or switches)."""
     found = {}
     for index in range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):
         try:

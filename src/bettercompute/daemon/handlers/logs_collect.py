@@ -1,8 +1,8 @@
-"""`logs.collect`: upload filtered, compressed lines of the system's journal or of files by one PUT.
+"""`logs.collect`: upload filtered, compressed lines of the system's journal or of files with one HTTP PUT.
 
 Without an upload address the last lines are the command's output (`_log_output`). A presigned PUT needs its length in
-advance, so the logs are first written to files without a name, which vanish if the daemon dies. `log_sources` decides
-which files may be read, and `_upload` which addresses may be reached.
+advance, so the logs are first written to unnamed temporary files, which vanish if the daemon dies. `log_sources`
+decides which files may be read, and `_upload` which addresses may be reached.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
 UNITS_MAX = 64
-STOP_S = 10.0
+THREAD_STOP_TIMEOUT_S = 10.0
 
 
 class LogsCollect:
@@ -58,7 +58,7 @@ class LogsCollect:
         result = messages.LogsCollectResult()
         try:
             with tempfile.TemporaryFile(dir=context.state_dir) as spool:
-                packing = LogSpool(
+                log_spool = LogSpool(
                     spool,
                     limit_bytes=limit_bytes,
                     compress=payload.compression != messages.LOG_COMPRESSION_NONE,
@@ -66,20 +66,20 @@ class LogsCollect:
                 )
                 left_out = []
                 if payload.units or not payload.files:
-                    left_out = await _add_journal(context, payload, packing)
-                await _add_files(context, payload, packing, result)
-                if payload.files and len(result.unreadable) == len(payload.files) and not packing.lines:
+                    left_out = await _add_journal(context, payload, log_spool)
+                await _add_files(context, payload, log_spool, result)
+                if payload.files and len(result.unreadable) == len(payload.files) and not log_spool.lines:
                     first = result.unreadable[0]
                     raise HandlerFailed("nothing-readable", f"{first.what}: {first.reason}")
                 result.unreadable.extend(left_out)
-                size_bytes = await asyncio.to_thread(packing.finish)
+                size_bytes = await asyncio.to_thread(log_spool.finish)
                 result.sha256 = await asyncio.to_thread(log_sources.sha256_of, spool)
                 body = _chunks_with_progress(context, spool, size_bytes)
                 sending = _upload.put(target, body, size_bytes=size_bytes, settings=settings)
                 result.http_status = await _unless_cancelled(context, sending)
         except OSError as error:
             raise HandlerFailed("spool-failed", f"{context.state_dir} cannot hold the logs: {error.strerror}") from None
-        result.lines, result.read_bytes, result.truncated = packing.lines, packing.read_bytes, packing.truncated
+        result.lines, result.read_bytes, result.truncated = log_spool.lines, log_spool.read_bytes, log_spool.truncated
         result.uploaded_bytes = size_bytes
         await context.progress(_summary(result))
         return encode_result(KINDS[self.kind], result)
@@ -115,18 +115,21 @@ def _invalid(message: str) -> HandlerFailed:
 
 
 async def _add_journal(
-    context: HandlerContext, payload: messages.LogsCollectPayload, packing: LogSpool
+    context: HandlerContext, payload: messages.LogsCollectPayload, log_spool: LogSpool
 ) -> list[messages.Unreadable]:
     await context.progress("reading the journal", 0)
     with tempfile.TemporaryFile(dir=context.state_dir) as raw:
-        left_out = await _journalctl.read(context, payload, raw, limit_bytes=packing.limit_bytes)
+        left_out = await _journalctl.read(context, payload, raw, limit_bytes=log_spool.limit_bytes)
         raw.seek(0)
-        await _read_in_thread(context, packing, lambda: packing.add(raw))
+        await _read_in_thread(context, log_spool, lambda: log_spool.add(raw))
     return left_out
 
 
 async def _add_files(
-    context: HandlerContext, payload: messages.LogsCollectPayload, packing: LogSpool, result: messages.LogsCollectResult
+    context: HandlerContext,
+    payload: messages.LogsCollectPayload,
+    log_spool: LogSpool,
+    result: messages.LogsCollectResult,
 ) -> None:
     folders = context.config.value.logs.folders
     files = await asyncio.to_thread(log_sources.open_together, folders, payload.files)
@@ -138,7 +141,7 @@ async def _add_files(
                 result.unreadable.add(what=path, reason=file.stated)
                 continue
             await context.progress(f"reading {path}", 50 * done // len(payload.files))
-            await _read_in_thread(context, packing, partial(packing.add, file))
+            await _read_in_thread(context, log_spool, partial(log_spool.add, file))
             if log_sources.was_truncated(file):
                 reason = f"{READ_FAILED}: it was truncated while it was read; lines of it may be missing"
                 result.unreadable.add(what=path, reason=reason)
@@ -146,7 +149,7 @@ async def _add_files(
         log_sources.close_all(files)
 
 
-async def _read_in_thread(context: HandlerContext, packing: LogSpool | LastLines, work: Callable[[], None]) -> None:
+async def _read_in_thread(context: HandlerContext, log_spool: LogSpool | LastLines, work: Callable[[], None]) -> None:
     """Read in a thread. A cancel or the command's timeout stops it at the next line."""
     thread = asyncio.ensure_future(asyncio.to_thread(work))
     cancelled = asyncio.ensure_future(context.cancelled.wait())
@@ -154,10 +157,10 @@ async def _read_in_thread(context: HandlerContext, packing: LogSpool | LastLines
         await asyncio.wait({thread, cancelled}, return_when=asyncio.FIRST_COMPLETED)
     finally:
         cancelled.cancel()
-        packing.stopped = not thread.done()
+        log_spool.stopped = not thread.done()
         # A hung disk blocks the thread, but not the command.
-        await asyncio.wait({thread}, timeout=STOP_S)
-    if packing.stopped:
+        await asyncio.wait({thread}, timeout=THREAD_STOP_TIMEOUT_S)
+    if log_spool.stopped:
         raise HandlerCancelled
     thread.result()
 

@@ -20,7 +20,7 @@ DEFAULT_URL = "http://169.254.169.254"
 # The variable that disables the metadata service for AWS's own tools.
 DISABLED_VARIABLE = "AWS_EC2_METADATA_DISABLED"
 TIMEOUT_S = 10.0
-# A booting instance's network may not be up yet, and the services throttle requests.
+# The delays between attempts. A booting instance's network may not be up yet, and the services throttle requests.
 PAUSES_S = (1.0, 4.0)
 
 _FLAVOR, _GOOGLE = "Metadata-Flavor", "Google"

@@ -1,7 +1,7 @@
 """The evidence in a join request: one class for each attestor that `bcd` supports.
 
-Each fills in its part of the request, and answers the challenge if its attestor sends one. Secrets are sealed to
-JoinService, for this one certificate request. See docs/joining.md, "Other proofs than a token".
+Each fills in its part of the request, and answers the challenge if its attestor sends one. Secrets are sealed:
+encrypted for JoinService and bound to this one certificate request. See docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Evidence(Protocol):
         ...
 
     def cures(self, error: BetterComputeError) -> bool:
-        """Return whether to ask again at once, because the refusal contains what the evidence needs."""
+        """Return whether to retry at once, because the refusal supplies missing data such as the server time."""
         ...
 
 
@@ -135,7 +135,7 @@ class TpmEvidence:
         ).SerializeToString()
 
     def answer(self, challenge: bytes, request: messages.JoinRequest) -> bytes:  # noqa: ARG002 - interface
-        """Have the TPM open the credential."""
+        """Have the TPM decrypt the challenge (TPM2_ActivateCredential)."""
         decoded = decode_message(messages.TpmChallenge, challenge, limit=MAX_JOIN_BYTES)
         return decoded.head + self.tpm.open_credential(decoded.credential, decoded.encrypted_seed)
 

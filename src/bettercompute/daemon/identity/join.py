@@ -37,7 +37,8 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.world import Clock, World
 
-# Long enough for ten thousand machines that join at once, short enough for a provisioning tool.
+# How long a join is retried: long enough for ten thousand machines that join at once, short enough for a provisioning
+# tool.
 GIVE_UP_AFTER_MS = 10 * 60 * 1000
 
 ATTESTORS = (join_token.JOIN_TOKEN, evidence.PROVISIONED, evidence.DISCOVERY, evidence.TPM, evidence.CLOUD)
@@ -89,7 +90,8 @@ async def join(
     current_trust = await asyncio.to_thread(_current_trust, store, rejoin=settings.rejoin)
     label = join_token.secret_sha256(token.secret)
     if token.secret == join_token.NO_SECRET:
-        # A join that fails while an image is built leaves its key in the image. No copy may use that key.
+        # A join that fails while an image is built leaves its key in the image. Tie the key to this machine, so that
+        # clones of the image do not share it.
         label += settings.machine.dmi_uuid or settings.machine.machine_id or ""
     request = await asyncio.to_thread(store.pending, RequestPurpose.JOIN, label=label, in_tpm=attestor == evidence.TPM)
     proof = await _evidence(settings, token, request, tpm=store.tpm, clock=world.clock)
@@ -101,18 +103,19 @@ async def join(
         environment=settings.environment,
         websocket=settings.websocket,
     )
-    application = JoinClaims(
+    claims = JoinClaims(
         role=settings.role,
         node_id=settings.node_id,
         daemon_version=settings.daemon_version,
         hardware=settings.hardware,
     )
-    attempt = JoinAttempt(route, application, proof, request, world=world, dial=dial, held=current_trust)
+    attempt = JoinAttempt(route, claims, proof, request, world=world, dial=dial, held=current_trust)
     try:
         issued = await attempt.until_answered(give_up_after_ms=settings.give_up_after_ms)
     except Refused:
         if token.secret == join_token.NO_SECRET:
-            # The next token has the same text, and must not reuse a request whose certificate has expired.
+            # Tokens without a secret all share one label. Drop the request, or a join with the next token would reuse
+            # it even after its certificate has expired.
             await asyncio.to_thread(store.drop_pending, RequestPurpose.JOIN)
         raise
     identity = await asyncio.to_thread(store.install, RequestPurpose.JOIN, request, issued, machine=settings.machine)

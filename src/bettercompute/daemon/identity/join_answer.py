@@ -29,7 +29,7 @@ from bettercompute.protocol.limits import (
 from bettercompute.protocol.statuses import Reason, refuse
 
 ANSWER_BYTES_MAX = MAX_TRUST_BUNDLE_BYTES + MAX_JOIN_BYTES  # a bundle, a chain and some names
-CHALLENGE_BYTES_MAX = 1024  # ours have 57; others must fit in a request of MAX_JOIN_BYTES
+CHALLENGE_BYTES_MAX = 1024  # sealed-secret challenges have 57; any answer must fit in a request of MAX_JOIN_BYTES
 # A deferral of 0 s would be a busy loop.
 DEFERRAL_MIN_MS = 1_000
 

@@ -1,7 +1,8 @@
 """Asking JoinService for a certificate, through any gateway, until there is an answer.
 
 Every attempt sends the same certificate request. If a deferral or a refusal says when to ask again, the wait is exactly
-that; after other temporary errors it has full jitter. `give_up_after_ms` limits the total time. See docs/joining.md.
+that; after other temporary errors it is an exponential backoff with full jitter. `give_up_after_ms` limits the total
+time. See docs/joining.md.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Route:
     environment: Mapping[str, str] = field(default_factory=dict)
     """The environment variables, which name the proxies."""
     websocket: WebSocketSettings = field(default_factory=WebSocketSettings)
-    """With a URL, it takes the place of `gateway_urls`."""
+    """If its URL is set, it is used instead of `gateway_urls`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +76,7 @@ class JoinAttempt:
     def __init__(
         self,
         route: Route,
-        application: JoinClaims,
+        claims: JoinClaims,
         evidence: Evidence,
         request: PendingRequest,
         *,
@@ -84,7 +85,7 @@ class JoinAttempt:
         held: Trust | None,
     ) -> None:
         self._route = route
-        self._application = application
+        self._claims = claims
         self._evidence = evidence
         self._request = request
         self._world = world
@@ -196,13 +197,13 @@ class JoinAttempt:
         return await self._ask(connection, request)
 
     def _request_message(self) -> messages.JoinRequest:
-        application = self._application
+        claims = self._claims
         request = messages.JoinRequest(
             csr=self._request.csr_der,
-            hardware=application.hardware,
-            daemon_version=application.daemon_version,
-            role=agent_role(application.role),
-            node_id=application.node_id,
+            hardware=claims.hardware,
+            daemon_version=claims.daemon_version,
+            role=agent_role(claims.role),
+            node_id=claims.node_id,
         )
         self._evidence.show(request)
         return request
@@ -214,7 +215,7 @@ class JoinAttempt:
         return verify_answer(
             decode_message(messages.JoinResponse, data, limit=ANSWER_BYTES_MAX),
             self._request,
-            role=self._application.role,
+            role=self._claims.role,
             pinned_keys=self._route.join_signing_keys,
             held=self._current_trust,
         )

@@ -156,7 +156,7 @@ class IdentityStore:
             return self._load()
 
     def settle(self) -> None:
-        """Recover from a crash at startup: repair the `current` link and delete what no identity uses."""
+        """At startup, clean up after a crash: repair the `current` link and delete what no identity uses."""
         with self._lock:
             identity = self._load()
             if identity is not None:
@@ -197,7 +197,7 @@ class IdentityStore:
     ) -> LoadedIdentity:
         """Store the answer to a pending request as the identity, and delete the request.
 
-        `replacing` is the serial of the expected present identity. Another one is kept, and CONFLICT is raised.
+        If `replacing` is given and is not the current certificate's serial, change nothing and raise CONFLICT.
         """
         with self._lock:
             current = self._load_or_none()
@@ -236,7 +236,7 @@ class IdentityStore:
             return raised
 
     def reset_clock(self, *, server_time_ms: int) -> IdentityRecord:
-        """Set the server time mark, even backwards. Only for `bcd clock reset`."""
+        """Set the high-water mark of server time, even backwards. Only for `bcd clock reset`."""
         with self._lock:
             current = self._load_required().record
             record = replace(current, server_time_mark_ms=server_time_ms)
@@ -254,7 +254,8 @@ class IdentityStore:
     def take_trust(self, signed: bytes) -> AcceptedTrust | None:
         """Verify a relayed trust bundle against the current one and store it. Return None if it is not newer.
 
-        The approver set is stored first. A bundle on disk without its approver set would not be sent again.
+        The approver set is stored first. In the other order, a crash in between would lose it, because a bundle that
+        the node already has is not sent again.
         """
         with self._lock:
             current = self._load_required()
@@ -272,7 +273,7 @@ class IdentityStore:
         return _read_identity(self._disk, self._folder / record.certificate_serial, record, tpm=self.tpm)
 
     def _load_or_none(self) -> LoadedIdentity | None:
-        """Return the current identity, or None if it is damaged, because it is about to be replaced."""
+        """Return the current identity, or None if it is missing or damaged. For callers that will replace it."""
         try:
             return self._load()
         except NewerIdentity:
@@ -357,7 +358,7 @@ def _build_identity(
 def _carry_marks(
     record: IdentityRecord, node: NodeIdentity, current: LoadedIdentity | None, newest: Trust
 ) -> IdentityRecord:
-    """Return `record` with the marks of the previous identity if it is of the same node, even after a re-join.
+    """Return `record` with the previous identity's high-water marks if both belong to the same node.
 
     The approvers stay even under another node name. Otherwise an attacker who controls the control plane could replace
     them by forcing a re-join.

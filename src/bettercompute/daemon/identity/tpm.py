@@ -39,10 +39,10 @@ CERTIFICATE_INDEX = 0x01C00002
 OWNER = 0x40000001
 ENDORSEMENT = 0x4000000B
 _NULL_HANDLE = 0x40000007
-_PASSWORD = 0x40000009
+_PASSWORD = 0x40000009  # TPM_RS_PW, the handle of the password session
 
-_PLAIN = 0x8001  # TPM_ST_NO_SESSIONS
-_AUTHORIZED = 0x8002  # TPM_ST_SESSIONS
+_TAG_NO_SESSIONS = 0x8001  # TPM_ST_NO_SESSIONS
+_TAG_SESSIONS = 0x8002  # TPM_ST_SESSIONS
 _HASH_CHECK = 0x8024  # TPM_ST_HASHCHECK
 _POLICY_SESSION = 0x01
 _HEADER_BYTES = 10
@@ -149,7 +149,7 @@ class Tpm:
             return KeyBlob(private=private, public=reader.sized())
 
     def sign(self, key: KeyBlob, digest: bytes) -> tuple[int, int]:
-        """Sign a SHA-256 and return r and s."""
+        """Sign a SHA-256 digest and return r and s."""
         no_ticket = _uint16(_HASH_CHECK) + _uint32(_NULL_HANDLE) + with_size_prefix(b"")
         with self._commands() as commands, commands.loaded(key) as handle:
             reader = commands.run(_SIGN, [handle], with_size_prefix(digest) + _uint16(Algorithm.NULL) + no_ticket)
@@ -174,7 +174,7 @@ class Tpm:
             )
 
     def open_credential(self, credential: bytes, encrypted_seed: bytes) -> bytes:
-        """Return the secret of a credential for this TPM's endorsement key and attestation key."""
+        """Decrypt a credential that was made for this TPM's endorsement key and attestation key."""
         with (
             self._commands() as commands,
             commands.primary(ENDORSEMENT, _ATTESTATION_KEY) as attester,
@@ -268,7 +268,10 @@ class _Commands:
         )
         with self._flush_on_exit(session):
             self.run(
-                _POLICY_SECRET, [ENDORSEMENT, session], with_size_prefix(b"") * 3 + _uint32(0), sessions=[_PASSWORD]
+                _POLICY_SECRET,
+                [ENDORSEMENT, session],
+                with_size_prefix(b"") * 3 + _uint32(0),
+                sessions=[_PASSWORD],
             )
             yield session
 
@@ -297,7 +300,7 @@ class _Commands:
         if used:
             authorization = _uint32(len(authorization)) + authorization
         body = _uint32(*handles) + authorization + parameters
-        tag = _AUTHORIZED if used else _PLAIN
+        tag = _TAG_SESSIONS if used else _TAG_NO_SESSIONS
         command = _uint16(tag) + _uint32(_HEADER_BYTES + len(body), code) + body
         try:
             response = self._exchange(command)
@@ -309,7 +312,7 @@ class _Commands:
             if result:
                 raise unusable(f"{self._device} refuses command {code:#x} with code {result:#x}{_explain_code(result)}")
             handle = reader.uint32() if returns_handle else 0
-            if tag == _AUTHORIZED:
+            if tag == _TAG_SESSIONS:
                 return handle, Reader(reader.take(reader.uint32()))
         except ValueError as error:
             raise unusable(f"{self._device} sent an invalid TPM 2.0 response: {error}") from error
@@ -335,7 +338,7 @@ class _DeviceFile:
 
 
 class _Socket:
-    """The socket of an emulated TPM. swtpm serves one connection at a time, so OpenSSL waits while one is open."""
+    """The socket of swtpm. Each command reconnects: swtpm serves one client at a time, and OpenSSL needs it too."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

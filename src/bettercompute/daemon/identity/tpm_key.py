@@ -119,7 +119,7 @@ def attestation_of(key: ec.EllipticCurvePrivateKey, csr_der: bytes) -> bytes:
 
 
 def read_key(data: bytes, *, name: str, tpm: Tpm) -> ec.EllipticCurvePrivateKey:
-    """Return the key of a PEM file, which may be in the TPM. Refuse an invalid file with its name."""
+    """Return the key of a PEM file, which may be in the TPM. `name` identifies the file in errors."""
     if not data.startswith(_BEGIN):
         return keyfiles.key_from_pem(data, name=name)
     try:

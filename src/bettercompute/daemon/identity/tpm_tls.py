@@ -35,9 +35,9 @@ _CURE = f"run bcd with the Python of Debian 13 or newer and the package tpm2-ope
 def prepare(key: ec.EllipticCurvePrivateKey) -> None:
     """Let OpenSSL read the file of this key, if it is in a TPM. Refuse TPM_UNUSABLE if that TPM cannot use it."""
     if isinstance(key, TpmKey):
-        # Each TLS context keeps its key loaded, even after a failed dial, and a TPM has room for three keys.
+        # Free the TLS contexts of earlier dials: each keeps its key loaded, and a TPM has room for only three keys.
         gc.collect()
-        key.check()  # OpenSSL would give no reason
+        key.check()  # fail here with a reason, which OpenSSL would not give
         _load_provider(key.device)
 
 

@@ -1,4 +1,4 @@
-"""This node's end of a WebSocket: where it connects, and the proofs of both ends."""
+"""This node's end of a WebSocket: where it connects, and how node and gateway authenticate each other."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NONCE_BYTES = 32
 
 
 class NodeHandshake:
-    """The proofs of one connection."""
+    """Signs the node's proof of identity and verifies the gateway's, for one connection."""
 
     def __init__(self, identity: LoadedIdentity, *, url: str, server_time_ms: Callable[[], int], world: World) -> None:
         self._identity = identity

@@ -1,6 +1,6 @@
 """The IPv4 addresses of this machine, from the kernel by netlink (rtnetlink(7)).
 
-The kernel lists an address by the number of its interface. The C library returns the label of the address instead, such
+The kernel lists an address by its interface index. getifaddrs(3) returns the label of the address instead, such
 as `eth0:1` for one that a failover tool added, and no interface has this name.
 """
 
@@ -18,7 +18,7 @@ _ADDRESS = struct.Struct("=BBBBI")  # ifaddrmsg: family, prefix length, flags, s
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 _DONE, _ERROR, _NEW_ADDRESS, _GET_ADDRESS = 3, 2, 20, 22
 _REQUEST_DUMP = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
-# If both attributes are present, the first is the peer of a point-to-point link and the second is ours.
+# IFA_ADDRESS and IFA_LOCAL. On a point-to-point link the first is the peer's address, so the second is preferred.
 _PEER_OR_OWN, _OWN = 1, 2
 _ANSWER_BYTES = 64 * 1024  # more than the kernel puts into one datagram
 _ANSWER_TIMEOUT_S = 5.0

@@ -64,7 +64,7 @@ LIST_ORDER: Mapping[str, tuple[str, ...] | None] = MappingProxyType(
         "FactsInventory.facts": ("name",),
     }
 )
-# Every section has a list of gaps, and a GPU has one of its own.
+# Every section has a list of gaps (values that could not be read), and so does each GPU.
 _GAPS_FIELD = "unreadable"
 _GAPS_ORDER = ("what", "reason")
 _GAP_BYTES = 256  # the maximum size of the note that reports a truncation

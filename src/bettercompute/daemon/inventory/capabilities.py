@@ -59,7 +59,7 @@ def _gpus(sections: Mapping[str, CanonicalSection]) -> messages.GpusInventory:
 
 
 def can_reboot(sections: Mapping[str, CanonicalSection], reboot: RebootSettings) -> bool:
-    """Return whether a reboot would show in the boot id: a container sees its host's, which it cannot change."""
+    """Return whether a reboot is allowed and would change the boot id. A container cannot change its host's."""
     if not reboot.allowed:
         return False
     if reboot.command and reboot.boot_id_file is not None:

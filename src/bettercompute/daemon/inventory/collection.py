@@ -2,7 +2,7 @@
 
 A collector that raises an error, hangs or finds too much gives a section that contains only the reason. A read that
 hangs in the kernel (a dying disk, a GPU that fell off the bus) cannot be ended. Its thread goes on, and until it ends
-the section reports that, without starting another thread.
+the section reports a timeout, without starting another thread.
 """
 
 from __future__ import annotations

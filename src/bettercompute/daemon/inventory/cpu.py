@@ -48,7 +48,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
     processors = _processors(findings.lines("proc/cpuinfo", expected=True), {*first_of_socket.values()})
     section = messages.CpuInventory(
         architecture=findings.optional("proc/sys/kernel/arch") or root.calls.architecture,
-        online=len(online) or processors.counted,
+        online=len(online) or processors.count,
         possible=len(_read_cpu_list(findings, f"{CPUS}/possible")),
         isolated=findings.optional(f"{CPUS}/isolated"),
     )
@@ -72,9 +72,9 @@ def collect(root: HostRoot) -> messages.CpuInventory:
 
 @dataclass(slots=True)
 class _Processors:
-    """Data from cpuinfo: for the first processor, for the requested ones by number, and for all together."""
+    """Data from cpuinfo: the processor count, and the fields of the first processor and of the requested ones."""
 
-    counted: int = 0
+    count: int = 0
     first: dict[str, str] = field(default_factory=dict)
     by_number: dict[int, dict[str, str]] = field(default_factory=dict)
 
@@ -89,7 +89,7 @@ def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _Processors:
         number = keys.get("processor", "")
         if not number.isdecimal():
             continue  # ARM ends with the board's revision and model
-        found.counted += 1
+        found.count += 1
         found.first = found.first or keys
         if int(number) in wanted:
             found.by_number[int(number)] = keys
@@ -127,7 +127,7 @@ def _socket(
     locations: dict[int, tuple[int, str]],
     processors: _Processors,
 ) -> messages.CpuSocket:
-    # A container may see its processors under other numbers here.
+    # A container may see its processors under other numbers in cpuinfo than in sysfs.
     keys = processors.by_number.get(members[0]) or processors.first
     return messages.CpuSocket(
         number=socket,

@@ -117,7 +117,7 @@ def _disk(findings: Findings, name: str, *, sysfs_path: str, size_bytes: int) ->
 
 
 def _scsi_vendor(text: str) -> str:
-    """Return a SCSI vendor; virtio's is a number, and SATA disks say only that they are SATA disks."""
+    """Return a SCSI vendor name, or "" for virtio's numeric id and the generic "ATA" of SATA disks."""
     return "" if text.startswith("0x") or text == "ATA" else text
 
 
@@ -143,7 +143,7 @@ def _transport(findings: Findings, name: str, sysfs_path: str) -> str:
         candidates = (f"{BLOCK}/{name}/device", sysfs_path, f"{sysfs_path}/device", sysfs_path.rpartition("/")[0])
         fabric = next(filter(None, (findings.optional(f"{folder}/transport") for folder in candidates)), "")
         return "nvme" if fabric in ("", "pcie") else f"nvme-{fabric}"
-    return next((transport for mark, transport in _TRANSPORTS if mark in f"/{sysfs_path}"), "")
+    return next((transport for marker, transport in _TRANSPORTS if marker in f"/{sysfs_path}"), "")
 
 
 def _partitions(findings: Findings, disk: str, by_uuid: dict[str, str]) -> list[messages.Partition]:
@@ -173,7 +173,7 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
     """Return the file systems of this machine, each once. Bind mounts, images and guests' mounts are left out.
 
     A file system is identified by its source, and a btrfs subvolume also by its name. The root is always included, even
-    if it is an overlay, a deployment's folder, or in memory.
+    if it is an overlay, a subfolder (as with OSTree), or in memory.
     """
     found: dict[tuple[str, str], MountPoint] = {}
     root: MountPoint | None = None

@@ -47,7 +47,7 @@ assert MAX_FACTS * (MAX_NAME_CHARACTERS + MAX_VALUE_BYTES + _FILE_NAME_BYTES + 1
 )
 DEFAULT_PROGRAM_TIMEOUT_MS = 10_000
 MAX_PROGRAM_TIMEOUT_MS = 600_000
-KEPT_FILE = "facts.bin"
+CACHE_FILE = "facts.bin"
 
 _NAME = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,{MAX_NAME_CHARACTERS - 1}}}")
 
@@ -97,11 +97,11 @@ async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
 
 def store_facts(state_dir: Path, section: CanonicalSection) -> None:
     """Store the section for the daemon's next start, which must not run programs before its Hello."""
-    with tempfile.NamedTemporaryFile(dir=state_dir, prefix=KEPT_FILE, delete=False) as file:
+    with tempfile.NamedTemporaryFile(dir=state_dir, prefix=CACHE_FILE, delete=False) as file:
         try:
             file.write(section.body)
             file.close()
-            Path(file.name).replace(state_dir / KEPT_FILE)
+            Path(file.name).replace(state_dir / CACHE_FILE)
         except OSError:
             Path(file.name).unlink(missing_ok=True)
             raise
@@ -110,7 +110,7 @@ def store_facts(state_dir: Path, section: CanonicalSection) -> None:
 def load_facts(state_dir: Path) -> CanonicalSection | None:
     """Return the last stored section, or None if it is missing or cannot be trusted."""
     try:
-        body = read_file(state_dir / KEPT_FILE, shown=KEPT_FILE, limit_bytes=MAX_INVENTORY_SECTION_BYTES)
+        body = read_file(state_dir / CACHE_FILE, shown=CACHE_FILE, limit_bytes=MAX_INVENTORY_SECTION_BYTES)
         return canonical_section(FACTS, messages.FactsInventory.FromString(body))
     except (Unreadable, DecodeError):
         return None
@@ -174,7 +174,7 @@ def _parse_facts(content: bytes, name: str) -> Mapping[str, str]:
     except ValueError as error:
         raise Unreadable(name, MALFORMED, str(error)[:MAX_REASON_CHARACTERS]) from None
     pairs = [line.partition("=") for line in content_lines]
-    broken = next((key for key, middle, _ in pairs if not middle), None)
+    broken = next((key for key, equals, _ in pairs if not equals), None)
     if broken is not None:
         raise Unreadable(name, MALFORMED, f"line {broken[:40]!r} is not of the form name=value")
     return {key.strip(kernel_text.BLANKS): value.strip(kernel_text.BLANKS) for key, _, value in pairs}

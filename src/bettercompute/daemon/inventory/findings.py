@@ -23,7 +23,7 @@ from bettercompute.daemon.inventory.host import (
 )
 from bettercompute.protocol import messages
 
-# So many gaps must have a common cause, and the first ones are enough to show it.
+# The limit per section. More gaps than this must have a common cause, and the first ones are enough to show it.
 MAX_REPORTED_GAPS = 128
 # A server with 2,048 processors and one with 4,096 PCI functions still fit.
 MAX_FOLDER_ENTRIES = 16_384
@@ -31,7 +31,7 @@ MAX_FOLDER_ENTRIES = 16_384
 MAX_SMALL_NUMBER = 0xFFFF_FFFF
 MAX_COUNT = 1 << 54
 _MAX_DIGITS = 15
-# Processors and nodes in one kernel list: far above any machine, far below what a broken file could ask for.
+# The most CPUs or NUMA nodes in a list like `0-3,8`: far above any machine, far below what a broken file could ask for.
 MAX_LISTED_NUMBERS = 65_536
 
 # Placeholders in firmware fields that the vendor left empty. Compared in lower case.

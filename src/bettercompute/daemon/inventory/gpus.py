@@ -52,7 +52,7 @@ def collect(root: HostRoot) -> messages.GpusInventory:
 def _pci_gpus(findings: Findings) -> list[messages.Gpu]:
     """Return the GPUs on the PCI bus, without integrated graphics and the displays of management controllers."""
     found: list[messages.Gpu] = []
-    kinds: list[tuple[int, int]] = []
+    device_ids: list[tuple[int, int]] = []
     for address in findings.entries(PCI, expected=False):
         vendor = findings.number(f"{PCI}/{address}/vendor", radix=16) or 0
         class_code = findings.number(f"{PCI}/{address}/class", radix=16) or 0
@@ -60,7 +60,7 @@ def _pci_gpus(findings: Findings) -> list[messages.Gpu]:
         any_display = vendor == NVIDIA and class_code >> 16 == _CLASS_DISPLAY
         if vendor in _VENDORS and (headless or any_display):
             device = findings.number(f"{PCI}/{address}/device", radix=16) or 0
-            kinds.append((vendor, device))
+            device_ids.append((vendor, device))
             gpu = messages.Gpu(pci_address=address, vendor=_VENDORS[vendor])
             driver = findings.root.link_name(f"{PCI}/{address}/driver")
             if driver == _AMD_DRIVER:
@@ -69,9 +69,9 @@ def _pci_gpus(findings: Findings) -> list[messages.Gpu]:
                 detail = f"bound to {driver}" if driver else ""
                 gpu.unreadable.add(what=NVML, reason=f"{NO_DRIVER}: {detail}" if detail else NO_DRIVER)
             found.append(gpu)
-    _, devices = names(findings, set(kinds)) if kinds else ({}, {})
-    for gpu, kind in zip(found, kinds, strict=True):
-        gpu.name = gpu.name or devices.get(kind, "")
+    _, devices = names(findings, set(device_ids)) if device_ids else ({}, {})
+    for gpu, device_id in zip(found, device_ids, strict=True):
+        gpu.name = gpu.name or devices.get(device_id, "")
     return found
 
 

@@ -41,7 +41,7 @@ class InventoryCache:
         return {name: section.sha256 for name, section in self.sections.items()}
 
     async def collect(self) -> None:
-        """Collect all sections but `facts`, which is read as `inventory.refresh` stored it."""
+        """Collect all sections. For `facts`, load what the last `inventory.refresh` stored."""
         try:
             found: dict[str, CanonicalSection] = await run_blocking(partial(collect_all, self._root()))
         except Unavailable as error:
@@ -77,6 +77,6 @@ class InventoryCache:
 
 
 def _trim_heap() -> None:
-    """Return freed memory to the kernel: package databases alone take a quarter of an idle daemon's size."""
+    """Return freed memory to the kernel: parsing package databases alone takes a quarter of an idle bcd's memory."""
     with contextlib.suppress(AttributeError):  # C libraries other than glibc do this themselves
         ctypes.CDLL(None).malloc_trim(0)

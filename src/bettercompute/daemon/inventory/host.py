@@ -19,7 +19,7 @@ from bettercompute.daemon.kernel_text import BLANKS
 
 # The limit for a file about one value or one device. Files that grow with the machine are read line by line.
 MAX_FILE_BYTES = 1024 * 1024
-# The kernel's longest lines are those of overlays with hundreds of layers. Longer lines are truncated.
+# The kernel's longest lines are those of overlayfs mounts with hundreds of layers. Longer lines are truncated.
 MAX_LINE_BYTES = 1024 * 1024
 
 Reason = NewType("Reason", str)

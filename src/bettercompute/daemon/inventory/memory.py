@@ -15,12 +15,12 @@ HUGE_PAGES = "sys/kernel/mm/hugepages"
 DMI_TABLE = "sys/firmware/dmi/tables/DMI"
 BLOCK_SIZE = "sys/devices/system/memory/block_size_bytes"
 EDAC = "sys/devices/system/edac/mc"
-# Control groups of version 1 write the largest multiple of the page size for "no limit".
+# cgroup v1 reports the largest multiple of the page size for "no limit".
 _NO_LIMIT_BYTES = 1 << 62
 
 
 def collect(root: HostRoot) -> messages.MemoryInventory:
-    """Return the memory section. Only root may read the table of modules; for other users it is a gap."""
+    """Return the memory section. Only root may read the SMBIOS table of DIMMs; for other users it is a gap."""
     findings = Findings(root)
     meminfo = key_values(findings.expected("proc/meminfo"), separator=":")
     section = messages.MemoryInventory(

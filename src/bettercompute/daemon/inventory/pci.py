@@ -1,4 +1,4 @@
-"""The `pci` section: every PCI function with its driver and group, and its names if the host has a list of names.
+"""The `pci` section: every PCI function with its driver and IOMMU group, and its names if the host has pci.ids.
 
 The current link speed is left out, because power management lowers it on an idle device. The link width is included: a
 narrow link shows a bad slot.
@@ -14,7 +14,7 @@ from bettercompute.daemon.inventory.places import PCI
 from bettercompute.protocol import messages
 
 NAME_LISTS = ("usr/share/hwdata/pci.ids", "usr/share/misc/pci.ids")
-# The kernel writes the largest number of lanes for a missing link.
+# The link width that the kernel reports when there is no link.
 _NO_LINK_LANES = 255
 _VENDOR_LINE = re.compile(r"([0-9a-f]{4})\s+(.+)")
 _DEVICE_LINE = re.compile(r"\t([0-9a-f]{4})\s+(.+)")

@@ -10,13 +10,13 @@ PCI = "sys/bus/pci/devices"
 _PCI_ADDRESS = re.compile(r"(?<=/)[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7](?=/|$)")
 
 
-def pci_address(way: str) -> str:
-    """Return the last PCI address in the sysfs path `way`: the device's own controller. Empty if there is none."""
-    found: list[str] = _PCI_ADDRESS.findall(f"/{way}")
+def pci_address(sysfs_path: str) -> str:
+    """Return the last PCI address in a sysfs path: the device's own controller. Empty if there is none."""
+    found: list[str] = _PCI_ADDRESS.findall(f"/{sysfs_path}")
     return found[-1] if found else ""
 
 
-def numa_node(findings: Findings, way: str) -> int | None:
+def numa_node(findings: Findings, sysfs_path: str) -> int | None:
     """Return the NUMA node of the device's PCI function. None if the machine has one node or reports none."""
-    address = pci_address(way)
+    address = pci_address(sysfs_path)
     return findings.number(f"{PCI}/{address}/numa_node") if address else None

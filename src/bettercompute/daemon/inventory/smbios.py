@@ -1,6 +1,6 @@
 """The memory modules that firmware lists: structures of type 17 in the SMBIOS table (DSP0134, 7.18).
 
-Nothing checks the tables that firmware writes. The number of structures is limited, and reading ends at a broken one.
+Firmware tables may be malformed. The number of slots is limited, and reading ends at a broken one.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def memory_slots(table: bytes) -> list[MemorySlot]:
 
 
 def _structures(table: bytes) -> Iterator[tuple[int, bytes, list[str]]]:
-    """Yield type, formatted area and strings of each structure until the end mark."""
+    """Yield type, formatted area and strings of each structure until the end-of-table structure."""
     offset = 0
     while offset + 4 <= len(table):
         kind, length = table[offset], table[offset + 1]

@@ -118,7 +118,7 @@ def _os_release(findings: Findings) -> dict[str, str]:
 
 
 def _time_zone(findings: Findings) -> str:
-    """Return the zone by the link that systemd keeps, else by Debian's file."""
+    """Return the time zone from the /etc/localtime symlink, or else from /etc/timezone."""
     _, inside, zone = findings.root.link_target("etc/localtime").partition("zoneinfo/")
     return zone if inside else findings.optional("etc/timezone")
 

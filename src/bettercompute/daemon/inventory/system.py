@@ -13,13 +13,13 @@ DMI = "sys/class/dmi/id"
 DEVICE_TREE = "sys/firmware/devicetree/base"
 SECURE_BOOT_VARIABLE = "sys/firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
 
-# The kernel's fixed number of the first pid namespace (PROC_PID_INIT_INO): any other means that this is a container.
+# The fixed inode number of the initial pid namespace (PROC_PID_INIT_INO): any other means that this is a container.
 FIRST_PID_NAMESPACE = "pid:[4026531836]"
 UNNAMED_CONTAINER = "container"
 UNNAMED_HYPERVISOR = "vm"
 # Container technologies by the marker files that they leave in their file system; `run/systemd/container` holds the
 # name itself.
-_CONTAINER_MARKS = (
+_CONTAINER_MARKERS = (
     (".dockerenv", "docker"),
     ("run/.containerenv", "podman"),
     ("var/run/secrets/kubernetes.io", "kubernetes"),
@@ -73,12 +73,12 @@ def container(root: HostRoot) -> str:
         declared = root.text("run/systemd/container")
     except Unreadable:
         declared = ""
-    marked = (name for mark, name in _CONTAINER_MARKS if root.exists(mark))
+    marked = (name for marker, name in _CONTAINER_MARKERS if root.exists(marker))
     return declared or next(marked, "") or _wsl_or_lxc(root) or UNNAMED_CONTAINER
 
 
 def _wsl_or_lxc(root: HostRoot) -> str:
-    """Return the technology of a container that runs without systemd and leaves no mark in the file system."""
+    """Return the technology of a container that runs without systemd and leaves no marker file."""
     with contextlib.suppress(Unreadable):
         if _WSL_RELEASE in root.text("proc/sys/kernel/osrelease").lower():
             return "wsl"
@@ -100,8 +100,8 @@ def virtualization(findings: Findings, *, vendor: str, product: str) -> str:
     if findings.optional("sys/hypervisor/type") == "xen":
         return "xen"
     dmi_text = f"{vendor} {product}".lower()
-    for mark, name in _HYPERVISORS_BY_DMI:
-        if mark in dmi_text:
+    for marker, name in _HYPERVISORS_BY_DMI:
+        if marker in dmi_text:
             return name
     if "microsoft" in dmi_text and "virtual machine" in dmi_text:
         return "hyperv"

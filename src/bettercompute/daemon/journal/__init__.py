@@ -1,1 +1,1 @@
-"""The journal: what a node must not forget, in SQLite."""
+"""The journal: the node's durable record of commands, results and events, in SQLite."""

@@ -1,7 +1,7 @@
 """Classify SQLite and disk errors as journal damage, transient faults, or faults that a person must correct.
 
-Only damage may set a journal aside, because the unsent results and events go with it. Every other error, even an
-unexpected one, is reported with its cure. See docs/daemon.md, "After a crash".
+A journal is set aside (renamed and replaced) only if it is damaged, because that loses its unsent results and events.
+Every other error, even an unexpected one, is reported with its cure. See docs/daemon.md, "After a crash".
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _PRIMARY = 0xFF
 _ERROR, _PERM, _BUSY, _LOCKED, _NOMEM, _READONLY, _IOERR, _CORRUPT = 1, 3, 5, 6, 7, 8, 10, 11
 _FULL, _CANTOPEN, _TOOBIG, _AUTH, _NOTADB = 13, 14, 18, 23, 26
 
-# ERROR: a table or column is missing. TOOBIG: a length that was never written.
+# ERROR: a table or column is missing. TOOBIG: a stored length is corrupt.
 _DAMAGE_AT_OPEN = frozenset({_CORRUPT, _NOTADB, _ERROR, _TOOBIG})
 # Once the journal is open its tables are known, and ERROR means a bug in a statement.
 _DAMAGE_IN_USE = frozenset({_CORRUPT, _NOTADB})

@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # Damaged journals help with diagnosis, but each can take 256 MiB, so only two are kept.
-KEPT_SET_ASIDE = 2
+DAMAGED_JOURNALS_MAX = 2
 
 _SEAL = struct.Struct(">8s16sQI")
 _SEAL_MAGIC = b"bcdseal1"
-# Two slots in different sectors, written in turn: a torn write leaves the one before it.
+# Two slots in different sectors, written in turn: a torn write leaves the other slot intact.
 _SEAL_SLOT_BYTES = 4096
 
 
@@ -34,7 +34,7 @@ class Seal:
         self._descriptor = -1
 
     def read(self) -> tuple[bytes, int] | None:
-        """Return the journal's `JournalMeta.birth` and the highest reported commit, or None if no slot is valid."""
+        """Return the file id (`JournalMeta.birth`) and the commit count, or None if no slot is valid."""
         try:
             data = self.path.read_bytes()
         except FileNotFoundError:
@@ -44,31 +44,31 @@ class Seal:
             record = data[offset : offset + _SEAL.size]
             if len(record) < _SEAL.size:
                 continue
-            magic, birth, commits, crc = _SEAL.unpack(record)
+            magic, file_id, commits, crc = _SEAL.unpack(record)
             if magic == _SEAL_MAGIC and crc == zlib.crc32(record[:-4]):
-                found.append((commits, birth))
+                found.append((commits, file_id))
         if not found:
             return None
-        commits, birth = max(found)
-        return birth, commits
+        commits, file_id = max(found)
+        return file_id, commits
 
-    def create(self, birth: bytes, commits: int) -> None:
+    def create(self, file_id: bytes, commits: int) -> None:
         """Create the file with both slots, so that later writes need no space. A crash leaves no partial file."""
         self.close()
         temporary = self.path.with_name(self.path.name + ".new")
         self._descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         os.pwrite(self._descriptor, bytes(2 * _SEAL_SLOT_BYTES), 0)
         for slot in (commits, commits + 1):
-            os.pwrite(self._descriptor, self._record(birth, commits), slot % 2 * _SEAL_SLOT_BYTES)
+            os.pwrite(self._descriptor, self._record(file_id, commits), slot % 2 * _SEAL_SLOT_BYTES)
         os.fsync(self._descriptor)
         temporary.rename(self.path)
         sync_folder(self.path.parent)
 
-    def write(self, birth: bytes, commits: int) -> None:
+    def write(self, file_id: bytes, commits: int) -> None:
         """Store the number of commits durably."""
         if self._descriptor < 0:
             self._descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
-        os.pwrite(self._descriptor, self._record(birth, commits), commits % 2 * _SEAL_SLOT_BYTES)
+        os.pwrite(self._descriptor, self._record(file_id, commits), commits % 2 * _SEAL_SLOT_BYTES)
         os.fdatasync(self._descriptor)
 
     def close(self) -> None:
@@ -78,8 +78,8 @@ class Seal:
             self._descriptor = -1
 
     @staticmethod
-    def _record(birth: bytes, commits: int) -> bytes:
-        head = _SEAL.pack(_SEAL_MAGIC, birth, commits, 0)[:-4]
+    def _record(file_id: bytes, commits: int) -> bytes:
+        head = _SEAL.pack(_SEAL_MAGIC, file_id, commits, 0)[:-4]
         return head + struct.pack(">I", zlib.crc32(head))
 
 
@@ -115,7 +115,7 @@ class Ballast:
         return True
 
     def room_bytes(self) -> int:
-        """Return the free space of the disk without the ballast, or a very large number if it is unknown."""
+        """Return the free space on the ballast's disk, or a very large number if it is unknown."""
         try:
             free = os.statvfs(self.path.parent)
         except OSError:
@@ -142,7 +142,7 @@ def reserve(path: Path, size_bytes: int) -> None:
 
 
 def occupied_bytes(path: Path) -> int:
-    """Return the size of a journal's files, the log included."""
+    """Return the size of a journal's files, the WAL included."""
     size_bytes = 0
     for file in companion_files(path):
         with contextlib.suppress(OSError):
@@ -154,7 +154,7 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
     """Keep the journal's files as `<name>.damaged-<stamp>`, and no more than the newest few sets; return the new names.
 
     Call this before SQLite closes the database. Closing then writes only to the file under the old name, and cannot
-    remove the preserved log, which has a new name.
+    remove the preserved WAL, which has a new name.
     """
     kept = []
     for path in companion_files(database):
@@ -165,14 +165,14 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
             kept.append(target)
     for path in companion_files(database):
         old = sorted(path.parent.glob(f"{path.name}.damaged-*"))
-        for extra in old[:-KEPT_SET_ASIDE]:
+        for extra in old[:-DAMAGED_JOURNALS_MAX]:
             extra.unlink()
     sync_folder(database.parent)
     return kept
 
 
 def _try_copy(path: Path, target: Path) -> bool:
-    """Copy a file, or leave no copy if the disk is full. In that case the log still holds every change."""
+    """Copy a file, or leave no copy if the disk is full. In that case the WAL still holds every change."""
     try:
         _copy(path, target)
     except OSError:
@@ -200,7 +200,7 @@ def companion_files(database: Path) -> tuple[Path, ...]:
 
 
 def remove(database: Path) -> None:
-    """Remove the files of a failed or interrupted creation, including those that SQLite makes before the log."""
+    """Remove the files of a failed or interrupted creation, including SQLite's rollback journal."""
     seal = database.with_name(database.name + "-seal.new")
     for path in (*companion_files(database), database.with_name(database.name + "-journal"), seal):
         with contextlib.suppress(OSError):
@@ -219,7 +219,7 @@ def sync_folder(folder: Path) -> None:
 def is_permanently_unwritable(database: Path) -> bool:
     """Return whether opening needs a person's help: one of the journal's files is a folder or is not writable.
 
-    The daemon waits for a read-only file system, which may be mounted again.
+    A read-only file system is not permanent: the daemon waits for it to be remounted read-write.
     """
     if os.statvfs(database.parent).f_flag & os.ST_RDONLY:
         return False

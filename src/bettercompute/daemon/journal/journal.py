@@ -1,9 +1,9 @@
 """The journal as the daemon uses it: a thread that commits writes in groups, and the behaviour on a full disk.
 
-All writes that arrive during a commit share the next one (490 entries/s alone, 36,000/s with 64 waiting). On a full
+All writes that arrive during a commit share the next one (490 entries/s with one writer, 36,000/s with 64). On a full
 disk or at the size limit, new commands and events are refused. The ballast, a file that reserves space, is freed for
-writes that must succeed. Other writes wait. The journal checks for room every second. The space of the log is allocated
-in advance, so that cursors and results can be written when other programs have filled the disk. See docs/delivery.md,
+writes that must succeed. If that is not enough, they wait. The journal checks for room every second. The WAL is
+preallocated, so that cursors and results can be written when other programs have filled the disk. See docs/delivery.md,
 "On the node".
 """
 
@@ -36,7 +36,7 @@ from bettercompute.daemon.state_folder import FolderLock, prepare_folder
 from bettercompute.errors import Unavailable
 from bettercompute.world import World
 
-# The limits of a group, so that no commit is larger than the log.
+# The limits of a group commit, so that it fits in the preallocated WAL.
 GROUP_MAX_WRITES = 1_024
 GROUP_MAX_BYTES = 4 * 1024 * 1024
 # How often a journal without room checks again.
@@ -110,7 +110,7 @@ class Journal:
     ) -> Journal:
         """Lock `folder` and open its journal. Raises `Refused` or `Unavailable` if that is not possible.
 
-        `in_thread` is False only on virtual time, which has no threads.
+        `in_thread` is False only in simulations, whose virtual-time event loop has no threads.
         """
         prepare_folder(folder)
         lock = FolderLock.take(folder)
@@ -147,7 +147,7 @@ class Journal:
         return await self._read(lambda: self._database.meta.last_event_seq)
 
     def disk_bytes(self) -> int:
-        """Return the size of the journal on disk, the log included."""
+        """Return the size of the journal on disk, the WAL included."""
         return occupied_bytes(self._database.path)
 
     def stop_waiting(self) -> None:
@@ -345,7 +345,10 @@ class Journal:
             self._settle(submission.future, error=Unavailable("the journal has no room", reason="journal-full"))
 
     def _abandon(self, group: list[_Submission], error: JournalDamagedError) -> None:
-        """Set the journal aside at once. The next start might open it without an error and then fail again."""
+        """Set the journal aside at once.
+
+        Otherwise the next start might open it without an error and then fail again.
+        """
         try:
             aside = self._database.set_aside(str(self._world.clock.now_ms()))
         except Unavailable as failure:
