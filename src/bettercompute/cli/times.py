@@ -5,7 +5,7 @@ A time without a zone is local time.
 
 from __future__ import annotations
 
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
 import typer
@@ -41,7 +41,10 @@ def parse_past(text: str, *, now: datetime) -> datetime:
 
 def _clock_time(text: str, *, now: datetime) -> datetime:
     """Return the most recent occurrence of this time of day."""
-    found = datetime.combine(date(now.year, now.month, now.day), time.fromisoformat(text.zfill(5)), tzinfo=now.tzinfo)
+    hour, _, rest = text.upper().partition(":")
+    time_of_day = time.fromisoformat(f"{hour.zfill(2)}:{rest}")
+    zone = time_of_day.tzinfo or now.tzinfo
+    found = datetime.combine(now.astimezone(zone).date(), time_of_day, tzinfo=zone)
     return found if found <= now else found - timedelta(days=1)
 
 

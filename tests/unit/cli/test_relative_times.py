@@ -4,9 +4,24 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from bettercompute.cli.times import relative
+from bettercompute.cli.times import parse_past, relative
 
 
 @pytest.mark.parametrize(("hours", "shown"), [(4, "in 4h"), (3.9, "in 3h"), (2400, "in 100d"), (-4, "4h ago")])
 def test_the_time_that_a_request_takes_does_not_cost_a_whole_unit(hours, shown):
     assert relative((datetime.now(UTC) + timedelta(hours=hours, seconds=-1)).isoformat()) == shown
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("0:30", "2026-12-24T00:30+02:00"),
+        ("9:30:15", "2026-12-23T09:30:15+02:00"),
+        ("22:00z", "2026-12-23T22:00Z"),
+        ("23:30Z", "2026-12-22T23:30Z"),
+        ("7:00+09:00", "2026-12-24T07:00+09:00"),
+    ],
+)
+def test_a_time_of_day_is_its_latest_occurrence_in_its_own_zone(text: str, expected: str) -> None:
+    now = datetime.fromisoformat("2026-12-24T01:00+02:00")
+    assert parse_past(text, now=now) == datetime.fromisoformat(expected)
