@@ -79,4 +79,5 @@ class World:
 
     clock: Clock
     dice: RandomSource
+    """Random numbers for jitter."""
     ids: Ids

@@ -1,4 +1,4 @@
-"""Sealed secrets. Only API processes can open them, and the gateways' role cannot even read them."""
+"""Sealed (encrypted) secrets. Only API processes can decrypt them; the gateways' database role cannot read them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class StoredSecret:
     sealed: bytes = field(repr=False)
     key_id: str
     labels: Mapping[str, str]
-    """Nodes must carry these to use it."""
+    """A node needs these labels to use the secret."""
     created_at_ms: int
     updated_at_ms: int
     updated_by: str

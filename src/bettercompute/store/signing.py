@@ -1,4 +1,4 @@
-"""Sign with the command root that is in use in the transaction that stores the signature.
+"""Choose the signing key. The transaction that stores a signature also looks up the current command root.
 
 So all processes switch to a new root at the same instant: when `pki rotate-command-root --stage switch` commits.
 """
@@ -44,5 +44,5 @@ class Signing:
 
 
 async def signer_of(signing: Signing | None, queries: Queries) -> IntentSigner | None:
-    """Return the signer for what `queries` stores. None: this installation signs nothing."""
+    """Return the current signer, as the transaction `queries` sees it. None: this installation signs nothing."""
     return None if signing is None else await signing.signer(queries)

@@ -125,7 +125,7 @@ async def newest(queries: Queries, *, node_id: str) -> NewestSpec | None:
 
 
 async def signed(queries: Queries, *, node_id: str) -> SignedSpec | None:
-    """Return the bytes of a node's newest spec that its signature covers. None: it has no spec."""
+    """Return a node's newest spec, exactly as signed, with its signature. None: the node has no spec."""
     row = await queries.fetch_one("specs.signed", node_id=node_id)
     return None if row is None else SignedSpec(body=row["body"], signature=row["signature"])
 

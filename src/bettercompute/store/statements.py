@@ -68,7 +68,7 @@ def _statement(name: str, mark: str, reason: str, body: str) -> Statement:
         return token[0] if argument is None else f"${arguments.setdefault(argument, len(arguments) + 1)}"
 
     sql = _TOKEN.sub(number, body)
-    # The name travels in the text, so that pg_stat_activity and the server's log name the statement.
+    # Prefix the name as an SQL comment, so that it shows up in pg_stat_activity and the server's log.
     return Statement(name, mark, reason, f"/* {name} */ {sql}", tuple(arguments))
 
 

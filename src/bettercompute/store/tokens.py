@@ -81,7 +81,7 @@ class ExpectedMachine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RedeemedToken:
-    """The rights that a token grants. `again`: the same certificate request redeemed it before and lost the answer."""
+    """The rights that a token grants. `again`: this is a retry of a certificate request that already redeemed it."""
 
     token_id: str
     site: str
@@ -152,7 +152,7 @@ async def redeem(
                 raise Conflict(f"join token {row['token_id']} is being redeemed by the same request: try again")
         return _redeemed(row, node_id=row["used_node_id"], again=False)
     row = await transaction.fetch_one("tokens.find_by_secret", secret_sha256=secret_sha256)
-    row = _known(row, attestor=attestor)
+    row = _require_token(row, attestor=attestor)
     if row["revoked_at_ms"] is not None:
         raise refuse(Reason.TOKEN_REVOKED, f"join token {row['token_id']} was revoked: make another one")
     if row["used_at_ms"] is not None and hmac.compare_digest(row["used_csr_sha256"], csr_sha256):
@@ -167,13 +167,13 @@ async def redeem(
 async def expected(queries: Queries, *, secret_sha256: bytes, attestor: str) -> ExpectedMachine:
     """Return the machine that a credential was made for. Refuses an unknown credential or one of another attestor."""
     row = await queries.fetch_one("tokens.find_by_secret", secret_sha256=secret_sha256)
-    row = _known(row, attestor=attestor)
+    row = _require_token(row, attestor=attestor)
     return ExpectedMachine(
         node_id=row["node_id"], machine=json_columns.decode(row["machine"]), used=row["used_at_ms"] is not None
     )
 
 
-def _known(row: Row | None, *, attestor: str) -> Row:
+def _require_token(row: Row | None, *, attestor: str) -> Row:
     if row is None:
         raise refuse(Reason.TOKEN_UNKNOWN, "this join token is not known here: make one with `token create`")
     if row["attestor"] != attestor:
@@ -216,7 +216,7 @@ async def list_page(queries: Queries, *, before: str = NEWEST, page_size: int) -
 
 
 async def replace_expected(transaction: Transaction, *, secret_sha256: bytes, replaced_by: str) -> None:
-    """Make room for a new token that is found by the same digest. An unused older one counts as revoked."""
+    """Free this digest for a new token. The old token with the digest is revoked if it is unused."""
     await transaction.execute("tokens.replace", secret_sha256=secret_sha256, replaced_by=replaced_by)
 
 

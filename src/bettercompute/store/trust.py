@@ -13,7 +13,7 @@ from bettercompute.pki.rotation import EXCEPTED_MAX, NAMED_MAX, KeyStage, NodesB
 from bettercompute.store import channels
 from bettercompute.store.database import Queries, Row, Transaction
 
-# After a restore, nodes may hold a higher version than the database. A version that is much higher is not believed.
+# How far a node's bundle version may be ahead of the database's, as after a restore. Higher versions are ignored.
 LOST_VERSIONS_MAX = 1_000_000
 VERSIONS_SHOWN_MAX = 20
 
@@ -103,8 +103,8 @@ async def store_keys(
     """Store the keys that differ. Return whether there were any. The caller holds `lock`."""
     changed = [key for key in after if key not in before]
     # At most one key is current and at most one is next, so a key must leave such a stage before another enters it.
-    leaving = {KeyStage.RETIRED: 0, KeyStage.PREVIOUS: 1, KeyStage.CURRENT: 2, KeyStage.NEXT: 3}
-    for key in sorted(changed, key=lambda key: leaving[key.stage]):
+    write_order = {KeyStage.RETIRED: 0, KeyStage.PREVIOUS: 1, KeyStage.CURRENT: 2, KeyStage.NEXT: 3}
+    for key in sorted(changed, key=lambda key: write_order[key.stage]):
         await transaction.execute(
             "trust.put_key",
             purpose=str(key.purpose),
@@ -121,7 +121,7 @@ async def store_keys(
 async def connected_behind(
     queries: Queries, *, version: int, excepted: Sequence[str] = (), of_excepted: bool = False
 ) -> NodesBehind:
-    """Return the connected nodes that lack `version` and are not exempt. `of_excepted`: only the exempt ones."""
+    """Return the connected nodes that lack `version` and are not in `excepted` (with `of_excepted`: are in it)."""
     return await _nodes_behind(queries, "trust.connected_behind", excepted, of_excepted, version=version)
 
 

@@ -31,7 +31,7 @@ class NewTunnel:
     op: str
     root: bool
     request: Mapping[str, Any]
-    """The rest of the request, without the values of variables."""
+    """The rest of the request, without the values of environment variables."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,10 +111,10 @@ async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[End
         input_bytes=[counts.input_bytes for counts in byte_counts],
         output_bytes=[counts.output_bytes for counts in byte_counts],
     )
-    orders = []
+    end_requests = []
     for row in rows:
         locked = row["reason"] == TunnelReason.NODE_LOCKED
-        orders.append(
+        end_requests.append(
             EndRequest(
                 tunnel_id=row["tunnel_id"],
                 reason=TunnelReason(row["reason"]),
@@ -122,7 +122,7 @@ async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[End
                 why=(row["lock_reason"] if locked else "") or "",
             )
         )
-    return orders
+    return end_requests
 
 
 async def finish(queries: Queries, byte_counts: TunnelBytes, end: TunnelEnd) -> None:

@@ -1,4 +1,4 @@
-"""Command handling of a FakeDaemon. Its `FakeBehaviour` replace the handlers, and it has no journal on disk.
+"""Command handling of a FakeDaemon. Its `FakeBehaviour` replaces the handlers, and it has no journal on disk.
 
 Credits, lanes and the answers to a duplicate, to an unknown cancel and to a lane without credits are those of bcd
 (`delivery.lanes`, `session.node.commands`). The updates of one loop iteration share a frame if the gateway supports
@@ -52,7 +52,7 @@ class FakeCommands:
         self.held: dict[str, AcceptedCommand] = {}
         """Accepted commands that are unfinished or not acked yet."""
         self.settled: dict[str, messages.CommandUpdate] = {}
-        """Ended and acked, or cancelled before delivery."""
+        """The final updates of commands that are acked, or were cancelled before delivery."""
         self.upgrade_only = False
         self.process_id = ""
         self.delivered = 0
@@ -64,7 +64,7 @@ class FakeCommands:
         self._time_ms = time_ms
 
     def entries(self) -> Mapping[str, JournalEntry]:
-        """Return the held commands as journal entries, for the rules of Hello and Welcome."""
+        """Return the unacked commands as journal entries, for the rules of Hello and Welcome."""
         return {command_id: self._entry(command_id, command) for command_id, command in self.held.items()}
 
     def deliver(self, frame: messages.Command) -> None:

@@ -9,7 +9,7 @@ and memory. This table lists all differences from bcd.
 | matter | bcd | FakeDaemon |
 | --- | --- | --- |
 | journal | SQLite, fsynced before anything is sent | memory; gone with the object |
-| commands | handlers; checks kind, lane, deadline, signature | `Levers.answers` by kind; only lanes and profile count |
+| commands | handlers; checks kind, lane, deadline, signature | `levers.answers` by kind; checks lanes and profile |
 | after `reboot` | the resume rules apply to unfinished work | it is forgotten, and runs again if it is resent |
 | RUNNING and the end | two frames, a handler runs in between | one, if no `delay_ms` and the gateway takes batches |
 | remembered ids | until acked, 24 h and `not_after` + 5 min | the last 10,000 |
@@ -17,7 +17,7 @@ and memory. This table lists all differences from bcd.
 | trust bundle | verified under the pinned key | its version is accepted unverified |
 | certificate | renewed | used as given |
 | inventory | collected | `sections` as given |
-| tunnels | programs and sockets | `Levers.tunnel`, if `node_key` is given: see `fake_tunnels` |
+| tunnels | programs and sockets | `levers.tunnel`, if `node_key` is given: see `fake_tunnels` |
 | secrets, tokens | asked for and answered | ignored |
 | load, conditions, pressure | measured and reported | none |
 | a frame that does not decode | ends the session | raises: a test has found a bug |
@@ -89,7 +89,10 @@ class StreamResult:
 
 
 class FakeDaemon:
-    """One node. `run` is its main loop; all other methods may be called while it runs."""
+    """One node. `run` is its main loop; all other methods may be called while it runs.
+
+    `levers` holds the switches with which a test makes it misbehave.
+    """
 
     def __init__(
         self,
@@ -218,14 +221,14 @@ class FakeDaemon:
             while wait is not None:
                 if wait.delay_ms and self.levers.obeys_waits:
                     await asyncio.sleep(wait.delay_ms / 1000)
-                wait = self._ended(await self._stream(wait))
+                wait = self._on_stream_ended(await self._stream(wait))
         finally:
             self.hang_up()
             if self.tunnels is not None:
                 self.tunnels.stop()
 
     async def _stream(self, wait: WaitThenDial) -> StreamResult:
-        """Hold one stream from dial to end."""
+        """Run one stream from dial to end."""
         self._local_end, self._welcomed = None, False
         try:
             call = await self._open(wait)
@@ -276,7 +279,7 @@ class FakeDaemon:
         self._schedule()
         return call
 
-    def _ended(self, ended: StreamResult) -> WaitThenDial | None:
+    def _on_stream_ended(self, ended: StreamResult) -> WaitThenDial | None:
         self.endings.append(ended)
         if ended.status is not None and not ended.welcomed:
             self.refusals += 1

@@ -14,7 +14,7 @@ from bettercompute.session.node.inputs import SpecHeld
 from bettercompute.session.node.state import JournalFacts
 from bettercompute.testing.profiles import Profile
 
-# Field number and length of an event inside its batch.
+# Protobuf overhead per event in a batch: its tag and length.
 EVENT_FRAMING_BYTES = 4
 
 
@@ -38,11 +38,11 @@ class FakeEvents:
     def batch(self, asked: SendEvents) -> tuple[messages.EventBatch, int]:
         """Return the requested events, as many as fit into a frame, and the last seq among them."""
         batch = messages.EventBatch(journal_id=asked.journal_id)
-        last_seq, room = asked.after_seq, MAX_EVENT_BATCH_BYTES
+        last_seq, bytes_left = asked.after_seq, MAX_EVENT_BATCH_BYTES
         begin = asked.after_seq + 1 - self._events[0].seq if self._events else 0
         for event in islice(self._events, max(0, begin), None):
-            room -= event.ByteSize() + EVENT_FRAMING_BYTES
-            if event.seq > asked.through_seq or (room < 0 and batch.events):
+            bytes_left -= event.ByteSize() + EVENT_FRAMING_BYTES
+            if event.seq > asked.through_seq or (bytes_left < 0 and batch.events):
                 break
             batch.events.append(event)
             last_seq = event.seq

@@ -1,4 +1,4 @@
-"""Outgoing frames of a FakeDaemon: filtered by its levers and profile, with updates batched per loop iteration."""
+"""Outgoing frames of a FakeDaemon: filtered by `FakeBehaviour` and `Profile`, with updates batched per loop turn."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ class FakeOutgoing:
     def __init__(self, *, profile: Profile, levers: FakeBehaviour) -> None:
         self.call: ClientCall | None = None
         self.update_batches = False
-        """The gateway reads several updates in one frame."""
+        """Whether the gateway accepts several updates in one frame."""
         self._profile = profile
         self._levers = levers
         self._updates: list[messages.CommandUpdate] = []
-        self._due: asyncio.Handle | None = None
+        self._flush_handle: asyncio.Handle | None = None
 
     def send(self, frame: messages.AgentFrame) -> None:
-        """Send a frame as levers and profile allow."""
+        """Send a frame. `FakeBehaviour` and `Profile` may change or drop it."""
         self._flush()
         match frame.WhichOneof("frame"):
             case "heartbeat" if not self._levers.heartbeats:
@@ -51,23 +51,23 @@ class FakeOutgoing:
         if self.call is None:
             return
         self._updates += updates
-        if self._due is None:
-            self._due = asyncio.get_running_loop().call_soon(self._flush)
+        if self._flush_handle is None:
+            self._flush_handle = asyncio.get_running_loop().call_soon(self._flush)
 
     def end(self) -> None:
         """Cancel the stream, and drop what has not been sent."""
-        if self._due is not None:
-            self._due.cancel()
-            self._due = None
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
+            self._flush_handle = None
         self._updates.clear()
         if self.call is not None:
             self.call.cancel()
             self.call = None
 
     def _flush(self) -> None:
-        if self._due is not None:
-            self._due.cancel()
-            self._due = None
+        if self._flush_handle is not None:
+            self._flush_handle.cancel()
+            self._flush_handle = None
         updates, self._updates = self._updates, []
         if len(updates) > 1 and self.update_batches:
             self.send(messages.AgentFrame(updates=messages.CommandUpdateBatch(updates=updates)))

@@ -4,7 +4,7 @@ A FakeDaemon that knows its node key advertises `tunnel` and opens what valid ti
 
     daemon = FakeDaemon("web-7", dial=dial, world=world, node_key=key)
 
-`Levers.tunnel` is what runs in each tunnel: `echo` by default, `vanish`, `refusing(reason, message)`, or None, which
+`levers.tunnel` is the handler of each tunnel: `echo` by default, `vanish`, `refusing(reason, message)`, or None, which
 opens nothing. A test can write its own. It returns the tunnel's last frame, or None to cut the tunnel:
 
     async def greet(tunnel: FakeTunnel) -> messages.TunnelClosed | None:

@@ -28,7 +28,7 @@ CHEAP_SETTINGS = {
 TEMPLATE = "bc_template"
 MEMORY = Path("/dev/shm")  # noqa: S108 - only the parent of a folder made by mkdtemp
 MEMORY_PREFIX = "bc-tests-"
-# A server with its databases and log takes 300 MB; several test processes share the memory.
+# Free space needed to use /dev/shm. A server with its databases and WAL takes 300 MB, and several may run.
 MEMORY_BYTES_MIN = 3 * 1024**3
 
 
@@ -57,7 +57,7 @@ class TestServer:
         """Create a database, empty or as a copy of the migrated template (40 ms), and return its address."""
         name = f"test_{next(self._numbers)}"
         template = TEMPLATE if migrated else "template0"
-        # Copying files costs half of what the default, copying through the log, does.
+        # FILE_COPY takes half the time of the default strategy, WAL_LOG.
         self._admin.script(f"CREATE DATABASE {name} TEMPLATE {template} STRATEGY FILE_COPY")
         return self.dsn_of(name)
 
@@ -91,7 +91,7 @@ def primary_and_standby(fallback: Path) -> Iterator[tuple[embedded.EmbeddedPostg
 
 
 def promote(standby: embedded.EmbeddedPostgres) -> None:
-    """Promote a standby, as `pg_ctl promote` does. It takes a moment."""
+    """Promote a standby, as `pg_ctl promote` does. Returns before the promotion is complete."""
     (standby.data_dir / "cluster" / "promote").touch()
     os.kill(standby.process_id, signal.SIGUSR1)
 

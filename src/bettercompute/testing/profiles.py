@@ -1,7 +1,7 @@
 """The test's settings for a FakeDaemon: how it answers, and which release of bcd it imitates.
 
-A `Profile` describes an older release, for tests of version skew. `FakeBehaviour` make the daemon misbehave, and may be
-changed while it runs.
+A `Profile` describes an older release, for tests of version skew. `FakeBehaviour` makes the daemon misbehave, and may
+be changed while it runs.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Answer:
     says_running: bool = True
     """Off: no update is sent before the command ends, as if its ack were lost."""
     ends: bool = True
-    """Off: it runs until `FakeDaemon.finish` or a cancel. With both off it is never acked."""
+    """Off: it runs until `FakeCommands.finish` or a cancel. If `says_running` is off too, it is never acked."""
 
 
 SUCCEEDS = Answer()

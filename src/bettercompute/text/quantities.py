@@ -1,6 +1,6 @@
 """Parse durations and sizes for command lines, configurations and requests.
 
-Both parsers raise `ValueError` with examples. They use only integers, so no value is rounded.
+Both parsers raise `ValueError` with examples. They use only integers, which avoids floating-point errors.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _DURATION_UNITS: Final[Mapping[str, int]] = MappingProxyType(
     | dict.fromkeys(("d", "day", "days"), _DAY_MS)
     | dict.fromkeys(("w", "week", "weeks"), 7 * _DAY_MS)
 )
-# 1h30 means 30 minutes, and 5m30 means 30 seconds. After other units the meaning is not clear.
+# The unit of a trailing bare number: 1h30 is 1h30m, and 5m30 is 5m30s. After other units it would be ambiguous.
 _NEXT_SMALLER: Final[Mapping[int, int]] = MappingProxyType({_HOUR_MS: _MINUTE_MS, _MINUTE_MS: SECOND_MS})
 
 _FIELD_UNITS: Final[Mapping[str, int]] = MappingProxyType({"ms": 1, "s": SECOND_MS, "days": _DAY_MS})
@@ -55,20 +55,20 @@ def parse_duration_ms(text: str, *, bare_ms: int = SECOND_MS) -> int:
     iso = _ISO.fullmatch(plain.lower())
     if iso is not None:
         plain = " ".join(f"{number}{unit}" for unit, number in iso.groupdict().items() if number)
-    total_ms, at, unit_ms = 0, 0, 0
-    while at < len(plain):
-        part = _PART.match(plain, at)
+    total_ms, position, unit_ms = 0, 0, 0
+    while position < len(plain):
+        part = _PART.match(plain, position)
         if part is None:
             break
         name = part[3].lower()
-        before_ms, unit_ms = unit_ms, _DURATION_UNITS.get(name, 0)
+        previous_unit_ms, unit_ms = unit_ms, _DURATION_UNITS.get(name, 0)
         if not name:
-            unit_ms = _NEXT_SMALLER.get(before_ms, 0) if before_ms else bare_ms
-        if not unit_ms or (before_ms and unit_ms >= before_ms):
+            unit_ms = _NEXT_SMALLER.get(previous_unit_ms, 0) if previous_unit_ms else bare_ms
+        if not unit_ms or (previous_unit_ms and unit_ms >= previous_unit_ms):
             break
         total_ms += _scaled(part, unit_ms)
-        at = part.end()
-    if not plain or at < len(plain):
+        position = part.end()
+    if not plain or position < len(plain):
         raise ValueError(f"{text!r} is not a duration; {DURATION_FORMS}")
     return total_ms
 
@@ -101,7 +101,7 @@ def format_age(age_ms: int | None) -> str:
 
 
 def describe_time_left(left_ms: int) -> str:
-    """Return how long something lasts or waits, as precise as people need it: `45 s`, `8 h 3 min`, `80 days`."""
+    """Return a remaining time, rounded for people: `45 s`, `8 h 3 min`, `80 days`."""
     seconds = -(-max(0, left_ms) // SECOND_MS)
     if seconds < 600:
         return f"{seconds} s"

@@ -68,7 +68,7 @@ class DialKind(StrEnum):
 
 
 class DialFailed(Unavailable):
-    """A failed dial. The message names both ends and the cure."""
+    """A failed dial. The message names the server and says how to fix the problem."""
 
     def __init__(self, kind: DialKind, text: str) -> None:
         super().__init__(text, reason=kind.value)
@@ -110,8 +110,8 @@ class DialTarget:
     """The address of a gateway, and how to verify and reach it.
 
     `serving_ca_spki_sha256` is the pin. `serving_ca_pem` may contain the pinned CA from an earlier connection
-    (`Connection.serving_ca_pem`), which saves a probe. It is ignored if it does not match the pin. `environment` may
-    set proxies: HTTPS_PROXY, ALL_PROXY and NO_PROXY, in upper or lower case.
+    (`Connection.serving_ca_pem`), which saves the connection that fetches it. It is ignored if it does not match the
+    pin. `environment` may set proxies: HTTPS_PROXY, ALL_PROXY and NO_PROXY, in upper or lower case.
     """
 
     url: str
@@ -269,7 +269,7 @@ class Connection(Protocol):
         ...
 
     def close(self) -> None:
-        """Close the connection and cut its calls."""
+        """Close the connection and abort its calls."""
         ...
 
     def close_when_unused(self) -> None:

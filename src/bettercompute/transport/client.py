@@ -214,7 +214,7 @@ class _Dial:
         try:
             await link.first_frame
         except CallEnded as end:
-            raise self._refused(end) from end
+            raise self._dial_error(end) from end
         except BaseException:
             link.lose(EndKind.CLOSED_HERE, "the dial was abandoned")
             raise
@@ -225,7 +225,7 @@ class _Dial:
             serving_ca_pem=serving_ca_pem,
         )
 
-    def _refused(self, end: CallEnded) -> DialFailed:
+    def _dial_error(self, end: CallEnded) -> DialFailed:
         if end.kind is EndKind.CERTIFICATE_REFUSED and self._target.identity is not None:
             # TLS has no alert for "not yet valid". Only an operator can see which of the two clocks is wrong.
             return DialFailed(DialKind.CERTIFICATE_REFUSED, f"{end.message}; {tls.validity(self._target.identity)}")

@@ -3,8 +3,8 @@
 h2 implements HTTP/2 correctly, but trusts its peer. This subclass counts each wasteful frame against a token bucket. It
 refuses a frame by its header, before 16 MiB of it are buffered. One read of 64 KiB can hold 2,800 streams that are
 opened and reset, so frames are counted before h2 processes them. It also counts the resets that a peer provokes. It
-overrides private methods of h2, so the lock file pins h2's version: run these tests after each upgrade. It does no I/O,
-and the caller passes the time.
+overrides private methods of h2, so the lock file pins h2's version: run the transport tests after each upgrade. It does
+no I/O, and the caller passes the time.
 """
 
 from __future__ import annotations
@@ -173,10 +173,10 @@ class LeanSettings(Settings):
 
 
 class StreamWindow(WindowManager):
-    """The flow-control window of a stream. It announces space after a quarter of the window, where h2 waits for half.
+    """The flow-control window of a stream. It sends WINDOW_UPDATE once a quarter is consumed; h2 waits for half.
 
-    Eight pieces of a tunnel exceed the window by some bytes. So h2 would announce half a window per round trip, and
-    the tunnel would have half its speed.
+    Eight full tunnel frames exceed the window by a few bytes. With h2's threshold only half a window would be freed
+    per round trip, which would halve a tunnel's throughput.
     """
 
     SHARE = 4
@@ -193,8 +193,7 @@ class StreamWindow(WindowManager):
 class PlainEncoder(Encoder):
     """hpack's encoder without Huffman coding.
 
-    In Python, Huffman coding costs more time than its saving of a fifth is worth. Both ends omit it, so neither decodes
-    it.
+    In Python, Huffman coding is too slow to be worth 20% smaller headers. Both ends omit it, so neither decodes it.
     """
 
     def encode(
@@ -223,6 +222,7 @@ class BoundedH2(H2Connection):
         self.limits = limits
         self.now_ms = now_ms
         self.bucket = AbuseBucket.full(limits, now_ms=now_ms)
+        # To "bill" is to take a token from the bucket. Only servers do that.
         self.bill_peer = not client_side
         # Every call of an anonymous client costs a token: it needs only one Join, and each answer causes work.
         self.bill_calls = False
@@ -233,8 +233,7 @@ class BoundedH2(H2Connection):
         self.unanswered: dict[int, int] = {}
         # Calls whose handler still runs, even if the stream has ended.
         self.running = 0
-        # gRPC clients send a PING when data arrive, to measure the round trip, and wait for its answer before the next
-        # PING.
+        # The first PING after we sent data costs no token: gRPC clients send one to measure the round trip.
         self.sent_data_since_ping = False
         # The stream id of our last GOAWAY. A later GOAWAY must not raise it (RFC 9113, 6.8).
         self._last_stream_id_announced = STREAM_ID_MAX
@@ -376,7 +375,7 @@ class BoundedH2(H2Connection):
 
     def _acknowledge_settings(self) -> list[Frame]:
         frames = super()._acknowledge_settings()
-        # A peer may offer a table of 4 GiB. This end does not have to use it.
+        # A peer may offer an HPACK table of 4 GiB. This end does not have to use it.
         if self.encoder.header_table_size > HPACK_TABLE_BYTES:
             self.encoder.header_table_size = HPACK_TABLE_BYTES
         return frames

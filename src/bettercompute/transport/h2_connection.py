@@ -32,8 +32,8 @@ from bettercompute.transport.h2_events import (
 from bettercompute.transport.h2_fast_path import FastPathH2
 from bettercompute.transport.limits import FRAME_BYTES_MAX, GOAWAY_TEXT_BYTES_MAX, STREAM_WINDOW_BYTES, TransportLimits
 
-# Window space is announced only after a quarter of the window. So a message above this size gets its space back while
-# it arrives. A smaller message always fits into the rest, and gets its space back when it is consumed.
+# A message above this size gets flow-control credit while it is still arriving. Otherwise it could stall, because
+# WINDOW_UPDATEs are batched. A smaller message always fits into the window, and is credited when it is consumed.
 CREDIT_EARLY_ABOVE_BYTES = STREAM_WINDOW_BYTES // 4
 
 
@@ -59,10 +59,11 @@ class CallRecord:
     headers_sent: bool = False
     # Server: the trailers to send after the queue. Client: an empty list, because the request ends after the queue.
     ending: Headers | None = None
-    # Flow control: bytes whose window space is not returned yet, bytes whose space was returned early, bytes of unread
-    # messages.
+    # Received bytes whose flow-control credit is not returned to the peer yet.
     uncredited: int = 0
+    # Bytes whose credit was returned before the application consumed them.
     credited_ahead: int = 0
+    # Bytes of complete messages that the application has not consumed.
     unread: int = 0
     # Memory: received bytes that are not consumed.
     held: int = 0
@@ -121,7 +122,7 @@ class H2Core:
         room = bytes_max
         while room > 0 and self._sendable and self.ended is None:
             for call in list(self._sendable.values()):
-                room -= self._send_some(call)
+                room -= self._send_frame(call)
                 if room <= 0:
                     break
         return self._h2.data_to_send()
@@ -179,7 +180,7 @@ class H2Core:
             return
         size = PREFIX_BYTES + len(message)
         call.unread -= size
-        self._release(call, size)
+        self._release_memory(call, size)
         ahead = min(call.credited_ahead, size)
         call.credited_ahead -= ahead
         self._credit(call, size - ahead)
@@ -187,10 +188,10 @@ class H2Core:
 
     # Sending
 
-    def _send_some(self, call: CallRecord) -> int:
+    def _send_frame(self, call: CallRecord) -> int:
         """Send at most one frame of a call.
 
-        Return its size, or 1 if there was nothing to send, so that callers terminate.
+        Return its size, or 1 if there was nothing to send, so that the loop in `output` ends.
         """
         stream_id = call.stream_id
         if call.outbound and not call.headers_sent:
@@ -292,7 +293,7 @@ class H2Core:
         if call is None or not data:
             return
         call.uncredited += len(data)
-        if not self._hold(call, len(data)):
+        if not self._reserve_memory(call, len(data)):
             self._refuse(
                 call,
                 refuse(
@@ -322,7 +323,7 @@ class H2Core:
         if size and self.ended is None:
             self._h2.acknowledge_received_data(size, call.stream_id)
 
-    def _hold(self, call: CallRecord, size: int) -> bool:
+    def _reserve_memory(self, call: CallRecord, size: int) -> bool:
         call.held += size
         self._held += size
         if self._allowance is not None and self._is_anonymous:
@@ -331,7 +332,7 @@ class H2Core:
                 return False
         return self._held <= self.limits.held_bytes_max
 
-    def _release(self, call: CallRecord, size: int) -> None:
+    def _release_memory(self, call: CallRecord, size: int) -> None:
         call.held -= size
         self._held -= size
         if self._allowance is not None and self._is_anonymous:
@@ -356,7 +357,7 @@ class H2Core:
         self._sendable.pop(call.stream_id, None)
         self._h2.forget(call.stream_id)
         self._credit(call, call.uncredited)
-        self._release(call, call.held)
+        self._release_memory(call, call.held)
         call.outbound.clear()
         if event is not None:
             self.events.append(event)

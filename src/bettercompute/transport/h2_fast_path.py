@@ -60,7 +60,7 @@ class FastPathH2(BoundedH2):
         self._data_to_send += data
 
     def acknowledge_received_data(self, acknowledged_size: int, stream_id: int) -> None:
-        """Record that bytes were consumed. h2 announces new window space after half a window."""
+        """Record that bytes were consumed. Call h2 only if a WINDOW_UPDATE may be due."""
         stream = self.streams.get(stream_id)
         if (
             stream is None
@@ -109,5 +109,5 @@ def _takes_data(stream: H2Stream) -> bool:
 
 
 def _needs_no_update(window: WindowManager, size: int, *, share: int) -> bool:
-    """Return whether these consumed bytes need no window update, because they are below this share of the window."""
+    """Return whether these consumed bytes need no window update, because they are below 1/`share` of the window."""
     return window.current_window_size > 0 and window._bytes_processed + size < window.max_window_size // share

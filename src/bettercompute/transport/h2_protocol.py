@@ -71,9 +71,9 @@ class H2Protocol(asyncio.BufferedProtocol):
         self._paused = False
         self._flush_handle: asyncio.Handle | None = None
         self._tick_handle: asyncio.TimerHandle | None = None
-        self._cut_handle: asyncio.TimerHandle | None = None
+        self._abort_handle: asyncio.TimerHandle | None = None
         self._pings_unanswered = 0
-        self._drained: dict[int, list[asyncio.Future[None]]] = {}
+        self._drain_waiters: dict[int, list[asyncio.Future[None]]] = {}
         self.closed = asyncio.Event()
 
     # Called by asyncio
@@ -103,7 +103,7 @@ class H2Protocol(asyncio.BufferedProtocol):
             return
         self._dispatch(events)
         # A call that the peer has reset leaves no output, but a task may be waiting for its queue to drain.
-        if self.core.has_output or self._drained:
+        if self.core.has_output or self._drain_waiters:
             self.flush_soon()
 
     def eof_received(self) -> bool:
@@ -130,7 +130,7 @@ class H2Protocol(asyncio.BufferedProtocol):
             dial_kind, text = explain_tls_error(exc)
             kind = EndKind(dial_kind.value) if dial_kind.value in list(EndKind) else EndKind.TLS
         self._transport = None
-        for handle in (self._flush_handle, self._tick_handle, self._cut_handle):
+        for handle in (self._flush_handle, self._tick_handle, self._abort_handle):
             if handle is not None:
                 handle.cancel()
         self.core.lose(kind, text)
@@ -178,7 +178,7 @@ class H2Protocol(asyncio.BufferedProtocol):
         if self.core.queued_bytes(stream_id) == 0:
             return
         waiter = self._loop.create_future()
-        self._drained.setdefault(stream_id, []).append(waiter)
+        self._drain_waiters.setdefault(stream_id, []).append(waiter)
         await waiter
 
     def close(self, kind: EndKind, text: str) -> None:
@@ -207,7 +207,7 @@ class H2Protocol(asyncio.BufferedProtocol):
                     self._finish_closing()
 
     def _finish_closing(self) -> None:
-        if self._transport is None or self._cut_handle is not None:
+        if self._transport is None or self._abort_handle is not None:
             return
         abuse = self.core.ended is not None and self.core.ended.kind in ABUSE_KINDS
         if abuse:
@@ -215,15 +215,15 @@ class H2Protocol(asyncio.BufferedProtocol):
         else:
             self._transport.close()
         wait_ms = self._limits.abuse_linger_ms if abuse else self._limits.close_ms
-        self._cut_handle = self._loop.call_later(wait_ms / 1000, self._transport.abort)
+        self._abort_handle = self._loop.call_later(wait_ms / 1000, self._transport.abort)
 
     def _wake_drained(self) -> None:
-        if not self._drained:
+        if not self._drain_waiters:
             return
-        for stream_id in list(self._drained):
+        for stream_id in list(self._drain_waiters):
             if self.core.queued_bytes(stream_id):
                 continue
-            for waiter in self._drained.pop(stream_id):
+            for waiter in self._drain_waiters.pop(stream_id):
                 if waiter.done():
                     continue
                 if self.end is not None:

@@ -56,7 +56,7 @@ class H2Server(H2Core):
             self._h2.announce_goaway()
 
     def _on_headers(self, event: h2.events.Event) -> None:
-        # Trailers of a request carry nothing else. h2 reports the end in a separate StreamEnded.
+        # Ignore request trailers. h2 reports the end of the request in a separate StreamEnded.
         if not isinstance(event, h2.events.RequestReceived):
             return
         stream_id = event.stream_id

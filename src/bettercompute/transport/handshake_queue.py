@@ -1,8 +1,8 @@
 """A queue for connections before their TLS handshake. At most 64 handshakes run at once.
 
 A connection waits here until its whole ClientHello has arrived. The kernel reports that (SO_RCVLOWAT), so a client that
-sends nothing, or half of it, occupies a socket but no handshake. If the queue is full, the oldest silent connection is
-dropped.
+sends nothing, or half of it, occupies a socket but no handshake slot. Such a connection is called silent. If the queue
+is full, the oldest silent connection is dropped.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class HandshakeQueue:
         return self._in_handshake
 
     def add(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        """Add a connection. If the queue is full, drop the oldest silent one, or this one if all have sent data."""
+        """Add a connection. If the queue is full, drop the oldest silent one, or this one if none is silent."""
         if self.waiting >= self._limits.waiting_max:
             if not self._silent:
                 self.dropped += 1
@@ -128,8 +128,7 @@ class HandshakeQueue:
 
     def _wait_for_more(self, entry: _Waiting, *, received_bytes: int, expected_bytes: int) -> None:
         if entry.low_water_mark_set and received_bytes < expected_bytes:
-            # The kernel waits for `expected_bytes` bytes, so a report with fewer means that the client has closed its
-            # side.
+            # A socket becomes readable below its low-water mark only if the client has closed its side.
             self._drop(entry)
             return
         entry.low_water_mark_set = True

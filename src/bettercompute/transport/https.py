@@ -57,7 +57,7 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
 
 
 def explain(error: BaseException, *, cure: str) -> str | None:
-    """Return what is wrong with a server's TLS. None: the error is not about TLS. `cure` says how to name a CA.
+    """Return what is wrong with a server's TLS. None: the error is not about TLS. `cure` says how to trust a CA.
 
     `error` may come from another library if an `ssl` error caused it.
     """

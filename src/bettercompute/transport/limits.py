@@ -28,9 +28,9 @@ STREAM_WINDOW_BYTES = 512 * KIB
 # 65,536, which takes 6 MB.
 CLOSED_STREAMS_REMEMBERED_MAX = 1024
 
-# The first is the size of one read from TLS, in a buffer that all connections of an event loop share. The second is the
-# TLS buffer of asyncio's own event loop for each connection, which is 256 KiB by default.
+# Size of one read from TLS, into a buffer that all connections of an event loop share.
 READ_BUFFER_BYTES = 64 * KIB
+# TLS buffer per connection on asyncio's own event loop. Its default is 256 KiB.
 STDLIB_TLS_BUFFER_BYTES = 16 * KIB
 
 # Size of one write to TLS. During a larger write, the transport reports an empty buffer although it still encrypts, so
@@ -58,10 +58,10 @@ class TransportLimits:
 
     # One call for Session, one for Join, 16 for tunnels, and a reserve for calls that are slow to end.
     streams_max: int = 32
-    # All names and values are short. Certificates are not in the headers.
+    # The decoded headers of one call. All names and values are short. Certificates are not in the headers.
     header_list_bytes_max: int = 16 * KIB
-    # One gRPC message in either direction. A larger one is refused by its prefix, before it is buffered. Some paths
-    # have a lower limit.
+    # One gRPC message in either direction. A larger one is refused by its length prefix, before it is buffered. Some
+    # paths have a lower limit.
     message_bytes_max: int = MAX_FRAME_BYTES
     message_bytes_max_by_path: Mapping[str, int] = field(default_factory=dict)
     # Queue of one call for a slow reader. Above either limit, the call ends with RESOURCE_EXHAUSTED `slow-consumer`.
@@ -81,12 +81,12 @@ class TransportLimits:
     early_reset_ms: int = 1_000
 
     # Both ends send PINGs. The interval is random, interval x (1 +- jitter), so that 5,000 timers do not fire together.
-    # 0: no PINGs, and no limit for a connection without calls.
+    # 0: no PINGs, and no idle timeout.
     ping_interval_ms: int = 20_000
     ping_jitter: float = 0.2
     # Number of unanswered PINGs that ends the connection: one minute, like three missed heartbeats of a session.
     pings_unanswered_max: int = 3
-    # Limit for a connection without a call. Longer than the 30 s that a daemon keeps its connection after a refusal.
+    # Timeout of a connection without calls. Longer than the 30 s that a daemon keeps its connection after a refusal.
     idle_ms: int = 60_000
     # Limit for the time from TCP to the ClientHello, and again from there to the end of the handshake.
     handshake_ms: int = 10_000

@@ -95,7 +95,7 @@ def parse_proxy(url: str) -> Proxy:
 
 
 def _bad_proxy(text: str) -> DialFailed:
-    """Return an error that a retry cannot cure, because the environment stays the same."""
+    """Return an error that a retry cannot fix, because the environment stays the same."""
     return DialFailed(DialKind.BAD_TARGET, text)
 
 
@@ -162,7 +162,7 @@ async def connect_through(sock: socket.socket, *, proxy: Proxy, host: str, port:
     status_line = reply.partition(b"\r\n")[0].decode("latin-1")
     version, _, status = status_line.partition(" ")
     if not version.startswith("HTTP/1.") or not status.startswith("2"):
-        cure = _cure(status[:3], bytes(reply), port=port, authorized=proxy.authorization is not None)
+        cure = _advice(status[:3], bytes(reply), port=port, authorized=proxy.authorization is not None)
         raise DialFailed(DialKind.PROXY, f"the proxy {where} refused CONNECT {authority}: {status_line[:200]}{cure}")
     if not reply.endswith(b"\r\n\r\n"):
         raise DialFailed(
@@ -170,8 +170,8 @@ async def connect_through(sock: socket.socket, *, proxy: Proxy, host: str, port:
         )
 
 
-def _cure(status: str, reply: bytes, *, port: int, authorized: bool) -> str:
-    """Return the cure for a proxy's refusal, to append to the message, or an empty string."""
+def _advice(status: str, reply: bytes, *, port: int, authorized: bool) -> str:
+    """Return advice to append to the message about a proxy's refusal, or an empty string."""
     if status in {"407", "401"}:  # tinyproxy answers a wrong password with 401
         schemes = {
             value.strip().partition(b" ")[0].lower()

@@ -32,7 +32,7 @@ log = structlog.get_logger(__name__)
 
 BACKLOG = 1024
 ACCEPTS_PER_TURN = 64
-# Without free file descriptors, accepting again at once would only loop.
+# How long to stop accepting when file descriptors run out. Retrying at once would be a busy loop.
 ACCEPT_PAUSE_S = 0.1
 
 
@@ -207,7 +207,7 @@ class Server(Listener):
         try:
             context = self._tls_context()
             # If the handshake fails, asyncio closes the socket. This duplicate keeps it open for the TLS alert.
-            spare = sock.dup()
+            alert_sock = sock.dup()
         except Exception:
             self._handshakes.handshake_ended()
             sock.close()
@@ -229,14 +229,14 @@ class Server(Listener):
             level("transport.handshake-refused", peer=address[0], why=explain_client_refusal(error))
             alert = getattr(error, "alert", b"")
             self._handshakes.handshake_ended()
-            await self._send_alert(spare, alert)
+            await self._send_alert(alert_sock, alert)
         except BaseException:
             self._handshakes.handshake_ended()
             raise
         else:
             self._handshakes.handshake_ended()
         finally:
-            spare.close()
+            alert_sock.close()
 
     async def _send_alert(self, sock: socket.socket, alert: bytes) -> None:
         """Send the TLS alert, then read the remaining data. Closing with unread data would discard the alert."""

@@ -34,7 +34,7 @@ CONNECTION_LOST: Final = "connection_lost"
 
 The event signals a lost connection even while the application is not receiving.
 """
-# How long a client that reads slowly may take for the last messages.
+# How long a slow client may take to read the queued messages after the handler has returned.
 END_S: Final = 5.0
 _ORDERLY_ENDS: Final = frozenset({websocket.NORMAL_CLOSURE, websocket.GOING_AWAY})
 

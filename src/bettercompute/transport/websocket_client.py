@@ -1,7 +1,7 @@
 """The client of a gateway's HTTP/1.1 listener: Session and FetchRelease over WebSockets, Join and Renew by POST.
 
-A WebSocket carries one call. The upgrade request waits for the first message, because the node's proof names that
-message's hash. Nothing is sent on it before the gateway has proved its identity.
+A WebSocket carries one call. The upgrade request waits for the first message, because the node's proof of identity
+covers that message's hash. No message is sent before the gateway has proved its own identity.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A simulated node that runs the production daemon, with its SQLite journal in a real folder.
 
-Only its handlers are replaced. After a kill the folder stays as it is. What the kernel releases with a process, such as
-the folder's lock, is released here.
+Only its handlers are replaced. After a kill the folder stays as it is. This module does the kernel's cleanup, such as
+releasing the folder's lock.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from bettercompute.testing.sim.process import SimulatedProcess
 from bettercompute.transport.calls import Connection, DialTarget
 from bettercompute.world import Clock
 
-# Small, so that the bound is reached sometimes and copies are quick.
+# Small, so that the journal sometimes fills up and copies are quick.
 LIMITS = JournalLimits(max_bytes=4 * 1024 * 1024, reserve_bytes=512 * 1024, ballast_bytes=64 * 1024)
 
 # The same restart delay as under systemd.
@@ -72,7 +72,7 @@ class BcdNode:
     failure: str = ""
     """Why the daemon last ended by itself."""
     beside: BcdNode | None = None
-    """The node whose folder it uses. None: it has its own."""
+    """For a second daemon: the node whose state folder it shares."""
     rival: BcdNode | None = None
     """A second daemon on this node's folder."""
 
@@ -131,7 +131,7 @@ class BcdNode:
         return state is not None and not self._unacked_commands() and state.acked_event_seq == state.last_event_seq
 
     def _unacked_commands(self) -> list[str]:
-        """Return the commands that run or whose end is not acked, without unfinished ones of an earlier process."""
+        """Return the unacked commands, except those that an earlier process left unfinished."""
         state = self._state
         return sorted(
             entry.command_id
@@ -287,23 +287,23 @@ class BcdNode:
 
     def remember(self) -> None:
         """Copy the journal's files, for `roll_back`."""
-        copies = self._copies()
-        shutil.rmtree(copies, ignore_errors=True)
-        copies.mkdir()
+        backup = self._backup_folder()
+        shutil.rmtree(backup, ignore_errors=True)
+        backup.mkdir()
         for path in self.state_dir.glob(f"{DATABASE_NAME}*"):
-            shutil.copy2(path, copies / path.name)
+            shutil.copy2(path, backup / path.name)
 
     def roll_back(self) -> None:
         """Restart it with the copy of the journal."""
-        copies = self._copies()
+        backup = self._backup_folder()
         self.end()
         for path in self.state_dir.glob(f"{DATABASE_NAME}*"):
             path.unlink()
-        for path in copies.iterdir():
+        for path in backup.iterdir():
             shutil.copy2(path, self.state_dir / path.name)
         self.start()
 
-    def _copies(self) -> Path:
+    def _backup_folder(self) -> Path:
         return self.state_dir.with_name("copy")
 
     def fill_disk(self, full: bool) -> None:

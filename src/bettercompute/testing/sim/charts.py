@@ -1,4 +1,4 @@
-"""Charts of a herd over time, as text for a terminal and as SVG."""
+"""Charts of a thundering herd over time, as text for a terminal and as SVG."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SERIES: Sequence[tuple[str, str, Callable[[Sample], int]]] = (
 
 def text(outcome: HerdOutcome) -> str:
     """Return a line of bars for each series, scaled to its own maximum."""
-    samples = _spread(outcome.samples, COLUMNS)
+    samples = _downsample(outcome.samples, COLUMNS)
     lines = []
     for name, _, value in SERIES:
         values = [value(sample) for sample in samples]
@@ -31,8 +31,8 @@ def text(outcome: HerdOutcome) -> str:
 
 
 def svg(outcome: HerdOutcome) -> str:
-    """Return the series as an SVG document. A dashed line marks N / rate."""
-    samples = _spread(outcome.samples, 2 * COLUMNS)
+    """Return the series as an SVG document. A dashed line marks the shortest possible time, nodes / handshake rate."""
+    samples = _downsample(outcome.samples, 2 * COLUMNS)
     last_s = max(samples[-1].at_s, outcome.herd.least_s)
     highest = max(*(value(sample) for sample in samples for _, _, value in SERIES), 1)
 
@@ -60,7 +60,7 @@ def svg(outcome: HerdOutcome) -> str:
     return "\n".join([*parts, "</svg>", ""])
 
 
-def _spread(samples: Sequence[Sample], count: int) -> list[Sample]:
+def _downsample(samples: Sequence[Sample], count: int) -> list[Sample]:
     """Return `count` samples, evenly over time, with the first and the last."""
     if len(samples) <= count:
         return list(samples)

@@ -1,4 +1,4 @@
-"""Check the frames of nodes against their disks: send nothing that is not durable, end a command once, keep the spec.
+"""Check that nodes send only durable data, report one outcome per command, and never go back to an older spec.
 
 Journals report every commit here. So a frame that was sent too early is found even if no crash follows. For nodes
 without a disk only contradictions between their frames are found.
@@ -81,7 +81,7 @@ class DurabilityRules:
                     durable.event_ids.update(event.event_id for event in events)
 
     def memory_gone(self, node_id: str) -> None:
-        """Record that a node may have forgotten what it did and read."""
+        """Record that a node may have lost its command history and its spec."""
         self._journal_lost_ms[node_id] = self._monotonic_ms()
         for machine in [key for key in self._generations if key == node_id or key not in self._disk_of]:
             self._generations.pop(machine)
@@ -140,8 +140,8 @@ class DurabilityRules:
         late = row is None or row["state"] >= TERMINAL_FROM
         end = End(machine, state, self._monotonic_ms(), late, update.reason)
         for before in reported:
-            remembered = before.machine == machine and self._journal_lost_ms.get(node_id, -1) < before.at_ms
-            if remembered and before.state != state:
+            same_journal = before.machine == machine and self._journal_lost_ms.get(node_id, -1) < before.at_ms
+            if same_journal and before.state != state:
                 self._violations.add(
                     "a node reports one outcome per command", f"{command_id}: {before}, and then {end}"
                 )

@@ -73,7 +73,7 @@ class RolloutRules:
         return [row for row in self._commands(rollout) if row["node_id"] == node_id and not self._is_void(row)]
 
     def _is_void(self, command: Values) -> bool:
-        """Return whether a command came too late, and its node has indeed not begun it."""
+        """Return whether a command expired without its node ever starting it."""
         late = command["state"] == CommandState.EXPIRED or command["reason"] == "rejected-expired"
         return late and not self._frames.has_begun(command["id"])
 

@@ -170,7 +170,7 @@ class Cluster:
         await asyncio.Event().wait()
 
     async def _signing(self, world: World) -> Signing | None:
-        """Read the worker key. While the clock is wrong this is refused, and retried as often as systemd restarts."""
+        """Read the worker key. That fails while the clock is wrong, so retry after systemd's restart delay."""
         while True:
             try:
                 return self._registrar.signing(world)

@@ -1,4 +1,4 @@
-"""The parts of one simulation, as the work, the faults and the checks use them."""
+"""The parts of one simulation, shared by its workload, faults and checks."""
 
 from __future__ import annotations
 
@@ -85,18 +85,18 @@ class SimulationContext:
         return list(self.cluster.workers.values())
 
     def log(self, line: str) -> None:
-        """Add a line to the story."""
+        """Add a line to the run's log, `story`."""
         entry = f"{self.server.now_ms()} {line}"
         self.story.append(entry)
         self.trace.update(entry.encode())
 
     async def restore_identity(self, node: SimulatedNode, *, why: str = "") -> None:
-        """Give a node that has lost its identity a join token, with which it joins again.
+        """If a node has lost its identity, make it rejoin with a new token.
 
         With `why`, do so only if that is the reason for the loss.
         """
-        only, why = why, self._lost_identity(node)
-        while why and only in ("", why):
+        required_reason, why = why, self._lost_identity(node)
+        while why and required_reason in ("", why):
             try:
                 token = await self.registrar.new_token(self.operator, node.node_id)
             except BetterComputeError:

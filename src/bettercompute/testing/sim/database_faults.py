@@ -67,7 +67,7 @@ async def lost_commits(context: SimulationContext, for_s: float) -> None:
 
 
 async def database_clock_step(context: SimulationContext, for_s: float) -> None:
-    """Step the database's clock and later back, by no more than daemons accept as a step back."""
+    """Step the database's clock and later back, within the backward step that daemons tolerate."""
     if context.database_clock.wall_offset_ms:
         return
     step_ms = int(context.rng.uniform(-BACKWARDS_ALLOWED_MS, BACKWARDS_ALLOWED_MS))
@@ -96,16 +96,16 @@ async def database_standby(context: SimulationContext, for_s: float) -> None:
 async def database_failover(context: SimulationContext, for_s: float) -> None:
     """Promote a standby that lacks the newest commits. Sessions may survive this."""
     lag_s = context.rng.uniform(0, LAG_S)
-    await _revert_to_copy(context, lag_s, away_s=for_s, what="a standby is promoted")
+    await _revert_to_copy(context, lag_s, downtime_s=for_s, what="a standby is promoted")
 
 
 async def database_restored(context: SimulationContext, for_s: float) -> None:
     """Restore the database from a backup that was taken a while ago."""
-    away_s = context.rng.uniform(*RESTORE_S)
-    await _revert_to_copy(context, for_s, away_s=away_s, what="the database is restored from a backup")
+    downtime_s = context.rng.uniform(*RESTORE_S)
+    await _revert_to_copy(context, for_s, downtime_s=downtime_s, what="the database is restored from a backup")
 
 
-async def _revert_to_copy(context: SimulationContext, lag_s: float, *, away_s: float, what: str) -> None:
+async def _revert_to_copy(context: SimulationContext, lag_s: float, *, downtime_s: float, what: str) -> None:
     if context.copy_kept:
         return
     context.copy_kept = True
@@ -113,11 +113,11 @@ async def _revert_to_copy(context: SimulationContext, lag_s: float, *, away_s: f
     await asyncio.sleep(lag_s)
     while context.server.state.down or context.server.state.read_only:  # noqa: ASYNC110 - other faults' state
         await asyncio.sleep(1)
-    context.log(f"{what} after {away_s:.1f} s of downtime, losing {lag_s:.1f} s of commits")
+    context.log(f"{what} after {downtime_s:.1f} s of downtime, losing {lag_s:.1f} s of commits")
     context.server.state.down = True
     context.server.restart()
     context.transactions.outages.begins(context.world.clock.monotonic_ms())
-    await asyncio.sleep(away_s)
+    await asyncio.sleep(downtime_s)
     copies.put_back(context.server, copy)
     copies.drop(context.server, copy)
     context.server.timeline += 1

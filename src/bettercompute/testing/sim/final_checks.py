@@ -1,8 +1,8 @@
 """Final checks without faults, after the fleet has settled: every node must still do its work.
 
-A settled fleet has no open commands, but a broken gateway that never sends any has none either. So every node gets a
-quiet time without a disconnect, then commands, a cancel, a spec and an event. Afterwards gateways drain and stop, and
-nodes are locked, revoked and paused. See docs/testing.md, "Simulator".
+A settled fleet has no open commands, but a broken gateway that never sends any has none either. So every node must
+stay connected while idle, and then handle commands, a cancel, a spec and an event. Afterwards gateways are drained and
+paused, and nodes are locked, revoked and paused. See docs/testing.md, "Simulator".
 """
 
 from __future__ import annotations
@@ -19,24 +19,25 @@ from bettercompute.testing.sim.cluster import GatewayHost
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.process import SimulatedProcess
 
-# Three lifetimes of a lease, and more than three heartbeat intervals.
+# How long idle sessions must stay up: three lifetimes of a lease, and more than three heartbeat intervals.
 QUIET_S = 50.0
-# The longest command takes 25 s, and is cancelled while it runs.
+# Time to finish the work. The longest command takes 25 s, and is cancelled while it runs.
 DONE_WITHIN_S = 60.0
-# Gateways read revocations at least every 5 s.
+# Time to disconnect a locked or revoked node. Gateways read revocations at least every 5 s.
 GONE_WITHIN_S = 10.0
-# A gateway reads its drain with its next lease renewal, and then gives its nodes 10 s.
+# Time to drain a gateway. It sees the request at its next lease renewal, and then gives its nodes 10 s.
 DRAINED_WITHIN_S = 30.0
-# Three heartbeat intervals, half an interval until the next check, and the database's latency.
+# Time to disconnect a silent node: three heartbeat intervals, half an interval until the next check, and latency.
 SILENT_WITHIN_S = 45.0
-# A minute of silence, a dial that times out, and the back-off after it.
+# Time for nodes to leave a paused gateway: a minute of silence, a dial that times out, and the back-off after it.
 ELSEWHERE_WITHIN_S = 120.0
 POLL_INTERVAL_S = 0.5
 
+# The kinds of the commands that must succeed, and of those that are cancelled.
 DONE, CANCELLED = "diag.nvml", "logs.collect"
-# Long enough for sessions that still use a time from when the database's clock was wrong.
+# The range of command deadlines. Long enough even for sessions that began while the database's clock was wrong.
 DEADLINE_MS = (900_000, 900_000)
-# More than a lane has credits for.
+# Commands sent to one node at once: more than a lane has credits for.
 BURST = 12
 
 
@@ -47,7 +48,7 @@ class _SentCommands:
     done: list[str] = field(default_factory=list)
     """Commands that must succeed."""
     cancelled: dict[str, bool] = field(default_factory=dict)
-    """Commands to cancel once they run, each with whether that was done."""
+    """Commands to cancel once they run, mapped to whether the cancel was sent."""
 
 
 async def prove(context: SimulationContext) -> None:
@@ -167,7 +168,7 @@ def _pause(context: SimulationContext, process: SimulatedProcess) -> None:
 
 
 async def _expect_disconnects(context: SimulationContext, rule_by_node: dict[str, str], *, within_s: float) -> None:
-    """Check that these nodes lose their sessions in time. Each comes with its rule."""
+    """Check that these nodes lose their sessions in time. Report a node's rule as violated if not."""
     for rule, text in await _until(context, lambda: _still_connected(context, rule_by_node), within_s=within_s):
         context.violations.add(rule, f"{text}, {within_s:g} s after the request")
 

@@ -1,7 +1,8 @@
 """Thundering herds: a whole fleet connects at once. How long does it take, and how many attempts?
 
 Causes are a power-on, a lost gateway, restarts, and a database outage. Each run ends when every node has a session
-again. The shortest possible time is N / rate. See docs/testing.md, "Simulator".
+again. The shortest possible time is N / rate: nodes over total handshakes per second.
+See docs/testing.md, "Simulator".
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class Herd:
     """The parameters of a run."""
 
     story: str = "power-on"
+    """The cause of the herd: a key of `STORIES`."""
     nodes: int = 10_000
     gateways: int = 2
     handshakes_per_s: float = 200
@@ -53,7 +55,7 @@ class Herd:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The state at one moment. Counters begin with the herd."""
+    """The state at one moment. Counters start at 0 when the herd begins."""
 
     at_s: float
     connected: int
@@ -260,7 +262,7 @@ async def _gateways_ready(fleet: _Fleet) -> None:
 
     while not ready():  # noqa: ASYNC110 - a gateway has no event for this
         await asyncio.sleep(0.1)
-    # Until the rate limiters are full, as on a gateway that has run for a while.
+    # Wait until the token buckets are full, as on a gateway that has run for a while.
     await asyncio.sleep(5)
 
 

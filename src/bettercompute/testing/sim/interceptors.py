@@ -19,7 +19,7 @@ from bettercompute.testing.transport.memory import MemoryConnection
 from bettercompute.transport.calls import NO_METADATA, CallEnded, ClientCall, Signal
 from bettercompute.transport.client import unary_on
 
-# More than the latency of a Welcome: the database's clock was stepped.
+# A larger change in the server's clock offset is a step of the database's clock, not the latency of a Welcome.
 CLOCK_MOVED_MS = 1_000
 
 
@@ -47,13 +47,14 @@ class FrameRules:
         """The commands that were running in the Hello of each stream."""
         self._overdrawn: set[int] = set()
         """Streams of nodes that still run a command which has ended for the control plane. It takes up a credit."""
-        self._settled: dict[int, set[str]] = {}
+        self._known_commands: dict[int, set[str]] = {}
         """The commands of each stream: those in its Hello, and those delivered since."""
         self._busy_streams: dict[str, int] = {}
         """The stream on which each command was last refused BUSY. Such a command is pending again."""
         self._runs: dict[str, list[tuple[str, int]]] = {}
+        """The process name and start time of each run of each command."""
         self._unseen: dict[str, bool] = {}
-        """Whether the control plane knew of no earlier delivery when each command was delivered last."""
+        """For each command: whether its latest delivery had `seen` unset, as if the node had never received it."""
         self._restored_ms = -1
         """When the database was last restored."""
         self._forgotten: dict[str, int] = {}
@@ -71,8 +72,8 @@ class FrameRules:
         self._welcomed_before_ms: dict[str, int] = {}
         """The time of each machine's Welcome before the last one."""
         self.ends_with_a_reason: Counter[str] = Counter()
-        """How many sessions of each node may end although nothing is wrong: a new trust bundle asks for a reconnect, or
-        the certificate expires by the wrong database clock with which the session began.
+        """Expected session ends per node: a new trust bundle requires a reconnect, or a certificate expires early
+        because the database's clock was ahead when the session began.
         """
         self._server_ahead_ms: dict[int, int] = {}
         """How far the server's time was ahead of the simulation's at the Welcome of each stream."""
@@ -84,13 +85,13 @@ class FrameRules:
         self.frames += 1
         match frame.WhichOneof("frame"):
             case "welcome":
-                self._welcome(node_id, frame.welcome, machine=machine, stream=stream)
+                self._check_welcome(node_id, frame.welcome, machine=machine, stream=stream)
             case "command":
-                self._command(node_id, frame.command, stream=stream)
+                self._check_command(node_id, frame.command, stream=stream)
             case "drain":
                 self.ends_with_a_reason[node_id] += frame.drain.reason == trust_refresh.REASON
             case "ack" if stream > self._stale_streams:
-                self._ack(node_id, frame.ack)
+                self._check_ack(node_id, frame.ack)
 
     def sent(self, node_id: str, frame: messages.AgentFrame, *, stream: int, machine: str) -> None:
         """Check a frame that a node sends."""
@@ -102,15 +103,15 @@ class FrameRules:
                 done = (*hello.done_ids, *(update.command_id for update in hello.done_results))
                 self._hello_epoch[stream] = hello.last_epoch
                 self._running[stream] = set(hello.running_command_ids)
-                self._settled[stream] = {*hello.running_command_ids, *done}
+                self._known_commands[stream] = {*hello.running_command_ids, *done}
             case "update":
-                self._update(node_id, frame.update, stream=stream)
+                self._check_update(node_id, frame.update, stream=stream)
             case "events":
                 sent = self.sent_events.setdefault((node_id, frame.events.journal_id), {})
                 sent.update((event.seq, event.event_id) for event in frame.events.events)
             case "updates":
                 for update in frame.updates.updates:
-                    self._update(node_id, update, stream=stream)
+                    self._check_update(node_id, update, stream=stream)
 
     def ended(self, node_id: str, *, reason: str, stream: int) -> None:
         """Record why the server has ended a stream."""
@@ -154,13 +155,13 @@ class FrameRules:
         """
         if command_id in self._dispatch_lost:
             return None
-        back_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
-        return self.durability.lost_end(command_id, node_id, state=state, since_ms=back_ms)
+        rows_lost_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
+        return self.durability.lost_end(command_id, node_id, state=state, since_ms=rows_lost_ms)
 
     def _lost_on_both_sides(self, node_id: str, *, since_ms: int) -> bool:
         """Return whether both the database and the node's journal have lost what happened at this time."""
-        back_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
-        return min(back_ms, self._journal_gone.get(node_id, -1)) >= since_ms
+        rows_lost_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
+        return min(rows_lost_ms, self._journal_gone.get(node_id, -1)) >= since_ms
 
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
         """Return whether a disk copy ran the command first, and the machine that ran it last has had no Welcome since.
@@ -197,7 +198,7 @@ class FrameRules:
         text = f"{command_id} ({kind}) began {len(runs)} times at {node_id}: {runs}"
         self._violations.add("a command runs at most once unless retry-safe", text)
 
-    def _welcome(self, node_id: str, welcome: messages.Welcome, *, machine: str, stream: int) -> None:
+    def _check_welcome(self, node_id: str, welcome: messages.Welcome, *, machine: str, stream: int) -> None:
         # Two machines with one identity may receive their Welcomes in the wrong order, so compare for each machine.
         self._server_ahead_ms[stream] = welcome.server_time_ms - self._monotonic_ms()
         last, last_ms = self._epochs.get(machine, (0, 0))
@@ -215,10 +216,10 @@ class FrameRules:
             text = f"{node_id} was welcomed at {welcome.epoch}, the row says {session}"
             self._violations.add("no welcome before it is durable", text)
 
-    def _command(self, node_id: str, command: messages.Command, *, stream: int) -> None:
+    def _check_command(self, node_id: str, command: messages.Command, *, stream: int) -> None:
         command_id = messages.CommandBody.FromString(command.body).command_id
         self._unseen[command_id] = not command.seen
-        settled = self._settled.setdefault(stream, set())
+        known_commands = self._known_commands.setdefault(stream, set())
         if stream <= self._stale_streams:
             row = self._ledger.row("commands", command_id)
             if row is not None and row["state"] == PENDING:
@@ -226,25 +227,29 @@ class FrameRules:
         elif command_id in self._dispatch_lost:
             # The restored database sends it again, and the node answers from its journal.
             self._dispatch_lost.discard(command_id)
-            self.met["sent-again-after-lost-commits"] += command_id in settled
-        elif command_id in settled and node_id in self.copied and self._busy_streams.get(command_id, stream) != stream:
+            self.met["sent-again-after-lost-commits"] += command_id in known_commands
+        elif (
+            command_id in known_commands
+            and node_id in self.copied
+            and self._busy_streams.get(command_id, stream) != stream
+        ):
             # One machine runs the command, and its clone refused it BUSY. The control plane believes the clone.
             del self._busy_streams[command_id]
             self.met["sent-again-after-a-copy-was-busy"] += 1
-        elif command_id in settled:
+        elif command_id in known_commands:
             text = f"{command_id} was sent to {node_id}, which had already reported it on this stream"
             self._violations.add("a command is sent once per stream", text)
-        settled.add(command_id)
+        known_commands.add(command_id)
 
-    def _ack(self, node_id: str, ack: messages.Ack) -> None:
+    def _check_ack(self, node_id: str, ack: messages.Ack) -> None:
         if ack.acked_event_seq:
-            self._acked(node_id, ack.journal_id, ack.acked_event_seq)
+            self._check_event_ack(node_id, ack.journal_id, ack.acked_event_seq)
         for command_id in ack.command_ids:
             row = self._ledger.row("commands", command_id)
             if row is not None and row["state"] < TERMINAL_FROM:
                 self._violations.add("no ack before it is durable", f"{command_id} was acked to {node_id}: {row}")
 
-    def _acked(self, node_id: str, journal_id: str, seq: int) -> None:
+    def _check_event_ack(self, node_id: str, journal_id: str, seq: int) -> None:
         session = self._ledger.row("node_sessions", node_id)
         if session is None or journal_id != session["journal_id"]:
             return
@@ -252,12 +257,12 @@ class FrameRules:
             text = f"event {seq} was acked to {node_id}, {session['acked_event_seq']} is stored"
             self._violations.add("no ack before it is durable", text)
 
-    def _update(self, node_id: str, update: messages.CommandUpdate, *, stream: int) -> None:
+    def _check_update(self, node_id: str, update: messages.CommandUpdate, *, stream: int) -> None:
         busy = update.reject_reason == messages.COMMAND_REJECT_REASON_BUSY
         if update.state == messages.COMMAND_STATE_REJECTED and update.command_id in self.forged and not busy:
             self.met["unsigned-intent-refused"] += 1
         if busy:
-            self._settled.setdefault(stream, set()).discard(update.command_id)
+            self._known_commands.setdefault(stream, set()).discard(update.command_id)
             self._busy_streams[update.command_id] = stream
         if (
             update.state == messages.COMMAND_STATE_REJECTED

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from bettercompute.session.liveness import GRACE_MS, OUTAGE_MS
 from bettercompute.testing.sim.ledger import Ledger, RowChange
 
+# Values of `commands.state`. States from `TERMINAL_FROM` upwards are final.
 TERMINAL_FROM = 5
 PENDING, DISPATCHED = 1, 2
 GENERATIONS = ("identity_generation", "spec_generation", "observed_generation", "applied_generation")
@@ -41,7 +42,7 @@ class Violations:
 
 @dataclass(slots=True)
 class Outages:
-    """The last outage of the database, by a clock without faults."""
+    """The last outage of the database, timed by a clock that no fault changes."""
 
     since_ms: int | None = None
     ended_ms: int | None = None
@@ -87,11 +88,11 @@ class TransactionRules:
         self._owner_of_lease: dict[str, str] = {}
         self._event_ids: dict[tuple[str, str], tuple[str, int]] = {}
         self._last_seq: dict[tuple[str, str], int] = {}
-        self._stored_once: dict[tuple[str, str], set[int]] = {}
+        self._seqs_ever_stored: dict[tuple[str, str], set[int]] = {}
         """Every event that was ever stored, also those that a restore has lost."""
         self.sent_events: Mapping[tuple[str, str], Mapping[int, str]] = {}
         """Ids of the events that nodes have sent, by journal and seq."""
-        self._ids_stored_once: set[tuple[str, str]] = set()
+        self._ids_ever_stored: set[tuple[str, str]] = set()
 
     def database_restored(self) -> None:
         """Check from now on against the rows of the restored database."""
@@ -110,18 +111,18 @@ class TransactionRules:
                 case "leases" if change.old is None:
                     self._owner_of_lease[str(change.key[0])] = client
                 case "node_sessions" if change.old is not None:
-                    self._session(client, change)
+                    self._check_session(client, change)
                     disconnected |= change.became("disconnected_at")
                 case "nodes" if change.new is None:
-                    self._forgotten(str(change.key[0]))
+                    self._check_forgotten(str(change.key[0]))
                 case "nodes" if change.old is not None:
-                    self._node(client, change)
+                    self._check_node(client, change)
                 case "commands":
-                    self._command(client, change)
+                    self._check_command(client, change)
                 case "node_events" if change.new is not None:
-                    self._event(change)
+                    self._check_event(change)
                 case "node_event_gaps" if change.new is not None:
-                    self._gap(change.key, change.new["last_seq"])
+                    self._check_gap(change.key, change.new["last_seq"])
                 case "node_certs" if change.old is not None and change.old["revoked_at"] is not None:
                     if change.new is not None and change.moved("revoked_at"):
                         self._violations.add(
@@ -135,17 +136,17 @@ class TransactionRules:
 
     # One live session for each node, and only its gateway writes it
 
-    def _session(self, client: str, change: RowChange) -> None:
+    def _check_session(self, client: str, change: RowChange) -> None:
         old, new = change.old, change.new
         if old is None or new is None:
             return
         node_id = change.key[0]
         if new["session_epoch"] < old["session_epoch"]:
             self._violations.add("epochs rise", f"{node_id}: {old} -> {new} by {client}")
-        taken = change.became("session_id") or change.became("gateway_id")
-        if taken and new["session_epoch"] <= old["session_epoch"]:
+        new_session = change.became("session_id") or change.became("gateway_id")
+        if new_session and new["session_epoch"] <= old["session_epoch"]:
             self._violations.add("one live session per node", f"{node_id}: {old} -> {new} in one epoch, by {client}")
-        if taken:
+        if new_session:
             self._check_node_admitted(str(node_id), f"{node_id}: {old} -> {new} by {client}")
             self._check_certificate(new["cert_serial"], f"{node_id}: {old} -> {new} by {client}")
         if not any(change.moved(name) for name in ROUTING) or not client.startswith("gw"):
@@ -176,7 +177,7 @@ class TransactionRules:
             if row is not None and row[f"{fault}_at"] is not None:
                 self._violations.add(f"a {fault} certificate gets no session", f"{row}: {detail}")
 
-    def _forgotten(self, node_id: str) -> None:
+    def _check_forgotten(self, node_id: str) -> None:
         unfinished = [
             key
             for key, row in self._ledger.rows["commands"].items()
@@ -191,7 +192,7 @@ class TransactionRules:
         if lease is None or lease["retired_at"] is not None or lease["expires_at"] < now_ms:
             self._violations.add("a gateway without a lease routes nothing", f"{gateway_id} ({lease}) wrote {detail}")
 
-    def _node(self, client: str, change: RowChange) -> None:
+    def _check_node(self, client: str, change: RowChange) -> None:
         old, new = change.old, change.new
         if old is None or new is None:
             return
@@ -207,7 +208,7 @@ class TransactionRules:
 
     # A command ends once
 
-    def _command(self, client: str, change: RowChange) -> None:
+    def _check_command(self, client: str, change: RowChange) -> None:
         old, new = change.old, change.new
         if new is None:
             return
@@ -228,11 +229,15 @@ class TransactionRules:
         sent = new["session_epoch"] is not None and (change.moved("session_epoch") or change.moved("attempt"))
         if sent and client.startswith("gw"):
             session = self._ledger.row("node_sessions", new["node_id"])
-            held = session is not None and (session["session_id"], session["session_epoch"]) == (
+            is_current_session = session is not None and (session["session_id"], session["session_epoch"]) == (
                 new["session_id"],
                 new["session_epoch"],
             )
-            if session is None or not held or self._owner_of_lease.get(session["gateway_id"] or "") != client:
+            if (
+                session is None
+                or not is_current_session
+                or self._owner_of_lease.get(session["gateway_id"] or "") != client
+            ):
                 text = f"{change.key[0]}: {old} -> {new} by {client} while the row says {session}"
                 self._violations.add("routing writes only by the holder", text)
             else:
@@ -240,7 +245,7 @@ class TransactionRules:
 
     # Events: once, in order
 
-    def _event(self, change: RowChange) -> None:
+    def _check_event(self, change: RowChange) -> None:
         node_id, journal_id, seq = change.key
         new = change.new
         assert new is not None
@@ -252,17 +257,17 @@ class TransactionRules:
         if seq <= last:
             self._violations.add("events are stored in order", f"{node_id} {journal_id}: {seq} after {last}")
         self._last_seq[node_id, journal_id] = max(last, seq)
-        self._stored_once.setdefault((node_id, journal_id), set()).add(seq)
-        self._ids_stored_once.add((node_id, new["event_id"]))
+        self._seqs_ever_stored.setdefault((node_id, journal_id), set()).add(seq)
+        self._ids_ever_stored.add((node_id, new["event_id"]))
 
-    def _gap(self, key: tuple[str, str, int], last: int) -> None:
-        """Check that every event in a gap was stored once. Daemons delete only acked events; a restore loses some."""
+    def _check_gap(self, key: tuple[str, str, int], last: int) -> None:
+        """Check that every event in a gap was once stored. Daemons delete only acked events; a restore loses some."""
         node_id, journal_id, first = key
         sent = self.sent_events.get((node_id, journal_id), {})
         missing = {
             seq
-            for seq in set(range(first, last + 1)) - self._stored_once.get((node_id, journal_id), set())
-            if (node_id, sent.get(seq)) not in self._ids_stored_once  # else it was recovered from an earlier journal
+            for seq in set(range(first, last + 1)) - self._seqs_ever_stored.get((node_id, journal_id), set())
+            if (node_id, sent.get(seq)) not in self._ids_ever_stored  # else it was recovered from an earlier journal
         }
         if missing:
             text = f"{node_id} {journal_id}: {sorted(missing)} of the gap {first} to {last} were never stored"

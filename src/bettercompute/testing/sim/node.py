@@ -117,7 +117,7 @@ class SimulatedNode(Protocol):
         ...
 
     def restart(self, *, reboot: bool) -> None:
-        """Kill its daemon and start it again, with `reboot` after a boot of the machine."""
+        """Kill its daemon and start it again. With `reboot`, the machine also gets a new boot id."""
         ...
 
     def lose_journal(self) -> None:

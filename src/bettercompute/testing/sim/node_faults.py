@@ -66,7 +66,7 @@ async def disk_full(context: SimulationContext, for_s: float) -> None:
 
 
 async def clone(context: SimulationContext, for_s: float) -> None:
-    """Run a clone of a node beside it. The node joins again if the clone has cost it its identity."""
+    """Run a clone of a node beside it. Afterwards the node rejoins if its certificate is no longer accepted."""
     node = _with_disk(context)
     if node is None:
         return

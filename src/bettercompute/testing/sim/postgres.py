@@ -2,8 +2,8 @@
 
 The production `Database` runs unmodified on these connections. All of them share one real connection. A transaction
 takes no virtual time, so transactions run one after another, in the order of their latencies, and never wait for locks.
-Latency lies before BEGIN and after COMMIT. A fault can close a connection before or after the COMMIT: then the client
-does not know the outcome. `compute_now()` returns the virtual time. See docs/testing.md, "Simulator".
+Latency is added before BEGIN and after COMMIT. A fault can close a connection before or after the COMMIT: then the
+client does not know the outcome. `compute_now()` returns the virtual time. See docs/testing.md, "Simulator".
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ class SimulatedServer:
         self._read_only: bool | None = None
         self._links: dict[int, ClientConnection] = {}
         self._listeners: dict[str, dict[int, tuple[ClientConnection, Callable[[str], None]]]] = {}
-        self._numbers = 0
+        self._last_link_number = 0
         self._cache = QueryCache(frozenset(), frozenset())
         self._connection = ServerConnection(dsn, channels=channels, on_written=self._written)
         self._watch_tables()
@@ -207,9 +207,9 @@ class SimulatedServer:
 
     def enter(self, link: ClientConnection) -> int:
         """Register a connection and return its number."""
-        self._numbers += 1
-        self._links[self._numbers] = link
-        return self._numbers
+        self._last_link_number += 1
+        self._links[self._last_link_number] = link
+        return self._last_link_number
 
     def leave(self, number: int) -> None:
         """Remove a connection."""
@@ -233,7 +233,7 @@ class SimulatedServer:
                 "connection was awaited between BEGIN and COMMIT"
             )
         self._open, self._begun = link, False
-        self._listen_for_changes()
+        self._start_tracking_changes()
 
     def end(self, link: ClientConnection, *, commit: bool) -> None:
         """Commit or roll back the open transaction."""
@@ -265,7 +265,7 @@ class SimulatedServer:
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
             self._results.append((sql, arguments, rows))
         else:
-            self._listen_for_changes()
+            self._start_tracking_changes()
             self._prepare(link.client)
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
             self._results.append((sql, arguments, rows))
@@ -274,7 +274,7 @@ class SimulatedServer:
             self._committed(link.client)
         return rows
 
-    def _listen_for_changes(self) -> None:
+    def _start_tracking_changes(self) -> None:
         self._changes_before = self._cache.changes
         self._results.clear()
 

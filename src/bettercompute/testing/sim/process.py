@@ -1,7 +1,7 @@
 """Simulated processes, which can be paused and killed between any two callbacks.
 
 A process is the value of a context variable: every callback that is scheduled in its context belongs to it. While a
-process is paused, its callbacks are kept, and run in order when it continues. A killed process runs nothing more, not
+process is paused, its callbacks are queued, and run in order when it resumes. A killed process runs nothing more, not
 even `finally`, as after kill -9. Its tasks are kept until the simulation ends, because garbage collection would run
 their `finally` blocks.
 """
@@ -25,7 +25,7 @@ class SimulatedProcess:
         self.paused = False
         self.tasks: dict[int, asyncio.Task[Any]] = {}
         """Its unfinished tasks, by number."""
-        self._held: list[ProcessStep] = []
+        self._deferred: list[ProcessStep] = []
         self._context = contextvars.copy_context()
         self._context.run(PROCESS.set, self)
 
@@ -43,15 +43,15 @@ class SimulatedProcess:
         self.tasks.pop(hash(task), None)
 
     def pause(self) -> None:
-        """Keep every callback until the process continues."""
+        """Defer every callback until the process resumes."""
         self.paused = True
 
     def resume(self) -> None:
-        """Continue: run the callbacks that were kept."""
+        """Resume, and run the deferred callbacks."""
         self.paused = False
-        held, self._held = self._held, []
+        deferred, self._deferred = self._deferred, []
         loop = asyncio.get_running_loop()
-        for step in held:
+        for step in deferred:
             loop.call_soon(step.resume, context=_NO_PROCESS)
 
     def kill(self) -> None:
@@ -59,8 +59,8 @@ class SimulatedProcess:
         self.alive = False
 
     def hold(self, step: ProcessStep) -> None:
-        """Keep a callback until the process continues, or until the simulation ends."""
-        self._held.append(step)
+        """Defer a callback until the process resumes, or until the simulation ends."""
+        self._deferred.append(step)
 
     def finish(self) -> list[asyncio.Task[Any]]:
         """Cancel the tasks of a process, killed or not, and let them run to their end. Return them."""
@@ -96,13 +96,13 @@ class ProcessStep:
         self.handle: asyncio.Handle | None = None
 
     def __call__(self) -> None:
-        """Run the callback, or keep it if the process is paused or killed."""
+        """Run the callback, or defer it if the process is paused or killed."""
         if self.process.alive and not self.process.paused:
             self.callback(*self.args)
         else:
             self.process.hold(self)
 
     def resume(self) -> None:
-        """Run a callback that was kept, unless it was cancelled meanwhile."""
+        """Run a deferred callback, unless it was cancelled meanwhile."""
         if self.handle is None or not self.handle.cancelled():
             self.context.run(self)

@@ -41,7 +41,7 @@ class _CachedResult:
     """The result of a statement, and the write counts of its tables at that time."""
 
     rows: Sequence[Row]
-    stamp: tuple[int, ...]
+    write_counts: tuple[int, ...]
 
 
 @dataclass(slots=True)
@@ -53,8 +53,8 @@ class QueryCache:
     changes: int = 0
     """The number of writes to all tables."""
     _writes: Counter[str] = field(default_factory=Counter)
-    _named: dict[str, tuple[str, ...] | None] = field(default_factory=dict)
-    _kept: dict[_Key, _CachedResult] = field(default_factory=dict)
+    _tables_by_sql: dict[str, tuple[str, ...] | None] = field(default_factory=dict)
+    _results: dict[_Key, _CachedResult] = field(default_factory=dict)
 
     def written(self, table: str) -> None:
         """Record a write to a table."""
@@ -64,14 +64,14 @@ class QueryCache:
     def forget(self) -> None:
         """Empty the cache, after changes of the schema."""
         self.changes += 1
-        self._kept.clear()
-        self._named.clear()
+        self._results.clear()
+        self._tables_by_sql.clear()
 
     def answer(self, sql: str, arguments: Sequence[Any]) -> list[Row] | None:
         """Return the cached result, or None."""
         tables = self._tables_in(sql)
-        found = None if tables is None else self._kept.get((sql, _frozen(arguments)))
-        if tables is None or found is None or found.stamp != self._stamp(tables):
+        found = None if tables is None else self._results.get((sql, _frozen(arguments)))
+        if tables is None or found is None or found.write_counts != self._write_counts(tables):
             return None
         return list(found.rows)
 
@@ -81,22 +81,22 @@ class QueryCache:
         if tables is None:
             return
         key = (sql, _frozen(arguments))
-        self._kept.pop(key, None)
-        while len(self._kept) >= KEPT_MAX:
-            del self._kept[next(iter(self._kept))]
-        self._kept[key] = _CachedResult(tuple(rows), self._stamp(tables))
+        self._results.pop(key, None)
+        while len(self._results) >= KEPT_MAX:
+            del self._results[next(iter(self._results))]
+        self._results[key] = _CachedResult(tuple(rows), self._write_counts(tables))
 
-    def _stamp(self, tables: tuple[str, ...]) -> tuple[int, ...]:
+    def _write_counts(self, tables: tuple[str, ...]) -> tuple[int, ...]:
         return tuple(self._writes[table] for table in tables)
 
     def _tables_in(self, sql: str) -> tuple[str, ...] | None:
         """Return the tables that a statement names, or None if it calls a volatile function."""
         try:
-            return self._named[sql]
+            return self._tables_by_sql[sql]
         except KeyError:
             words = set(WORD.findall(sql.lower()))
             volatile = words & (self.volatile | CLOCK_WORDS)
-            tables = self._named[sql] = None if volatile else tuple(sorted(words & self.tables))
+            tables = self._tables_by_sql[sql] = None if volatile else tuple(sorted(words & self.tables))
             return tables
 
 

@@ -9,7 +9,7 @@ from bettercompute.services import rollouts
 from bettercompute.services.commands.targets import Targets
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 
-# A node may repeat the first after a crash, and must not repeat the second.
+# One command kind that is safe to retry after a crash, and one that is not.
 KINDS = ("inventory.refresh", "gpu.reset")
 PAUSE_SHARE = 0.3
 RESUME_EVERY_S = 15

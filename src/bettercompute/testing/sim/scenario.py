@@ -22,9 +22,9 @@ class Fleet:
     """The size of the fleet and its limits."""
 
     nodes: int = 6
-    """FakeDaemons."""
+    """The number of FakeDaemons."""
     daemons: int = 0
-    """bcd with its journal on disk."""
+    """The number of nodes that run the real bcd, with a journal on disk."""
     gateways: int = 2
     workers: int = 1
     streams_max: int = 5_000
@@ -154,12 +154,12 @@ def _table(kind: type[Any], values: Mapping[str, Any], where: str) -> Any:
         raise refuse(Reason.BAD_REQUEST, f"{where}: {error}") from error
 
 
-# With 0 of these nothing would happen at all.
+# Keys that must be positive.
 _ABOVE_ZERO = frozenset({"gateways", "workers", "every_s", "streams_max", "handshakes_per_s", "certificate_life_s"})
 
-# Virtual time keeps its resolution up to a year, and longer runs would take too long.
+# The longest duration. Virtual time keeps its resolution up to a year, and longer runs would take too long.
 YEAR_S = 365 * 86_400
-# With shorter intervals, virtual time would hardly advance.
+# The shortest interval. Below it, virtual time would hardly advance.
 EVERY_MIN_S = 0.001
 _MAXIMUMS: Mapping[str, float] = {
     "nodes": 100_000,

@@ -263,7 +263,7 @@ async def _inject(context: SimulationContext, plan: FaultPlan) -> None:
     while True:
         await asyncio.sleep(context.rng.expovariate(1 / plan.every_s))
         context.faults[plan.kind] += 1
-        # A fault that has begun is also ended, even if its phase is over: so it runs in a task of its own.
+        # Shield the fault, so that it undoes itself even if this task is cancelled.
         running = asyncio.ensure_future(fault(context, context.rng.uniform(*plan.for_s)))
         context.running_faults.add(running)
         running.add_done_callback(context.running_faults.discard)

@@ -25,9 +25,9 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 START_S = 1_000.0
-# More than the precision of a float after a year of virtual seconds: with less, a timer could fire forever.
+# The clock's resolution. It must exceed float precision after a virtual year, or the loop could spin on one timer.
 RESOLUTION_S = 1e-6
-# Far more than ten thousand nodes need in one moment. More turns mean a busy loop that waits for the clock.
+# The most loop iterations at one virtual instant. 10,000 nodes need far fewer, so more means a busy loop.
 TURNS_MAX = 200_000
 
 _Coroutine: TypeAlias = Coroutine[Any, Any, T] | Generator[Any, None, T]

@@ -21,10 +21,12 @@ from bettercompute.testing.sim.node import DURATIONS_S
 
 PAYLOADS: Mapping[str, dict[str, Any]] = {"script.run": {"argv": ["true"]}}
 NOT_AFTER_MS = (60_000, 600_000)
+# The share of commands that are scheduled for later, and the range of their delay.
 LATER_SHARE = 0.15
 LATER_S = (1, 120)
 BURSTS = (1, 1, 1, 1, 1, 1, 4, 12)
 IN_FLIGHT = (2, 3, 4)
+# How often the operator looks for expired certificates.
 ATTEND_EVERY_S = 60
 # The share of specs that change only one section, and so are sent as a patch.
 PATCH_SHARE = 0.7

@@ -1,4 +1,4 @@
-"""The two ends of a call in memory, and the lines that carry it."""
+"""The two ends of a call in memory, and the simulated one-way links (`Line`) between them."""
 
 from __future__ import annotations
 
@@ -168,8 +168,7 @@ class _Pipe:
         self._pump_handle = None
         while self._queue:
             size = PREFIX_BYTES + len(self._queue[0])
-            # A message larger than the window is credited while it is read, so that it passes when nothing is before
-            # it.
+            # As over HTTP/2, a message larger than the window still passes once all earlier ones have been read.
             if self._unread_bytes and self._unread_bytes + size > STREAM_WINDOW_BYTES:
                 return
             message = self._queue.popleft()
@@ -189,7 +188,7 @@ class _Pipe:
             self._inbox.put(message)
 
 
-class _End:
+class _CallEndpoint:
     """What both ends of a call in memory share."""
 
     _out: _Pipe
@@ -237,7 +236,7 @@ class _End:
             self._drained.set()
 
 
-class MemoryServerCall(_End):
+class MemoryServerCall(_CallEndpoint):
     """A `ServerCall` in memory."""
 
     def __init__(
@@ -321,7 +320,7 @@ class MemoryServerCall(_End):
         self.inbox.end(None)
 
 
-class MemoryClientCall(_End):
+class MemoryClientCall(_CallEndpoint):
     """A `ClientCall` in memory."""
 
     def __init__(self, *, limits: TransportLimits, ended: Callable[[MemoryClientCall], None]) -> None:

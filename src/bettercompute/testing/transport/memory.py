@@ -1,4 +1,4 @@
-"""Calls without sockets: the contract of `calls` over two lines in memory, for tests and the simulator.
+"""Calls without sockets: the interface of `transport.calls` in memory, for tests and the simulator.
 
 Limits, ordering and errors are the same as over TLS. Tests set network faults on the connection: latency, a cut, or a
 partition. As with TCP, a partition loses nothing until the PINGs would time out. This module reads only the world's
