@@ -341,7 +341,8 @@ class WebSocketClientCall(asyncio.Protocol):
             except BetterComputeError as error:
                 self._lose(EndKind.UNPROVEN, f"the gateway did not prove its identity: {error.message}")
                 return
-            while self._waiting:
+            # A close frame in the same read has already changed the state. Its event comes next.
+            while self._waiting and self._protocol.state is OPEN:
                 self._write(self._waiting.popleft())
             self._schedule_ping()
 

@@ -1,0 +1,43 @@
+"""The WebSocket client against a gateway whose bytes arrive in one read."""
+
+import asyncio
+import socket
+from types import SimpleNamespace
+
+from websockets.server import ServerProtocol
+from websockets.uri import parse_uri
+
+from bettercompute.protocol import websocket
+from bettercompute.protocol.statuses import REASON_TRAILER, Status
+from bettercompute.system import system_world
+from bettercompute.transport.calls import ServerCertificate
+from bettercompute.transport.limits import DEFAULT_LIMITS
+from bettercompute.transport.websocket_client import WebSocketClientCall
+
+
+async def test_a_close_that_arrives_with_the_upgrade_response_keeps_its_status():
+    call = WebSocketClientCall(
+        parse_uri("ws://localhost/"),
+        {},
+        handshake=SimpleNamespace(request_headers=lambda _: {}, check=lambda _: ServerCertificate(b"", 0, 0)),
+        closed=asyncio.Event(),
+        world=system_world(),
+        limits=DEFAULT_LIMITS,
+    )
+    client_sock, gateway_sock = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=gateway_sock)
+    await asyncio.get_running_loop().create_connection(lambda: call, sock=client_sock)
+    try:
+        call.send(b"hello")
+        gateway = ServerProtocol(subprotocols=[websocket.SUBPROTOCOL])
+        gateway.receive_data(await reader.readuntil(b"\r\n\r\n"))
+        gateway.send_response(gateway.accept(*gateway.events_received()))
+        gateway.send_close(*websocket.encode_close(Status.UNAVAILABLE, {REASON_TRAILER: "stopping"}))
+        writer.write(b"".join(gateway.data_to_send()))
+
+        assert await call.receive() is None
+        assert (call.status, call.trailers[REASON_TRAILER]) == (Status.UNAVAILABLE, "stopping")
+    finally:
+        call.cancel()
+        writer.close()
+        await writer.wait_closed()
