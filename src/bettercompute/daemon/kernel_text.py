@@ -1,7 +1,7 @@
 """Splitting the text of the kernel and of system programs: lines end at a newline, fields at ASCII blanks.
 
 Python's `splitlines()` and `split()` also split at characters that may be part of a name here, such as U+2028 or an
-ideographic space. So they are not used for any text of the machine.
+ideographic space. Use the functions here instead.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class MountPoint:
     """One line of mountinfo. Names that are not UTF-8 are escaped as the `os` functions expect."""
 
     top: str
-    """The folder of the file system that is mounted: `/` for all of it."""
+    """The `root` field of mountinfo: `/`, or the subfolder that a bind mount exposes."""
     path: str
     read_only: bool
     kind: str

@@ -2,10 +2,10 @@
 
 Every `bcd` command begins here. `releases/switch.json` in the state folder names a release, and the installed `bcd`
 executes that in its own place. The process id stays, so systemd sees no restart. A new release is on trial. If it exits
-three times, or holds no session in time, the previous version runs again.
+three times, or does not get a stable session in time, the previous version runs again.
 
 This module needs only the standard library. The installed `bcd` may be years older than the release that wrote
-`switch.json`, so that file only gains fields.
+`switch.json`, so fields may be added to that file, but never changed or removed.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ STARTS_MAX: Final = 3
 DEFAULT_CONFIG: Final = Path("/etc/bcd/config.toml")
 
 _DEFAULT_STATE: Final = "/var/lib/bcd"
-_VARIABLE: Final = "BCD_LAUNCHED"
+_HANDOVER_VARIABLE: Final = "BCD_LAUNCHED"
 # These commands apply to the binary that was invoked, not to the active release.
-_OWN_COMMANDS: Final = frozenset({"check", "install-unit"})
+_UNFORWARDED_COMMANDS: Final = frozenset({"check", "install-unit"})
 
 T = TypeVar("T")
 
@@ -97,7 +97,7 @@ def launch(arguments: Sequence[str]) -> Launch:
         command=(sys.executable, *sys.orig_argv[1:]), version=bettercompute.__version__, build=_installed_build()
     )
     command = arguments[0] if arguments else ""
-    folder = None if command in _OWN_COMMANDS else _releases_folder(arguments)
+    folder = None if command in _UNFORWARDED_COMMANDS else _releases_folder(arguments)
     switch = None if folder is None else read_switch(folder)
     if folder is None or switch is None or switch.installed != installed.build or not _is_trusted(folder):
         return installed
@@ -128,9 +128,9 @@ def default_config() -> Path:
 
 def restart(launched: Launch) -> NoReturn:
     """Execute the installed `bcd` in place of this process. It then chooses what runs."""
-    # The next process handles this signal only after its start, and until then `systemctl reload` would end it.
+    # Otherwise `systemctl reload` would kill the next process before it has installed its SIGHUP handler.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    variables = {name: value for name, value in environment().items() if name != _VARIABLE}
+    variables = {name: value for name, value in environment().items() if name != _HANDOVER_VARIABLE}
     os.execve(launched.command[0], launched.command, variables)  # noqa: S606 - the command that started us
 
 
@@ -175,7 +175,7 @@ def _execute(folder: Path, launched: Launch, arguments: Sequence[str], *, left_m
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGALRM})
         signal.setitimer(signal.ITIMER_REAL, left_ms / 1000)
     try:
-        os.execve(program, [program, *arguments], {**environment(), _VARIABLE: handover})  # noqa: S606 - no shell
+        os.execve(program, [program, *arguments], {**environment(), _HANDOVER_VARIABLE: handover})  # noqa: S606 - no shell
     except OSError as error:
         signal.setitimer(signal.ITIMER_REAL, 0)
         with contextlib.suppress(OSError):
@@ -185,7 +185,7 @@ def _execute(folder: Path, launched: Launch, arguments: Sequence[str], *, left_m
 def _read_handover() -> Launch | None:
     """Return what the installed `bcd` handed to this process when it executed this release in its place."""
     try:
-        content = json.loads(environment().get(_VARIABLE, "null"))
+        content = json.loads(environment().get(_HANDOVER_VARIABLE, "null"))
         if content is None or content["pid"] != os.getpid():  # a child process merely inherited it
             return None
         return _from_known_fields(Launch, {**content, "command": tuple(content["command"])})
@@ -213,7 +213,7 @@ def _releases_folder(arguments: Sequence[str]) -> Path | None:
 
 
 def _is_trusted(folder: Path) -> bool:
-    """Return whether programs in this folder may run. Root may ask about a user's daemon, and must not run its code."""
+    """Return whether programs in this folder may run. `sudo bcd status` must not run another user's code as root."""
     return all(path.stat().st_uid in (0, os.geteuid()) for path in (folder, folder.parent))
 
 

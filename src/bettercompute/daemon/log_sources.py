@@ -21,12 +21,13 @@ from typing import BinaryIO
 from bettercompute.daemon.inventory.host import MALFORMED, PERMISSION_DENIED, Unreadable, unreadable
 
 FILES_MAX = 64
-# A day of a busy host's journal compresses to a tenth of this; more belongs in a log pipeline.
+# The default size limit of a collection. A day of a busy host's journal compresses to a tenth of this; more belongs in
+# a log pipeline.
 SIZE_DEFAULT_BYTES = 64 << 20
 SIZE_LIMIT_BYTES = 1 << 30
 # A longer line is read in pieces of this size, so that a file without line ends costs no more memory.
 LINE_MAX_BYTES = 1 << 20
-# How often files are opened again if a rotation happens at the same moment.
+# How many times files are opened again if a rotation happens at the same moment.
 ROTATIONS_MAX = 5
 
 _IS_FOLDER = "a folder: name the files in it"
@@ -44,7 +45,7 @@ class LogsSettings:
     allow_networks: tuple[str, ...] = ()
     """Networks that may be uploaded to although they are loopback, link-local or a cloud's metadata service."""
     ca_file: Path | None = None
-    """The authorities that an upload's server is checked against, instead of the host's."""
+    """The CA bundle that verifies the upload server, instead of the host's CAs."""
 
 
 @dataclass(slots=True)
@@ -219,19 +220,19 @@ def open_below(folders: Sequence[str], path: str) -> BinaryIO:
         if wanted == PurePosixPath(folder):
             raise Unreadable(path, MALFORMED, _IS_FOLDER)
         if wanted.is_relative_to(folder):
-            return _open_steps(folder, wanted.relative_to(folder).parts, shown=path)
+            return _open_without_symlinks(folder, wanted.relative_to(folder).parts, shown=path)
     raise Unreadable(path, PERMISSION_DENIED, "outside the `folders` under [logs] in bcd's configuration")
 
 
-def _open_steps(folder: str, names: Sequence[str], *, shown: str) -> BinaryIO:
+def _open_without_symlinks(folder: str, names: Sequence[str], *, shown: str) -> BinaryIO:
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NOCTTY | os.O_NONBLOCK
     descriptor = -1
     try:
         # The operator configured the folder itself, so it may be a symlink.
         descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
         for step, name in enumerate(names, start=1):
-            more = os.O_DIRECTORY if step < len(names) else 0
-            opened = os.open(name, flags | more, dir_fd=descriptor)
+            directory_flag = os.O_DIRECTORY if step < len(names) else 0
+            opened = os.open(name, flags | directory_flag, dir_fd=descriptor)
             os.close(descriptor)
             descriptor = opened
         mode = os.fstat(descriptor).st_mode

@@ -41,7 +41,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.join")
 
-# Enough for a journal at its size limit plus a write-ahead log of the same size.
+# The most that a journal check copies: a journal at its size limit plus a write-ahead log of the same size.
 COPY_BYTES_MAX = 2 * LIMITS.max_bytes
 
 
@@ -122,9 +122,9 @@ def _existing_identity(request: JoinRequest) -> LoadedIdentity | None:
     if identity is None:
         return None
     token = join_token.parse_token(request.token)
-    same_plane = token.join_signing_key in identity.trust.content.join_signing_keys
+    same_control_plane = token.join_signing_key in identity.trust.content.join_signing_keys
     same_node = request.role == identity.record.role and request.node_id in ("", identity.record.node_id)
-    return identity if same_plane and same_node else None
+    return identity if same_control_plane and same_node else None
 
 
 async def join_with(identities: IdentityStore, request: JoinRequest, *, root: HostRoot) -> LoadedIdentity:
@@ -162,7 +162,7 @@ def _certificate(path: Path) -> bytes:
 
 
 def rejoined(identity: LoadedIdentity) -> Rejoined:
-    """Return the node's names under this identity."""
+    """Return the node id, site and role of this identity."""
     record = identity.record
     return Rejoined(node_id=record.node_id, site=record.site, role=record.role)
 
@@ -191,7 +191,7 @@ def check_journal(state_dir: Path) -> dict[str, object]:
 
 
 def _checked_copy(path: Path) -> JournalContents:
-    """Read a copy of the journal, because SQLite writes the log into a database that it opens and closes."""
+    """Read a copy of the journal, because opening and closing the original would checkpoint its WAL."""
     size_bytes = sum(companion.stat().st_size for companion in companion_files(path) if companion.exists())
     if size_bytes > COPY_BYTES_MAX:
         raise refuse(

@@ -1,7 +1,7 @@
 """The metadata service: gives instances that run on this host their identity tokens, by HTTP.
 
 An instance is identified by its address in the node's signed spec. The header `Metadata` and the refusal of
-`X-Forwarded-For` keep a proxy or a web page from asking in an instance's name. See
+`X-Forwarded-For` keep a proxy or a web page from requesting a token on an instance's behalf (SSRF). See
 docs/secrets.md, "Tokens of instances".
 """
 

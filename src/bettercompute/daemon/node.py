@@ -75,7 +75,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("bcd")
 
-# How long the first dial waits for the inventory. A Hello without hashes asks for no section; they follow later.
+# How long the first dial waits for the inventory. After that, Hello goes without its hashes, and they follow later.
 FIRST_COLLECTION_S = 5.0
 
 SERVING_CA_DOCUMENT = "serving-ca"
@@ -150,7 +150,7 @@ class Node:
             settings=self._dial_settings,
             serving_ca_pem=documents.get(SERVING_CA_DOCUMENT),
             dial=parts.dial,
-            server_time_ms=self._entry_time_ms,
+            server_time_ms=self._handshake_time_ms,
         )
         self.link.on_serving_ca = self._store_serving_ca
         self.connection = ConnectionStatus(since_ms=clock.now_ms())
@@ -493,7 +493,7 @@ class Node:
         )
 
     def _announce_drivers(self) -> bool:
-        """End a session whose Hello had other manifests, and return whether there was one."""
+        """Reconnect if the drivers' manifests have changed since Hello. Return whether it did."""
         if self._stream is None or self._stream.connection is None:
             return False
         if self.driver.state.advertised.drivers == self._advertised().drivers:
@@ -546,8 +546,8 @@ class Node:
         confirmed_ms = session_clock.confirmed_time(clock, now_ms=now_ms)
         return session_clock.session_time(clock, now_ms=now_ms) if confirmed_ms is None else confirmed_ms
 
-    def _entry_time_ms(self, refusal_server_time_ms: int | None) -> int:
-        """Return the time for a proof of this node."""
+    def _handshake_time_ms(self, refusal_server_time_ms: int | None) -> int:
+        """Return the timestamp for this node's proof of possession in a WebSocket handshake."""
         clock = self._parts.world.clock
         return session_clock.entry_time(
             self.driver.state.clock,
@@ -572,7 +572,7 @@ class Node:
         )
 
     def _store_serving_ca(self, pem: bytes) -> None:
-        """Store the serving CA in the journal, which spares the next start a look-up."""
+        """Store the serving CA in the journal, so that the next start need not fetch it from a gateway."""
 
         def on_done(write: asyncio.Future[None]) -> None:
             self._pending_writes.discard(write)

@@ -56,7 +56,7 @@ class ReleaseRefused(Refused):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """The content of `release.json`. It is trusted over the command, or an old release could pass for a new one."""
+    """The content of `release.json`. The command must match it, or an old release could pose as a new one."""
 
     version: str
     platform: str
@@ -83,7 +83,7 @@ class Releases:
         """Return the last upgrade, if its command may still be unfinished. Remove releases that nothing needs."""
         switch = launcher.read_switch(self.folder)
         if switch is None or switch.trial is None:
-            self._remove_others(switch)
+            self._remove_unused(switch)
             return None
         trial = switch.trial
         if self.on_trial:
@@ -94,13 +94,13 @@ class Releases:
             log.warning("an upgrade failed and was rolled back", why=trial.failure)
             with contextlib.suppress(OSError):  # a full disk; the trial is over all the same
                 launcher.write_switch(self.folder, switch)
-        self._remove_others(switch)
+        self._remove_unused(switch)
         return PendingUpgrade(command_id=trial.command_id, failure=trial.failure)
 
     def make_folder(self, release_dir: Path, *, size_bytes: int) -> None:
         """Make the folder of a new release. Raises `ReleaseRefused` without room for it."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
-        self._remove_others(launcher.read_switch(self.folder))
+        self._remove_unused(launcher.read_switch(self.folder))
         disk = os.statvfs(self.folder)
         free_bytes, needed_bytes = disk.f_bavail * disk.f_frsize, ROOM_FACTOR * size_bytes
         if free_bytes < needed_bytes:
@@ -178,7 +178,7 @@ class Releases:
             log.warning("the end of an upgrade's trial cannot be stored yet", why=error.strerror)
             return False
         signal.setitimer(signal.ITIMER_REAL, 0)
-        self._remove_others(switch)
+        self._remove_unused(switch)
         log.info("the upgrade is complete", release=switch.release)
         return True
 
@@ -197,7 +197,7 @@ class Releases:
         message = f"rolled back to the previous version, because {trial.version} did not work: {cause}"
         return (f"{message}; its last error: {error}" if error else f"{message}; see its log")[:MAX_SENTENCE_CHARS]
 
-    def _remove_others(self, switch: Switch | None) -> None:
+    def _remove_unused(self, switch: Switch | None) -> None:
         """Remove every release except the running one and the rollback target."""
         in_use = {self.started.release}
         if switch is not None and switch.installed == self.started.build:
@@ -230,7 +230,7 @@ def read_manifest(release_dir: Path) -> Manifest:
 def unpack(release_dir: Path, *, stopped: Callable[[], bool]) -> None:
     """Unpack the archive in `release_dir` durably, and remove it. `stopped` is checked between files."""
     archive = release_dir / ARCHIVE_FILE
-    # Older versions of Python 3.11 have no filter. The archive is signed by a key that this host pins.
+    # Python before 3.11.4 has no filter. That is acceptable: the archive is signed by a key that this host pins.
     data_filter = getattr(tarfile, "data_filter", None)
     try:
         with tarfile.open(archive, "r:gz") as tar:

@@ -20,7 +20,7 @@ class ControlPlaneCancel(StrEnum):
     AT_ONCE = "at-once"
     """Cancelled in the same transaction: no node has it."""
     SEND_FRAME = "send-frame"
-    """Stored in the row, and sent to the node on this session or on the next."""
+    """Stored in the database, and sent to the node on this session or on the next."""
     TOO_LATE = "too-late"
 
 
@@ -46,7 +46,7 @@ class DaemonCancel(StrEnum):
     FINISH = "finish"
     """An earlier process left the command and it does not run: end it as cancelled."""
     STOP = "stop"
-    """The command runs: stop it between two actions. Its outcome follows, cancelled or real."""
+    """The command runs: stop it between two actions. It may still finish normally."""
     RESEND = "resend"
     """The command has ended: answer with the stored result."""
 

@@ -1,8 +1,8 @@
 """The states of a command and every transition ("move") between them, in two tables.
 
-`MOVES` has the moves of the control plane: dispatch, put-back, expiry, cancel, resume rules. A move that is not in it
-is a bug and raises. `FACT_MERGE` has every pair of a stored state and one that a daemon reports. A report never raises.
-See docs/delivery.md, "Commands".
+`MOVES` has the moves of the control plane: dispatch, put-back (requeue after BUSY), expiry, cancel, and the resume
+rules, which settle in-flight commands at Hello. Any other move is a bug and raises. `FACT_MERGE` has every pair of a
+stored state and one that a daemon reports. A report never raises. See docs/delivery.md, "Commands".
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Move(StrEnum):
     PUT_BACK = "put-back"
     PUT_BACK_CANCELLED = "put-back-cancelled"
     SUCCEED = "succeed"
-    """By a resume rule: the kind's own proof holds."""
+    """By a resume rule: Hello proves success, as a new boot id does for a reboot."""
     FAIL = "fail"
     """By a resume rule, `nodes forget` or `commands abandon`."""
     CANCEL = "cancel"
@@ -122,7 +122,7 @@ def merge(stored: CommandState | None, reported: CommandState) -> Merge:
 
 
 def highest(states: Iterable[CommandState]) -> CommandState:
-    """Return the state that counts within one batch: the first terminal one, otherwise the highest."""
+    """Return the state that wins within one batch: the first terminal one, otherwise the highest."""
     best = CommandState.PENDING
     for state in states:
         if state in TERMINAL:

@@ -1,8 +1,8 @@
 """Desired state: which generation the gateway offers, and whether the daemon accepts it.
 
 A generation is a whole NodeSpec, stored and signed as bytes. A patch has one section, its base and the new generation.
-The gateway relays the stored bytes and never re-encodes them. Generations only rise. The daemon keeps the highest one
-that it has applied outside the journal, so a restored disk or a lying gateway cannot bring back an older spec. See
+The gateway relays the stored bytes and never re-encodes them. Generations only rise. Outside its journal, the daemon
+records the highest one that it has applied, so a restored disk or a lying gateway cannot bring back an older spec. See
 docs/delivery.md, "Inventory and desired state".
 """
 
@@ -14,8 +14,9 @@ from typing import Final
 
 # The largest bigint of the database.
 GENERATION_MAX: Final = 2**63 - 1
-# A database that was restored from a backup is behind its daemons by the specs published since the backup. A larger
-# lead is not credible: a faulty daemon must not use up the generations of its node.
+# How far a daemon's generation may be ahead of the database's. A restored database is behind its daemons by the specs
+# published since the backup. A larger lead is not credible: a faulty daemon must not use up the generations of its
+# node.
 GENERATION_LEAP_MAX: Final = 1_000_000
 
 
@@ -42,7 +43,7 @@ class Offer:
 
 
 def due_at_welcome(*, generation: int, has_spec: bool, applied_generation: int, spec_sha256: bytes) -> bool:
-    """Return whether a full spec follows Welcome: the node's is newer, or the daemon has none."""
+    """Return whether a full spec follows Welcome: the stored one is newer, or the daemon has none."""
     return has_spec and (generation > applied_generation or not spec_sha256)
 
 
@@ -155,14 +156,15 @@ def known_at_hello(*, generation: int, spec_sha256: bytes, observed_generation: 
     """Return the generation that a daemon has read, according to its Hello and the database.
 
     After a database restore, a daemon may hold a different spec under the node's current generation number. It would
-    ignore the current spec as already read. So this number is used up, and the daemon counts as one ahead.
+    ignore the current spec as already read. So treat the daemon as one generation ahead, which has the spec published
+    again under a higher number.
     """
-    used_up = 0 < generation == observed_generation and held_sha256 and spec_sha256 and held_sha256 != spec_sha256
-    return observed_generation + 1 if used_up else observed_generation
+    conflicting = 0 < generation == observed_generation and held_sha256 and spec_sha256 and held_sha256 != spec_sha256
+    return observed_generation + 1 if conflicting else observed_generation
 
 
 def overtaken_by(held: NodeGenerations) -> int | None:
-    """Return the daemon's generation if it is above the node's own, otherwise None.
+    """Return the daemon's generation if it is above the database's, otherwise None.
 
     It happens after the database was restored from a backup. The daemon would refuse or ignore the next spec.
     """
@@ -171,5 +173,5 @@ def overtaken_by(held: NodeGenerations) -> int | None:
 
 
 def next_generation(held: NodeGenerations) -> int:
-    """Return the generation of the next spec: above the node's own, and above the daemon's."""
+    """Return the generation of the next spec: above both the database's and the daemon's."""
     return (overtaken_by(held) or held.generation) + 1

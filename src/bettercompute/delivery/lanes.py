@@ -36,7 +36,7 @@ DEFAULT_CREDITS: Mapping[Lane, int] = {
 
 
 DAEMON_CREDITS_MAX = 100
-"""A daemon uses no more credits of a lane, whatever a gateway grants: its next Hello must name all running commands."""
+"""The daemon's cap on a lane's credits, whatever a gateway grants: all running commands must fit into a Hello."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +90,8 @@ def on_freed(lane: GatewayLane, *command_ids: str) -> GatewayLane:
 def resynchronize(lane: GatewayLane, *, free: int, received: int) -> GatewayLane:
     """Return the count after a heartbeat: free = min(credits, free) - (sent on this stream - received).
 
-    A daemon with 0 free credits may run more commands than it has credits. Then the number of known holders decides. A
-    `on_received` above the number of sent commands is wrong and adds nothing.
+    A daemon with 0 free credits may run more commands than it has credits. Then `lane.holders` shows by how many. If
+    the daemon claims to have received more commands than were sent, it gains no credits.
     """
     in_transit = max(0, lane.sent - received)
     exact = min(lane.credits, free) - in_transit

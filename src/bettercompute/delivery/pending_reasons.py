@@ -148,8 +148,8 @@ def _expired(facts: WaitingFacts) -> str | None:
 
 
 def _not_before(facts: WaitingFacts) -> str | None:
-    # `not_before` in the row also holds a command for approvers, for its step, or for a back-off. In those cases only
-    # the requested `not_before` counts here.
+    # The stored `not_before` is also used to delay a command for approvals, a rolling step or a back-off. In those
+    # cases, report only the delay that the user requested.
     held = facts.approval is not None or facts.led_by is not None or facts.busy_count
     left_ms = ((facts.asked_not_before_ms if held else facts.not_before_ms) or 0) - facts.now_ms
     delay = f"it will not be sent for another {describe_time_left(left_ms)}" if left_ms > 0 else None

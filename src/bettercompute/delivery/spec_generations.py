@@ -55,7 +55,7 @@ def changed_sections(before: messages.NodeSpec, after: messages.NodeSpec) -> tup
     names = [
         field.name
         for field in messages.NodeSpec.DESCRIPTOR.fields
-        if before.HasField(field.name) != after.HasField(field.name)  # type: ignore[arg-type]  # one of its own
+        if before.HasField(field.name) != after.HasField(field.name)  # type: ignore[arg-type]  # a NodeSpec field
         or getattr(before, field.name) != getattr(after, field.name)
     ]
     numbers = {*unknown_field_numbers(before), *unknown_field_numbers(after)}

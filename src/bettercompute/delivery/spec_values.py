@@ -26,10 +26,10 @@ STATUS_INTERVAL_MS_MAX: Final = 86_400_000
 INVENTORY_INTERVAL_MS_MIN: Final = 60_000
 INVENTORY_INTERVAL_MS_MAX: Final = 7 * 86_400_000
 VERSION_CHARS_MAX: Final = 64
-# Dozens of keys with their certificates.
+# Room for dozens of keys with their certificates.
 JWKS_BYTES_MAX: Final = 64 * KIB
 TUNNEL_OPS: Final = ("exec", "ssh", "tcp")
-# The daemon's own bound.
+# Concurrent tunnels per node. The daemon never allows more.
 TUNNELS_MAX: Final = 16
 ENVIRONMENT_NAMES_MAX: Final = 256
 # Two page sizes on each of 64 NUMA nodes and some to spare.
@@ -52,7 +52,7 @@ _CA_HASH = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII | re.IGNORECASE)
 _LABEL_WORD = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
 _NODE_LABEL = re.compile(rf"(?:[a-z0-9.-]{{1,253}}/)?{_LABEL_WORD}=(?:{_LABEL_WORD})?")
 _ENDPOINT = re.compile(r"(?i:https?)://(?P<authority>[^/?#]+)(?:[/?][!-~]*)?", re.ASCII)
-_PRIVATE_PARTS = frozenset({"d", "p", "q", "dp", "dq", "qi", "oth", "k"})
+_PRIVATE_JWK_FIELDS = frozenset({"d", "p", "q", "dp", "dq", "qi", "oth", "k"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ def _jwks_fault(text: str) -> str:
     keys = value.get("keys") if isinstance(value, dict) else None
     if not isinstance(keys, list) or not keys or not all(isinstance(key, dict) for key in keys):
         return 'must be a JSON Web Key Set with at least one key: {"keys": [{...}]}'
-    if any(_PRIVATE_PARTS & set(key) for key in keys):
+    if any(_PRIVATE_JWK_FIELDS & set(key) for key in keys):
         return "must hold public keys only: remove the private key fields"
     return ""
 

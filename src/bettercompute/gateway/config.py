@@ -1,4 +1,4 @@
-"""The configuration of one gateway. Each limit defaults to the constant of its rule."""
+"""The configuration of one gateway. Most defaults are defined, with their reasons, in `session.gateway`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bettercompute.session.gateway.handover import CHECK_EVERY_MS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayConfig:
-    """One gateway."""
+    """The addresses and limits of a gateway."""
 
     name: str = "gateway"
     """The first part of the gateway id; the rest is generated at each start."""
@@ -23,7 +23,7 @@ class GatewayConfig:
     advertise_url: str = ""
     """Where daemons reach this gateway; empty: `https://<host>:<port>`."""
     internal_url: str = ""
-    """Where the API reaches it for tunnels: it listens on this port too. Empty: only from this process."""
+    """A second listener, on which the API opens tunnels. Empty: only an API in this process can open them."""
     version: str = "0"
     trust_domain: str = DEFAULT_TRUST_DOMAIN
     streams_max: int = STREAMS_MAX
@@ -37,4 +37,4 @@ class GatewayConfig:
     rebalance_every_ms: int = CHECK_EVERY_MS
     """How often it checks whether it holds more than its share of sessions."""
     lease_in_thread: bool = True
-    """False only where there are no threads: on virtual time."""
+    """False only in the simulator, whose virtual time does not work with threads."""

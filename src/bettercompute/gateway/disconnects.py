@@ -1,7 +1,7 @@
 """Epoch-fenced disconnect writes, in batches: a gateway that stops closes thousands of sessions at once.
 
-A failed write is retried while the lease lasts, and then dropped: the row still names a
-gateway, and the Liveness controller finds it stale. See docs/sessions.md, "The end".
+A failed write is retried while the lease lasts, and then dropped. The Liveness controller later cleans up the stale
+session row. See docs/sessions.md, "The end".
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ log = structlog.get_logger("bettercompute.gateway.disconnects")
 
 BATCH_MAX = 500
 RETRY_S = 0.5
-# A session's facts are written first, but a database outage must not delay its disconnect forever.
+# How long a disconnect waits for its session's facts to be written. A database outage must not delay it forever.
 FACTS_WAIT_S = 12.0
 
 

@@ -1,6 +1,6 @@
-"""Dispatch pending commands: mark them for the sessions that have credits, commit, then send.
+"""Dispatch pending commands: for sessions with free credits, mark them as dispatched, commit, then send.
 
-Only nodes named by a notification or by a session's effect are dispatched to. Two polls cover lost notifications.
+Only nodes named by a notification or by a session's effect are dispatched to. Polling covers lost notifications.
 Commands refused as BUSY are requeued first. Cancels, newer specs and scheduled commands have their own notification.
 They are read shortly after it, for many nodes at once, so that a plain command costs one statement. See
 docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
@@ -46,18 +46,19 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.dispatch")
 
-# Sessions of one transaction: at 10 credits each, at most 5,000 rows.
+# The most sessions in one transaction: at 10 credits each, at most 5,000 rows.
 NODES_MAX = 500
 POLL_S = 5.0
 # A command that is due within two polls gets its own timer, so that one failed poll does not delay it.
 AHEAD_MS = 10_000
 # Cancels and specs can wait a moment, so that one statement reads them for many nodes.
 CHECK_DELAY_S = 0.05
+# How far back a poll looks for newly published specs.
 SPEC_WINDOW_MS = 60_000
 RETRY_S = 0.5
-# How long to keep looking for the marked commands of a dispatch whose outcome is unknown: the time for which the server
-# may run a statement after losing its connection, plus one second. Closing the sessions would cost up to 500 reconnects
-# at each database restart.
+# If the connection breaks during a dispatch, the transaction may still commit. This is how long to keep looking for its
+# commands: the statement timeout plus one second. Closing the sessions instead would cost up to 500 reconnects at each
+# database restart.
 UNSURE_MS = 6_000
 
 
@@ -262,7 +263,7 @@ class Dispatcher:
         self._unsure_until_ms.update(dict.fromkeys(sessions, until_ms))
         asyncio.get_running_loop().call_later(RETRY_S, self._poll_now.set)
 
-    async def _find_marks(self) -> None:
+    async def _send_unconfirmed(self) -> None:
         """Send commands whose commit was not confirmed. Repeat until no such transaction can still be running."""
         unsure = {session: until for session, until in self._unsure_until_ms.items() if session.ending is None}
         found = await delivery.marked(self._database, [session.key for session in unsure])
@@ -348,7 +349,7 @@ class Dispatcher:
 
     async def _poll(self) -> None:
         if self._unsure_until_ms:
-            await self._find_marks()
+            await self._send_unconfirmed()
         gateway_id = self._lease.gateway_id
         names = await delivery.nodes_with_work(self._database, gateway_id=gateway_id, ahead_ms=AHEAD_MS)
         names += await sessions.recently_published_specs(
@@ -357,7 +358,7 @@ class Dispatcher:
         self.notified(names)
 
     async def _run_guarded(self, work: Coroutine[Any, Any, None]) -> bool:
-        """Await one iteration and return whether it succeeded. The loop goes on after any error, even a bug."""
+        """Await one iteration and return whether it succeeded. A `BetterComputeError` does not end the loop."""
         try:
             await work
         except Conflict:

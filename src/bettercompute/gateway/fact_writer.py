@@ -1,8 +1,8 @@
 """Group commit of the facts of all sessions: collected while the last batch is written, acked after its commit.
 
-One batch is written at a time. If a full batch waits, it is written in parallel. The two share no node, so the facts of
-a node are written in order. Each table has one statement, which is its own transaction: each fact is valid on its own,
-and writing one twice changes nothing. Locks are taken in one order.
+Usually one batch is written at a time. A second one is written in parallel only if it is full. The two share no node,
+so the facts of a node are written in order. Each table has one statement, which is its own transaction: each fact is
+valid on its own, and writing one twice changes nothing. Locks are taken in one order.
 
 During a database outage a batch is retried for a bounded time, and sessions with a full queue are not read. Then the
 sessions close UNAVAILABLE, and the daemons send everything again. A batch that PostgreSQL refuses for its values is
@@ -41,7 +41,8 @@ BATCH_BYTES_MAX = 8 * 1024 * 1024
 # Limits on queued bytes, per session and in total. Above them a session's stream is not read.
 SESSION_BYTES_MAX = 2 * 1024 * 1024
 TOTAL_BYTES_MAX = 64 * 1024 * 1024
-# Under load a short wait makes fewer, larger batches (-25 % CPU at 1,000/s); when idle it would only add latency.
+# How long to collect facts after a batch of `WINDOW_FROM_FACTS` or more frames. Under load this makes fewer, larger
+# batches (-25 % CPU at 1,000/s); when idle it would only add latency.
 WINDOW_S = 0.002
 WINDOW_FROM_FACTS = 4
 # How long a batch is retried during a database outage.

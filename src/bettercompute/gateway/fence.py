@@ -3,9 +3,9 @@
 A lease renewed at T holds in the database until T + 15 s. The gateway trusts it for 13 s only, counted from *before*
 the renewal was sent, by a clock that counts suspended time. Every send and every write asks the fence first.
 
-The time between two lapses is a **lease term**. Every session and every queued write belongs to the term in which it
-began. After a lapse it stays fenced, although a later renewal may succeed (a process that was stopped and continued):
-the gateway first drops it, then admits sessions in the new term.
+A **lease term** is an unbroken period of trust. Every session and every queued write belongs to the term in which it
+began. When trust lapses they are fenced for good, even if a later renewal succeeds, as after SIGSTOP and SIGCONT. The
+gateway drops them before it admits sessions in the new term.
 
 See docs/gateway.md, "Lease and fence".
 """
@@ -19,8 +19,8 @@ from bettercompute.world import Clock
 LEASE_MS = 15_000  # how long the row lives in the database
 RENEW_EVERY_MS = 5_000  # two renewals may fail before the lease runs out
 TRUST_MS = 13_000  # the part of the 15 s that we trust: 2 s are left for a statement already on its way
-LEASE_STATEMENT_TIMEOUT_MS = 3_000  # the server gives up before the next renewal is due
-LOOP_SILENCE_MS = 10_000  # a main loop that is silent for longer serves no session, so its lease may end
+LEASE_STATEMENT_TIMEOUT_MS = 3_000  # PostgreSQL gives up before the next renewal is due
+LOOP_SILENCE_MS = 10_000  # renewals stop when the main loop has been blocked for this long
 
 assert TRUST_MS < LEASE_MS
 assert RENEW_EVERY_MS + LEASE_STATEMENT_TIMEOUT_MS < TRUST_MS

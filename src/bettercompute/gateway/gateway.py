@@ -1,8 +1,9 @@
 """The assembled gateway: one server, which outlives its successive gateway ids.
 
-`Gateway(config, database=..., services=..., world=..., tls=...)`, then `start()` and `stop()`. When the lease of an id
-has been retired its incarnation is dropped, and the next one begins under a new id behind the same server. The
-handshake bucket, the revocation feed and the trust bundle belong to the process, not to an id.
+`Gateway(config, database=..., services=..., world=..., tls=...)`, then `start()` and `stop()`. An incarnation is all
+state that belongs to one id. When its lease is retired, the incarnation is dropped, and the next one begins under a new
+id behind the same server. The handshake rate limiter, the revocation feed and the trust bundle belong to the process,
+not to an id.
 """
 
 from __future__ import annotations
@@ -237,7 +238,7 @@ class Gateway:
             await asyncio.sleep(RESTART_S)
 
     async def until_ready(self) -> None:
-        """Wait until the lease is held: sessions are admitted, unless it drains. The caller bounds the wait."""
+        """Wait until the lease is held: this has no timeout, and a draining gateway still admits no sessions."""
         await self.revocations.first_read.wait()
         while self.incarnation is None or not self.incarnation.fence.admitting():  # noqa: ASYNC110 - no event to await
             await asyncio.sleep(READY_POLL_S)
@@ -273,7 +274,7 @@ class Gateway:
             self.incarnation, self._ending = None, incarnation
             await incarnation.stop()
             self._ending = None
-            # An operator asks the process to drain, not one of its ids.
+            # A drain request applies to the process, so the next id inherits it.
             drain_requested_by = incarnation.lease_row.drain_requested_by
 
     def _next_incarnation(self, *, drain_requested_by: str | None) -> GatewayIncarnation:

@@ -1,8 +1,8 @@
 """Move sessions to other gateways with Drain frames: all of them for a drain, some of them for a rebalance.
 
 `session.gateway.handover` decides how many, and how fast. Here they are chosen at random and asked one after another. A
-daemon that is asked closes its stream gracefully within seconds, and its disconnect is written: the next gateway sees
-no duplicate. See docs/operations.md, "Restart gateways without losing sessions".
+daemon that is asked closes its stream gracefully within seconds, and its disconnect is written, so the next gateway
+does not mistake it for a clone. See docs/operations.md, "Restart gateways without losing sessions".
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.handover")
 
-# Frames are sent in groups, because a timer for each would cost more than the frame.
+# The interval between batches of Drain frames. A timer for each frame would cost more than the frame.
 TURN_S = 0.05
 IDLE_S = 0.5
 DRAINING = "draining"
@@ -78,7 +78,7 @@ class Handover:
                 await self._check()
 
     async def _drain_turn(self) -> None:
-        """Send Drain to every session that has not had one. A Hello that began before the drain may still add one."""
+        """Send Drain to every session that has not had one. A Hello that began before the drain may add a session."""
         sessions = self._pick_sessions(len(self._registry))
         rate_per_s = handover.drain_per_s(self._config.handshakes_per_s)
         batch_size = max(1, int(rate_per_s * TURN_S))
@@ -105,11 +105,11 @@ class Handover:
         staying = sum(session.state.drain_at_ms is None for session in self._registry)
         own = GatewayLoad(sessions=staying, sessions_max=self._config.streams_max)
         self._rebalance, count = handover.plan_rebalance(
-            self._rebalance, own=own, others=self._peers.loads, returned=sum(1 for _ in self._returned())
+            self._rebalance, own=own, others=self._peers.loads, returned=sum(1 for _ in self._reconnected_here())
         )
         return count
 
-    def _returned(self) -> Iterable[str]:
+    def _reconnected_here(self) -> Iterable[str]:
         for node_id, session_id in self._drained_session_ids.items():
             session = self._registry.get(node_id)
             if session is not None and session.state.session_id != session_id:
@@ -131,7 +131,7 @@ class Handover:
                 self._metrics.handed_over.labels(reason=reason).inc()
 
     async def _pause(self, seconds: float) -> bool:
-        """Wait; return whether nothing changed meanwhile."""
+        """Sleep and return True. Return False early if a drain starts or stops."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._changed.wait()

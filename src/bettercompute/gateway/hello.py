@@ -108,7 +108,7 @@ class HelloTransactions:
         """Commit a Hello and return its plan, or its refusal. Raises `Refused` when the database did not commit it.
 
         The outcome may be unknown, for instance when the connection broke at COMMIT. Then `uncertain` gets the key of
-        the session that may be in the row, without a stream.
+        the session, which may exist in the database although its stream is refused.
         """
         self.pending += 1
         self._idle.clear()

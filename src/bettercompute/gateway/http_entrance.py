@@ -2,7 +2,7 @@
 
 Such a proxy does not forward the client certificate, so the node proves possession of it in a header, or in the request
 to renew. Then the router serves the call like one over gRPC. A Session gets only signed commands and specs, because the
-proxy could alter the rest. See docs/protocol.md, "WebSocket".
+proxy could alter unsigned ones. See docs/protocol.md, "WebSocket".
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from bettercompute.transport.websocket import CONNECTION_LOST, PostCall, Receive
 from bettercompute.world import Clock
 
 PROOF_PURPOSE: Final = "websocket"
-"""The purpose of the proofs' ids in the replay cache."""
+"""The namespace of the proofs' ids in the replay cache."""
 RENEWALS_PER_HOUR_MAX: Final = 6
 HOUR_MS: Final = 3_600_000
 _HELP_TEXT: Final = (
@@ -137,7 +137,7 @@ class HttpEndpoint:
         node_id = ""
 
         async def admit(_: ServerCall) -> None:
-            """Take the node's current certificate from the request. The join service verifies the proof beside it."""
+            """Take the node's certificate from the request. The join service verifies its proof of possession."""
             nonlocal node_id
             request = decode_message(messages.RenewRequest, await call.body(), limit=MAX_JOIN_BYTES)
             leaf = certificates.verify_chain(

@@ -51,7 +51,7 @@ LANE_CREDITS = {int(lane): granted for lane, granted in DEFAULT_CREDITS.items()}
 
 
 class GatewayIncarnation:
-    """One gateway id."""
+    """The lease, sessions and background loops of one gateway id."""
 
     def __init__(
         self,
@@ -248,7 +248,7 @@ class GatewayIncarnation:
     # Opening
 
     def condition(self, *, room_elsewhere: bool, held: int) -> GatewayCondition:
-        """Return the state of the gateway for a stream that arrives."""
+        """Return the state and load by which a new stream is admitted or refused."""
         return GatewayCondition(
             state=self._state(),
             loop_lag_ms=self.loop_lag_ms,

@@ -1,9 +1,9 @@
 """The gateway's lease: one row, renewed from a thread of its own, so that no load delays it.
 
 The id is generated at process start and never used again. The keeper renews the row every 5 s by name and token, on a
-connection that nothing else uses, and stops while the main loop is silent: a gateway that hangs must lose its lease. A
-renewal that matches no row means that the id was retired: the fence closes for good, and the process starts over under
-a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs it as a task. See
+connection that nothing else uses, and pauses while the main loop is blocked: a gateway that hangs must lose its lease.
+A renewal that matches no row means that the id was retired: the fence closes for good, and the process starts over
+under a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs it as a task. See
 docs/gateway.md, "Lease and fence".
 """
 
@@ -25,7 +25,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.lease")
 
-# A dead connection hangs instead of failing, so time out shortly after the server would have.
+# A dead connection hangs instead of failing, so give up shortly after PostgreSQL's statement timeout.
 ATTEMPT_TIMEOUT_S = (LEASE_STATEMENT_TIMEOUT_MS + 500) / 1000
 FIRST_RETRY_S = 0.25
 LAST_RETRY_S = 2.0

@@ -61,7 +61,7 @@ class LeaseRow:
         return True
 
     def _same_database(self, timeline: str) -> bool:
-        """Return whether the database is still on the timeline of the claim.
+        """Return whether the database is on the same PostgreSQL timeline as when the lease was claimed.
 
         A standby that was promoted, or a backup that was restored, may lack facts that were acked to nodes. Only the
         next Hello of each node finds out, so this gateway id ends, and every session with it.

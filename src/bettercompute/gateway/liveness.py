@@ -1,4 +1,4 @@
-"""Close silent and expired sessions, and flush last-seen times as ages.
+"""Close silent and expired sessions, and store when each node was last heard.
 
 A heartbeat writes nothing. Every 15 s last-seen times are flushed, 500 nodes per transaction. If the flush matches no
 row for a session, its node has connected to another gateway: its stream here ends ABORTED. See docs/sessions.md,
@@ -70,7 +70,7 @@ class LivenessLoop:
             await self.flush()
 
     async def flush(self) -> None:
-        """Write ages in sorted chunks, one transaction each. End sessions that another gateway has replaced."""
+        """Write last-seen times, one transaction per sorted chunk. End sessions that another gateway has replaced."""
         now_ms = self._world.clock.monotonic_ms()
         live = {session.state.session_id: session for session in self._registry}
         rows = [

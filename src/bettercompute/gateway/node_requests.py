@@ -1,6 +1,6 @@
 """Relay the requests that nodes make during a session, for secrets and tokens.
 
-They are sealed, so that no gateway can read them.
+The answers are encrypted to the node, so that no gateway can read them.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from bettercompute.world import Clock
 
 log = structlog.get_logger("bettercompute.gateway.node_requests")
 
+# Concurrent requests per session, counted separately for secrets and tokens.
 AT_ONCE_MAX: Final = 16
+# Requests for secrets per session.
 PER_MINUTE_MAX: Final = 60
-# Lets each instance on a host request tokens as often as a session may request secrets.
+# Requests for tokens per session: enough for 100 instances at one a second each.
 TOKENS_PER_MINUTE_MAX: Final = 6_000
-# The node gives up after 10 s.
+# The timeout for an answer: just under the 10 s after which the node gives up.
 ANSWER_S: Final = 9.0
 
 UNAVAILABLE: Final = "unavailable"

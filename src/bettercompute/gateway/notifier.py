@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from bettercompute.store import channels, notifications
 from bettercompute.store.database import Database
 
-# Too short for a waiting client to notice. Without this window each finished command would cost a statement.
+# How long notifications are collected: too short for a waiting client to notice. Without this window each finished
+# command would cost a statement.
 WINDOW_S = 0.05
 
 

@@ -15,7 +15,7 @@ from bettercompute.session.gateway import admission
 from bettercompute.transport.streams import CallEnded, EndKind, ServerCall
 from bettercompute.world import World
 
-# An entry matters for one second. At 200 handshakes a second the oldest is far older than that.
+# How many nodes' last Hello times are kept. Each matters for 1 s; at 200 handshakes a second this covers 50 s.
 LAST_HELLOS_MAX = 10_000
 
 

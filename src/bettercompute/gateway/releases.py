@@ -20,7 +20,7 @@ from bettercompute.store import releases
 from bettercompute.store.database import Database
 from bettercompute.transport.streams import ServerCall
 
-# Further nodes wait, so that an upgrade leaves time and bandwidth to the sessions.
+# Concurrent downloads. Further nodes wait, so that an upgrade leaves time and bandwidth to the sessions.
 AT_ONCE_MAX: Final = 8
 REQUEST_S: Final = 10.0
 # A node that takes longer for one piece loses its download slot.
@@ -36,7 +36,7 @@ class GatewayReleases:
         self._trust_domain = trust_domain
         self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         self._reading = asyncio.Lock()
-        """All calls together use one connection of the pool that the sessions need."""
+        """Limits all downloads together to one database connection, because sessions need the same pool."""
         self._fetching: set[str] = set()
         """Nodes that have a download slot or wait for one."""
 

@@ -88,7 +88,8 @@ class RevocationFeed:
     def check(self, session: LiveSession) -> None:
         """End a session if its certificate is known to be revoked or its node is known to be locked.
 
-        The revocation of the node itself does not count: the Hello has just read it, and a re-join may have ended it.
+        Ignore a cached revocation of the node itself: a re-join may have lifted it, and Hello has just checked the
+        database.
         """
         row = self._serials.get(session.state.certificate_serial)
         refused = self.locked(session.node_id)
@@ -117,7 +118,7 @@ class RevocationFeed:
         """Read recent changes, or everything once a minute, and end the affected sessions."""
         now_ms = self._world.clock.monotonic_ms()
         full_reload = self._reloaded_at_ms is None or now_ms - self._reloaded_at_ms >= RELOAD_MS
-        # A change may be dated in the future, if the database's clock was ahead. Later ones must not wait for it.
+        # A change may be dated in the future, if the database's clock was ahead. That must not hide later changes.
         newest_ms = min(self._newest_ms, self._server_time.now_ms())
         since_ms = 0 if full_reload else max(0, newest_ms - OVERLAP_MS)
         rows = await certificates.revoked_since(self._database, since_ms=since_ms)

@@ -6,7 +6,7 @@ from bettercompute.world import Clock
 
 
 class ServerTime:
-    """Returns compute_now() without a statement each time."""
+    """Estimates the SQL function `compute_now()` without a query each time."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -14,7 +14,7 @@ class ServerTime:
         self._read_at_ms = clock.monotonic_ms()
 
     def read(self, server_time_ms: int) -> None:
-        """Take a reading of compute_now()."""
+        """Record a value that `compute_now()` has just returned."""
         self._read_ms = server_time_ms
         self._read_at_ms = self._clock.monotonic_ms()
 

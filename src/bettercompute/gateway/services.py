@@ -1,7 +1,7 @@
 """The services behind a gateway.
 
-The gateway relays joins and renewals that it can neither read nor forge, and never imports the other side: in one
-process that is JoinService itself, otherwise a client of it. See docs/protocol.md, "Transport".
+The gateway relays joins and renewals that it can neither read nor forge, and knows only this interface. Behind it is
+JoinService itself if that runs in the same process, otherwise a client of it. See docs/protocol.md, "Transport".
 """
 
 from __future__ import annotations

@@ -117,7 +117,7 @@ class SessionOpener:
         elif call.ended:
             session.handle(StreamEndedByNode("the daemon left during its Hello"))
         else:
-            # Tunnels end in ways that would count as abuse of HTTP/2.
+            # Exempt tunnels from the HTTP/2 abuse limits: resetting their streams is normal.
             call.never_bill(service.TUNNEL)
             session.carry_out(effects)
             if incarnation.stopping:

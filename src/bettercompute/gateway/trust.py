@@ -15,7 +15,7 @@ from bettercompute.protocol.frames import decode_message
 log = structlog.get_logger("bettercompute.gateway.trust")
 
 POLL_S = 60.0
-# After a failure. Daemons that say Hello meanwhile get no bundle, and are asked to reconnect for it later.
+# The wait after a failed read. Daemons that say Hello meanwhile get no bundle, and are asked to reconnect for it later.
 RETRY_S = 5.0
 
 

@@ -25,7 +25,7 @@ log = structlog.get_logger("bettercompute.gateway.trust_refresh")
 
 REASON = "trust"
 TURN_S = 0.1
-# A Hello that read the previous version may still have been in progress.
+# How often to scan again: a Hello in progress during the last scan may have sent the previous bundle.
 CHECK_AGAIN_S = 60.0
 
 

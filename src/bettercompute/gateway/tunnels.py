@@ -119,7 +119,7 @@ class GatewayTunnels:
         metrics: GatewayMetrics,
         ended: Callable[[], None],
     ) -> None:
-        """`session_of` returns the live session of a node, if this gateway holds it. `ended` is called for each end."""
+        """`session_of` returns a node's live session, if this gateway holds it. `ended` runs when a tunnel ends."""
         self._database = database
         self._session_of = session_of
         self._revocations = revocations
@@ -262,7 +262,7 @@ async def _relay_both_ways(call: ServerCall, tunnel: NodeTunnel) -> None:
         await _copy(call, tunnel)
         await call.wait_closed()  # the API sends nothing more, and may still read
 
-    # While a silent program leaves its input unread, both copies wait for the node, and neither sees the API leave.
+    # Watch for the API's disconnect separately: if the program neither reads nor writes, both copies block on the node.
     tasks = {asyncio.create_task(work) for work in (to_node(), _copy(tunnel, call), call.wait_closed())}
     try:
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -186,7 +186,7 @@ def make_csr(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def check_csr(csr_der: bytes) -> ec.EllipticCurvePublicKey:
-    """Return the key of a certificate request that this key signed. Refuse any other request with INVALID_ARGUMENT.
+    """Return the public key of a correctly self-signed CSR. Refuse any other request with INVALID_ARGUMENT.
 
     The request's names and extensions are ignored, because JoinService chooses them.
     """

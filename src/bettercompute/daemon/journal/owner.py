@@ -20,7 +20,7 @@ log = structlog.get_logger("bcd.journal")
 
 
 async def ensure_owner(journal: Journal, *, name: str, new_journal_id: Callable[[], str]) -> None:
-    """Store `name`, a SPIFFE id, as the journal's owner. If it had another one, give it a new journal id.
+    """Store `name`, a SPIFFE id, as the journal's owner. If the owner has changed, assign a new journal id.
 
     Events that were acked under the old name would be a gap under the new one. The old name's desired state is dropped.
     Commands and events are kept, because they happened on this machine.

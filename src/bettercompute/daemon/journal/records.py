@@ -1,8 +1,7 @@
 """The records of the journal and the writes that change them, as plain values.
 
-Every write is idempotent: after a commit with an unknown outcome it is applied again. Rows are stored column for
-column; `row_crc` covers every column of a row and its table's name, because SQLite itself notices few flipped bits. See
-docs/delivery.md, "On the node".
+Every write is idempotent: after a commit with an unknown outcome it is applied again. `row_crc` covers every column of
+a row and its table's name, because SQLite itself notices few flipped bits. See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -45,11 +44,11 @@ class EventEntry:
 
 @dataclass(frozen=True, slots=True)
 class JournalMeta:
-    """The single row of cursors and of row counts (`commands` to `documents`), by which a missing row is noticed."""
+    """The single row of the `meta` table. `commands` to `documents` are row counts, which reveal a lost row."""
 
     journal_id: str
     birth: bytes
-    """16 random bytes, chosen at creation, that tie the file to its seal even if the journal id changes."""
+    """A random id that, unlike `journal_id`, never changes. It pairs the database with its `files.Seal`."""
     commits: int = 0
     commands: int = 0
     cancelled: int = 0
@@ -58,8 +57,9 @@ class JournalMeta:
     documents: int = 0
     last_epoch: int = 0
     time_mark_ms: int = 0
+    """The time mark: a lower bound of server time (`session.node.clock`)."""
     confirmed_ms: int = 0
-    """0: never confirmed."""
+    """The last server time that a join, an operator or the host's clock has confirmed; 0: none."""
     hello_nonce: bytes = b""
     previous_hello_nonce: bytes = b""
     last_event_seq: int = 0
@@ -72,8 +72,9 @@ class JournalLimits:
 
     max_bytes: int = JOURNAL_BYTES_MAX
     reserve_bytes: int = 32 * 1024 * 1024
-    """Reserved for writes that must succeed: the results of all running commands (10 of 1 MiB), and the log."""
+    """Reserved for writes that must succeed: the results of all running commands (10 of 1 MiB), and the WAL."""
     ballast_bytes: int = 16 * 1024 * 1024
+    """The size of a filler file that is given up to make room when the disk is full."""
     wal_bytes: int = 4 * 1024 * 1024
 
     def __post_init__(self) -> None:
@@ -104,7 +105,7 @@ JOURNAL_DISK_FULL = "JournalDiskFull"
 
 @dataclass(frozen=True, slots=True)
 class JournalHealth:
-    """Whether new commands can be kept; if not, the condition's name and a sentence with the cure."""
+    """Whether new commands can be stored; if not, the condition's name and a sentence with the cure."""
 
     accepting: bool = True
     condition: str = ""
@@ -142,7 +143,7 @@ class JournalContents:
 
 # The tables with their columns in order. The first column is the key. A row of `commands` is a `JournalEntry`; its
 # delivered `Command` is dropped when it is done. A change of the tables needs a new `FORMAT`, and a new `FORMAT` must
-# change a table or column name, or it would look like a flipped bit.
+# change a table or column name, or an older bcd could not tell the new number from corruption.
 FORMAT = 1
 # One release reads a format before the next one writes it. Otherwise a failed upgrade could not be rolled back.
 READABLE_FORMATS = frozenset({FORMAT})
@@ -190,7 +191,7 @@ def entry_of(row: tuple[Value, ...]) -> JournalEntry:
 
 
 def mark_of(row: tuple[Value, ...]) -> ProcessMark:
-    """Return the mark in a row of `processes`."""
+    """Return the process group in a row of `processes`."""
     process_group, command_id, start_ticks, boot_id = row
     return ProcessMark(str(command_id), int(process_group), int(start_ticks), str(boot_id))
 
@@ -240,7 +241,7 @@ class AppendEvents:
 
 @dataclass(frozen=True, slots=True)
 class RenewJournal:
-    """Change the journal's id and keep its entries, because the control plane has newer ones under the old id.
+    """Change the journal's id and keep its entries, as when the control plane has seen later events under that id.
 
     The events are numbered from 1 again and marked recovered.
     """
@@ -263,12 +264,12 @@ SPEC_SIGNED_DOCUMENT = "desired-state-signed"
 
 
 def unbatched_body(unbatched: UnbatchedRuns) -> bytes:
-    """Return the count of destructive commands without an approval as a document."""
+    """Serialize the times of recent destructive commands that ran without a batch approval."""
     return json.dumps({"boot_id": unbatched.boot_id, "at_ms": unbatched.at_ms}).encode()
 
 
 def unbatched_of(body: bytes) -> UnbatchedRuns | None:
-    """Return the count in a document; None for an empty one."""
+    """Parse the result of `unbatched_body`; None for an empty document."""
     if not body:
         return None
     content = json.loads(body)

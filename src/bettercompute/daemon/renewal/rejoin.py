@@ -2,8 +2,8 @@
 
 The new key and its request are on disk before they are sent. After a crash or a lost answer the daemon sends the same
 request again and gets the same certificate. Each attempt makes a new proof. Its timestamp is the server's time, from a
-refusal or the session, or the host's clock if that is ahead of the stored time mark. The keys and addresses are those
-of the expired identity. See docs/joining.md, "Renewal and return".
+refusal or the session, or the host's clock if that is ahead of the stored time mark. Pinned keys and gateway URLs come
+from the expired identity. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class X509PopEvidence:
         raise unsupported_challenge(self.attestor)
 
     def cures(self, error: BetterComputeError) -> bool:
-        """Return whether the proof had a wrong timestamp and the refusal contains the right one."""
+        """Return whether a retry can help: the proof had a wrong timestamp, and the refusal has the right one."""
         return error.reason == Reason.BAD_PROOF and self.reported.read(error)
 
 
@@ -97,18 +97,14 @@ async def rejoin(identity: LoadedIdentity, parts: RejoinParts) -> LoadedIdentity
         environment=settings.environment or {},
         websocket=settings.websocket,
     )
-    application = JoinClaims(
-        role=record.role, node_id=record.node_id, daemon_version=__version__, hardware=parts.hardware()
-    )
+    claims = JoinClaims(role=record.role, node_id=record.node_id, daemon_version=__version__, hardware=parts.hardware())
     evidence = X509PopEvidence(
         identity=identity,
         key_attestation=await asyncio.to_thread(attestation_of, request.key, request.csr_der),
         server_time_ms=parts.server_time_ms,
         reported=ReportedServerTime(parts.world.clock),
     )
-    attempt = JoinAttempt(
-        route, application, evidence, request, world=parts.world, dial=parts.dial, held=identity.trust
-    )
+    attempt = JoinAttempt(route, claims, evidence, request, world=parts.world, dial=parts.dial, held=identity.trust)
     issued = await attempt.until_answered(give_up_after_ms=None)
     rejoined = await asyncio.to_thread(
         parts.identities.install,

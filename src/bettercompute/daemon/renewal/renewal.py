@@ -1,10 +1,11 @@
 """Renewing this node's certificate in time, and joining again with it when it has expired.
 
-The certificate is renewed at two thirds of its life, with jitter, by the server's time. The request is for a new key,
-which is on disk before it is sent, and the current key signs it. After a lost answer the same request is sent again.
-The session is then dialed again under the new certificate, because the gateway ends it when the old one expires. If the
-certificate has expired, by the server's time or by a gateway's refusal, the node joins again with it
-(`renewal.rejoin`). An operator must act only if JoinService refuses that. See docs/joining.md, "Renewal and return".
+The certificate is renewed at two thirds of its life, with jitter, by the server's time. The request is for a new key
+and is signed with the current one. The new key is on disk before the request is sent. After a lost answer the same
+request is sent again. The session is then dialed again under the new certificate, because the gateway ends it when the
+old one expires. If the certificate has expired, by the server's time or by a gateway's refusal, the node joins again
+with it (`renewal.rejoin`). An operator must act only if JoinService refuses that. See docs/joining.md, "Renewal and
+return".
 """
 
 from __future__ import annotations
@@ -34,18 +35,18 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.renewal")
 
-# The longest delay, as a share of the certificate's last third. Nodes that joined together must not renew together.
+# The largest jitter, as a share of the certificate's last third. Nodes that joined together must not renew together.
 JITTER_SHARE = 0.05
-# The range of waits before a failed renewal is tried again. A certificate leaves 8 h for that.
+# The range of waits before a failed renewal is tried again. There are about 8 h until the certificate expires.
 RETRY_MS = (60_000, 300_000)
-# The longest wait, because a clock may be set meanwhile.
+# The longest sleep before the due time is checked again, because the clock may be corrected meanwhile.
 WAKE_MAX_MS = 60_000
 
 # The range of waits after a refused re-join. It is tried again because a gateway may have forged the refusal.
 REFUSED_RETRY_MS = (600_000, 1_200_000)
 
 # Refusals by JoinService after which this certificate is unusable.
-_FINAL = frozenset(
+_PERMANENT_STATUSES = frozenset(
     {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED, Status.INVALID_ARGUMENT, Status.UNIMPLEMENTED, Status.NOT_FOUND}
 )
 
@@ -122,6 +123,7 @@ class CertificateRenewal:
         """Wait after a success as long as after a failure.
 
         If a clock is ahead, here or at a gateway, each new certificate seems due or expired as soon as it is issued.
+        Without this wait, the node would renew in a tight loop.
         """
         clock = self._parts.world.clock
         life_left_ms = identity.not_after_ms - identity.renew_at_ms
@@ -158,7 +160,12 @@ class CertificateRenewal:
             self._expired_serial, wait_ms = identity.record.certificate_serial, 0
         elif expired and error.reason == Reason.CONFLICT:
             self._expired_serial = ""  # JoinService says that it has not expired
-        elif expired and isinstance(error, CallRefused) and error.status in _FINAL and error.reason != Reason.BAD_PROOF:
+        elif (
+            expired
+            and isinstance(error, CallRefused)
+            and error.status in _PERMANENT_STATUSES
+            and error.reason != Reason.BAD_PROOF
+        ):
             self._parts.needs_rejoin(error.reason, error.message)
             wait_ms = int(uniform(*REFUSED_RETRY_MS))
         event = "this node could not re-join with its certificate" if expired else "the certificate was not renewed"

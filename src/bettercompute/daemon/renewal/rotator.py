@@ -43,6 +43,7 @@ class IdentityRotator:
 
     def __init__(self, identity: LoadedIdentity, parts: IdentityParts) -> None:
         self.present = identity
+        """The current identity."""
         self._parts = parts
         self._rejoined_serial = ""
         """The serial of the last certificate that came from a join and not from a renewal."""

@@ -17,7 +17,8 @@ from bettercompute.protocol.envelopes import attested_report_input, command_upda
 from bettercompute.protocol.kinds import CommandKind
 from bettercompute.session.node.inputs import SpecHeld
 
-# The certificate is included because a restored control plane may not know it. It still has the CA.
+# How many certificates of the chain go with a signature: only the leaf. A control plane that was restored from a backup
+# may lack the leaf, but still has the CA.
 LEAF = 1
 
 

@@ -162,7 +162,7 @@ class GatewayLink:
         )
 
     async def _dial_with_tpm(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
-        """Dial with a key in the TPM. Each connection keeps its key loaded there, and two leave no room for a third."""
+        """Dial with a key in the TPM. Each connection occupies a key slot, and a TPM may have room for only two."""
         from bettercompute.daemon.identity import tpm, tpm_tls
 
         self.leave()
@@ -176,7 +176,7 @@ class GatewayLink:
             raise tpm.unusable(f"OpenSSL cannot load the node's key into it ({error}); bcd tries again") from error
 
     async def _dial_pinned(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
-        """Dial under each pinned serving CA, the one in use first: during a rotation there are two."""
+        """Try each pinned serving CA, the one in use first: during a rotation there are two."""
         mismatch: DialFailed | None = None
         for pin in identity.trust.content.serving_ca_pins:
             target = DialTarget(

@@ -102,7 +102,7 @@ class Driver:
         self._priority_inputs.append(item)
 
     async def submit_when_room(self, item: DaemonInput) -> None:
-        """Queue an input of the gateway when there is room, so that its own flow control limits a flood."""
+        """Wait for room, then queue an input from the gateway. The wait applies backpressure to the stream."""
         while self._inputs.qsize() >= QUEUED_INPUTS_MAX:
             self._room.clear()
             await self._room.wait()
@@ -113,7 +113,7 @@ class Driver:
         return self._inputs.qsize() >= BUSY_INPUTS
 
     def advertise(self, advertised: Advertised, authority: CommandAuthority) -> None:
-        """Replace what the next Hello claims and who may command the node; only between two streams.
+        """Replace what the next Hello claims and who may command the node. Call it only between streams.
 
         The trust bundle on disk may be newer than that of the last Welcome: a renewal or a re-join brings one, too.
         """
@@ -189,7 +189,7 @@ class Driver:
             if not isinstance(effect, JournalWrite):
                 await self._run(effect)
             elif isinstance(effect, node_effects.StoreTime):
-                await self._effects.run(effect)  # identity.json keeps the mark, too
+                await self._effects.run(effect)  # identity.json stores the time mark, too
         if renewed:
             await self._renumber(journal_id)
         return None

@@ -95,5 +95,5 @@ class EffectRunner:
         try:
             await asyncio.to_thread(self._parts.identities.raise_marks, server_time_ms=mark_ms)
         except OSError as error:
-            # The journal has the mark, too, and the next one follows within a minute.
+            # The journal has the mark, too, and this write is repeated within a minute.
             log.warning("the time mark in identity.json could not be updated", error=error.strerror)

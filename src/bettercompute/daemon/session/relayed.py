@@ -58,7 +58,7 @@ class RelayedState:
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, refusal.reason))
             return
         if accepted is None:
-            # No fault of the gateway: the bundle may have crossed the Hello that names the current version.
+            # No fault of the gateway: this node may have obtained the same bundle after it sent Hello.
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, "not-newer"))
             return
         # A new stream on the same connection takes its authority from the identity in memory.

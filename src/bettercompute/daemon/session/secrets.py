@@ -1,7 +1,7 @@
 """Fetch from the control plane the secrets that a signed command or spec refers to.
 
-The request goes over the session and is signed by the node. The answer is signed, and sealed to a key that is used
-once, so the gateway in between can neither read nor replace it. See docs/secrets.md, "How a secret reaches a node".
+The request goes over the session and is signed by the node. The answer is signed, and encrypted to an ephemeral key, so
+the gateway in between can neither read nor replace it. See docs/secrets.md, "How a secret reaches a node".
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.references import HOST_UNITS
 from bettercompute.world import World
 
-# The node may be switching gateways when a command starts.
+# Attempts per secret. The first may fail because the node is switching gateways.
 ATTEMPTS: Final = 3
 # Pause between attempts: a restarting API, or a Vault in a leader election, refuses immediately.
 RETRY_S: Final = 2.0

@@ -24,7 +24,7 @@ def start_session(
     advertised: Advertised,
     upgrade: PendingUpgrade | None = None,
 ) -> tuple[DaemonSession, tuple[DaemonEffect, ...]]:
-    """Return the session's first state and effects, with a verdict on each command that an earlier process left."""
+    """Return the session's first state and effects, which recover the commands of an earlier process."""
     record, contents = identity.record, journal.contents
     meta = contents.meta
     process = DaemonFacts(
@@ -47,7 +47,8 @@ def start_session(
         hello_nonce=meta.hello_nonce,
         previous_hello_nonce=meta.previous_hello_nonce,
         mark_ms=max(meta.time_mark_ms, record.server_time_mark_ms),
-        # The mark is at most an hour ahead of a confirmed time. A Join confirms it, too, and outlives the journal.
+        # The time mark in identity.json counts as confirmed: it comes from a Join, or is at most an hour ahead of a
+        # confirmed time. It also survives the loss of the journal.
         confirmed_ms=max(meta.confirmed_ms, record.server_time_mark_ms) or None,
         full=not journal.health.accepting,
         unbatched=unbatched_of(contents.documents.get(UNBATCHED_DOCUMENT, b"")),

@@ -117,7 +117,7 @@ class SessionStream:
         if stream is None:
             return
         if frame.WhichOneof("frame") == "status":
-            # Signed when it is sent: a restarted daemon makes the report before the Welcome that brings the time.
+            # Sign only now: the signature covers server time, which a restarted daemon learns from Welcome.
             frame.status.attested.CopyFrom(self._attest())
         try:
             stream.call.send(encode_message(frame))

@@ -1,6 +1,6 @@
 """Ask the control plane for the tokens of instances that run here.
 
-The answer is sealed to a key that is used once, so the gateway in between learns nothing.
+The answer is encrypted to an ephemeral key, so the gateway in between learns nothing.
 """
 
 from __future__ import annotations

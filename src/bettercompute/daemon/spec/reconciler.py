@@ -59,7 +59,7 @@ class DesiredState:
         raise_floor: Callable[[int], Awaitable[object]],
         sections: Mapping[str, SpecSection],
     ) -> None:
-        """`kept` and `signed_sha256` are the journal's documents."""
+        """`kept` is the serialized spec from the journal, `signed_sha256` the hash of the last signed one."""
         self.states: list[messages.SectionState] = []
         """The state of each section of the stored generation; empty before the first reconciliation."""
         self.refused: tuple[SpecVerdict, int] | None = None
@@ -76,7 +76,7 @@ class DesiredState:
         self._sections = sections
         self._body = messages.DesiredStateBody.FromString(kept)
         self.signed = hashlib.sha256(kept).digest() == signed_sha256
-        """Whether a command root has signed all of the stored spec. A spec may be older than the first root."""
+        """Whether a command root has signed all of the stored spec. The spec may predate command signing."""
         self._due = asyncio.Event()
         names = {"node_id": self._body.node_id, "trust_domain": self._body.trust_domain}
         if recipient_mismatch(owner.node_id, owner.trust_domain, **names) is not None:
@@ -249,7 +249,7 @@ def _converge_section(
         state.convergence = messages.SECTION_CONVERGENCE_FAILED
         state.reason, state.message = failure.reason, failure.message[:MAX_SENTENCE_CHARS]
     except Exception as error:
-        # A section that hits a bug is parked like any failed section. The rest of the node keeps running.
+        # A section that hits a bug is reported as failed. The rest of the node keeps running.
         log.exception("a section failed", section=name)
         state.convergence = messages.SECTION_CONVERGENCE_FAILED
         state.reason, state.message = "section-fault", repr(error)[:MAX_SENTENCE_CHARS]

@@ -1,7 +1,8 @@
 """The node's conditions, and the status report with them, which is sent when something in it changes.
 
 There is no report on a timer, so that an idle fleet does not write to the database of its control plane. The report
-contains the host's pressure, and a jump of the pressure causes a report. See docs/daemon.md, "Conditions".
+also contains the host's pressure (PSI and CPU steal), and a large change in that triggers one. See docs/daemon.md,
+"Conditions".
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from bettercompute.session.node.inputs import JournalRoom, StatusChanged
 
 log = structlog.get_logger("bcd")
 
-# The change of the pressure, in percent of the time, that causes a report.
+# The change of the pressure, in percentage points, that causes a report.
 PRESSURE_JUMP_PERCENT = 20.0
 PRESSURE_INTERVAL_S = 60.0
 
@@ -51,7 +52,7 @@ class Conditions:
             log.info("condition ended", condition=name)
         elif condition is None:
             if len(self._active) >= MAX_CONDITIONS:
-                return  # the limit of a report; the daemon has fewer names
+                return  # a report holds no more; bcd defines fewer conditions than that
             self._active[name] = _ActiveCondition(reason, message[:MAX_SENTENCE_CHARS], self._now_ms())
             log.warning("condition began", condition=name, why=message or reason)
         elif (condition.reason, condition.message) != (reason, message[:MAX_SENTENCE_CHARS]):

@@ -46,7 +46,7 @@ class RejoinRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rejoined:
-    """The names of the node after a join."""
+    """The node's id, site and role after a join."""
 
     node_id: str
     site: str
@@ -64,7 +64,7 @@ class ControlServer:
         self._join_tasks: set[asyncio.Future[Rejoined]] = set()
 
     async def start(self) -> None:
-        """Listen; the folder's lock is held."""
+        """Listen. The caller must hold the lock of the state folder."""
         self._server = await local_socket.serve(self._state_dir, SOCKET_NAME, self._serve, limit=REQUEST_BYTES_MAX)
 
     async def close(self) -> None:
@@ -137,7 +137,7 @@ def parse_request(line: bytes) -> RejoinRequest:
 
 
 def ask(state_dir: Path, request: RejoinRequest) -> Rejoined:
-    """Pass a token to the daemon of `state_dir`. Return the node's names, or raise the daemon's error."""
+    """Pass a token to the daemon of `state_dir`. Return the result of the join, or raise the daemon's error."""
     try:
         with local_socket.connect(state_dir, SOCKET_NAME, timeout_s=ANSWER_TIMEOUT_S) as connection:
             connection.sendall(json.dumps({"rejoin": asdict(request)}).encode() + b"\n")

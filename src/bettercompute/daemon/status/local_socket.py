@@ -19,7 +19,7 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 async def serve(state_dir: Path, name: str, handle: Serve, *, limit: int = 65_536) -> asyncio.Server:
     """Serve under `name`, reading lines of at most `limit` bytes.
 
-    The folder's lock is held, so an existing socket file is a leftover.
+    The caller holds the folder's lock, so an existing socket file is a leftover.
     """
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
@@ -43,11 +43,11 @@ def connect(state_dir: Path, name: str, *, timeout_s: float) -> Iterator[socket.
         yield connection
 
 
-def read_all(asking: socket.socket, *, limit: int) -> bytes:
+def read_all(connection: socket.socket, *, limit: int) -> bytes:
     """Read until the other side closes the connection. Raises ValueError after more than `limit` bytes."""
     pieces: list[bytes] = []
     size_bytes = 0
-    while piece := asking.recv(65_536):
+    while piece := connection.recv(65_536):
         size_bytes += len(piece)
         if size_bytes > limit:
             raise ValueError(f"it is over {limit} bytes")

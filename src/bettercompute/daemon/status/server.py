@@ -86,7 +86,7 @@ class StatusServer:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen. The folder's lock is held."""
+        """Listen. The caller must hold the lock of the state folder."""
         self._server = await local_socket.serve(self._state_dir, SOCKET_NAME, self._answer)
 
     async def close(self) -> None:

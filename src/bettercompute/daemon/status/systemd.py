@@ -10,7 +10,7 @@ import contextlib
 import socket
 from collections.abc import Mapping
 
-# The watchdog expects a signal in each interval. Half of it leaves room for a busy host.
+# Ping the watchdog at half of its timeout, which leaves a margin on a busy host.
 _WATCHDOG_SHARE = 0.5
 
 

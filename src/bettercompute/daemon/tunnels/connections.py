@@ -77,7 +77,7 @@ async def _connect(addresses: Sequence[_Address], *, destination: str) -> socket
         try:
             async with asyncio.timeout(CONNECT_S / len(addresses)):
                 await loop.sock_connect(connection, address)
-        except OSError as error:  # TimeoutError is one
+        except OSError as error:  # includes TimeoutError
             errors.append(error)
             connection.close()
         except BaseException:

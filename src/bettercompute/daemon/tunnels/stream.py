@@ -9,7 +9,7 @@ from bettercompute.transport.calls import CallEnded, ClientCall, EndKind
 
 
 class TunnelStream:
-    """The node's end of a tunnel, after its first frame. One task receives."""
+    """The node's end of a tunnel, after its first frame. Only one task may call `receive`."""
 
     def __init__(self, call: ClientCall, key: bytes) -> None:
         self._call = call
@@ -20,7 +20,7 @@ class TunnelStream:
     async def receive(self) -> messages.TunnelFrame:
         """Return the client's next frame.
 
-        Raises `CallEnded` when the client is gone, and `Refused` for a frame that it did not send or may not send now.
+        Raises `CallEnded` when the client is gone, and `Refused` for a forged or out-of-order frame.
         """
         message = await self._call.receive()
         if message is None:
@@ -39,7 +39,7 @@ class TunnelStream:
         self._queue(messages.TunnelFrame(closed=closed))
         self._call.half_close()
         while await self._call.receive() is not None:
-            pass  # the client sent it before it knew of the end
+            pass  # discard input that was already in flight
 
     def _queue(self, frame: messages.TunnelFrame) -> None:
         self._state = after_node(self._state, frame)

@@ -1,8 +1,8 @@
 """Opens tunnels for valid tickets, and ends them.
 
-The gateway only relays tickets, so each is verified here again: by the keys in the `access` section that a command root
-has signed, and by the session's time. Invalid tickets are only counted. If the ticket is valid but the host denies the
-request, the tunnel opens and closes with the reason. See docs/tunnels.md, "How a tunnel runs".
+The gateway only relays tickets, so each is verified here again: its signature against the keys in the signed `access`
+section, and its expiry against the session's time. Invalid tickets are only counted. If the ticket is valid but the
+host denies the request, the tunnel opens and closes with the reason. See docs/tunnels.md, "How a tunnel runs".
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.tunnels")
 
-# How long the other end may take to read the rest of a tunnel that was ended here. Other tunnels have no such limit.
+# How long the other end may take to read the rest of a tunnel that bcd aborts. A normal end has no time limit.
 CLOSE_TIMEOUT_S: Final = 2.0
 
 OpenRequest: TypeAlias = Callable[[TunnelStream, Ticket], Coroutine[None, None, messages.TunnelClosed]]

@@ -12,7 +12,8 @@ from bettercompute.session.node.clock import BACKWARDS_ALLOWED_MS, STORE_EVERY_M
 
 USED_TICKETS_DOCUMENT: Final = "used-tickets"
 
-# Session time may step back this far between sessions, which can make an expired ticket valid again.
+# How long an id is kept after its ticket has expired. Session time may step back this far between sessions, which can
+# make an expired ticket valid again.
 KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000
 
 
@@ -26,8 +27,8 @@ class UsedTickets:
     async def use(self, ticket: Ticket) -> None:
         """Use up a ticket. It is on disk when this returns. Raises `TicketRefused` if it was used before.
 
-        Ids expire by the timestamps of new tickets, which the control plane has signed. A gateway could set the time of
-        a session so far ahead that all ids would seem old.
+        Old ids are pruned by the new ticket's signed timestamp, not by session time. Otherwise a gateway could set the
+        time far ahead, have all ids pruned, and replay a ticket.
         """
         if ticket.tunnel_id in self._expires_at_s:
             raise TicketRefused(TicketFault.USED, "it has opened a tunnel before: ask for a new one")

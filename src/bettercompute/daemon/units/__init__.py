@@ -1,1 +1,1 @@
-"""Units of the `host` section that wait for other machines. Each is imported only if the spec has it."""
+"""Units: the fields of the `host` section that need network calls. Each is imported only if the spec sets it."""

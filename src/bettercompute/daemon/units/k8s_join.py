@@ -27,7 +27,7 @@ from bettercompute.text.quoting import printable
 KUBELET_CONFIG: Final = Path("etc/kubernetes/kubelet.conf")
 CLUSTER_CA: Final = Path("etc/kubernetes/pki/ca.crt")
 PROGRAM_FOLDERS: Final = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin", "opt/bin")
-# A hash of the token that was refused last, and of its cluster. It outlasts a restart.
+# A hash of the token that was refused last, and of its cluster. It prevents retries, even after a restart.
 REFUSED_DOCUMENT: Final = "k8s-refused-token"
 
 # kubeadm itself waits 5 minutes for the cluster and 5 for the kubelet's certificate.
@@ -125,18 +125,20 @@ class KubernetesJoin:
 
 
 def join_configuration(settings: messages.KubernetesJoin, *, token: str, version: tuple[int, int]) -> bytes:
-    """Return the JoinConfiguration for a kubeadm of this version. JSON is YAML."""
-    recent = version >= V1BETA4_SINCE
+    """Return the JoinConfiguration for a kubeadm of this version. It is JSON, which is valid YAML."""
+    is_v1beta4 = version >= V1BETA4_SINCE
     flags = {"node-labels": ",".join(settings.node_labels)} if settings.node_labels else {}
     hashes = [digest.lower() for digest in settings.ca_cert_hashes]
     config = {
-        "apiVersion": f"kubeadm.k8s.io/{'v1beta4' if recent else 'v1beta3'}",
+        "apiVersion": f"kubeadm.k8s.io/{'v1beta4' if is_v1beta4 else 'v1beta3'}",
         "kind": "JoinConfiguration",
         "discovery": {
             "bootstrapToken": {"apiServerEndpoint": settings.api_server, "token": token, "caCertHashes": hashes}
         },
         "nodeRegistration": {
-            "kubeletExtraArgs": [{"name": name, "value": value} for name, value in flags.items()] if recent else flags
+            "kubeletExtraArgs": [{"name": name, "value": value} for name, value in flags.items()]
+            if is_v1beta4
+            else flags
         },
     }
     return json.dumps(config).encode()

@@ -1,7 +1,7 @@
 """Encodes gauges as an `ExportMetricsServiceRequest` of OpenTelemetry.
 
-The field numbers are those of opentelemetry.proto.metrics.v1, which is stable. Its package would tie every host to its
-range of protobuf versions; the tests decode with it.
+The field numbers are those of opentelemetry.proto.metrics.v1, which is stable. Only the tests use the
+`opentelemetry-proto` package, because it would restrict the protobuf version on every host.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ INTERVAL_S: Final = 60.0
 TIMEOUT_S: Final = 10.0
 METRICS_PATH: Final = "/v1/metrics"
 
-# The rules of uploads, except that a collector often runs on the host itself, without TLS.
+# The destinations allowed for log uploads, plus loopback and plain HTTP: a collector often runs on the host itself.
 _ALLOWED: Final = LogsSettings(allow_http=True, allow_networks=("127.0.0.0/8", "::1/128"))
 _UNAUTHORISED: Final = frozenset({401, 403})
 _HEADER_LINE = re.compile(r"([^=:]+):(.*)")
@@ -39,7 +39,7 @@ class Telemetry:
         self._parts = parts
         self._headers: Mapping[str, str] = {}
         self._headers_for: messages.HostTelemetry | None = None
-        """The headers are cached in memory, so that exports continue while the control plane is unreachable."""
+        """The settings for which `_headers` is cached, so that exports continue without the control plane."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
@@ -55,7 +55,7 @@ class Telemetry:
             raise SectionFailed("receiver-refused", f"{url} answered with status {status}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
-        """Return the interval, but no more than the usual one after a failure."""
+        """Return the configured interval, capped at `INTERVAL_S` after a failure."""
         interval_s = host.telemetry.interval_ms / 1000 or INTERVAL_S
         return min(interval_s, INTERVAL_S) if failures else interval_s
 
