@@ -296,3 +296,12 @@ async def test_an_address_that_does_not_answer_is_given_up(bench, monkeypatch):
     monkeypatch.setattr(asyncio.get_running_loop(), "sock_connect", silent)
     closed = (await (await bench.open(TcpRequest(host="127.0.0.1", port=1))).rest())[2]
     assert (closed.reason, "no answer" in closed.message) == ("unreachable", True)
+
+
+async def test_an_address_family_that_the_kernel_lacks_is_skipped():
+    # Fails with EAFNOSUPPORT, as AF_INET6 does under ipv6.disable=1.
+    unsupported = (socket.AF_UNSPEC, ("::1", 0))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        addresses = [unsupported, (socket.AF_INET, server.getsockname())]
+        with await connections._connect(addresses, destination="localhost") as connection:
+            assert connection.getpeername() == server.getsockname()

@@ -72,7 +72,11 @@ async def _connect(addresses: Sequence[_Address], *, destination: str) -> socket
     """Return a connection to the first address that answers."""
     loop, errors = asyncio.get_running_loop(), []
     for family, address in addresses:
-        connection = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            connection = socket.socket(family, socket.SOCK_STREAM)
+        except OSError as error:  # for example, IPv6 is disabled in the kernel
+            errors.append(error)
+            continue
         connection.setblocking(False)
         try:
             async with asyncio.timeout(CONNECT_S / len(addresses)):
