@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -72,3 +73,7 @@ async def test_a_foreign_answer_is_said(tmp_path: Path, answer: bytes) -> None:
     async with await asyncio.start_unix_server(reply, path=tmp_path / SOCKET_NAME):
         with pytest.raises(Unavailable, match="bcd's answer cannot be read"):
             await asyncio.to_thread(ask, tmp_path)
+
+
+def test_fields_of_a_newer_daemon_are_ignored() -> None:
+    assert status_module._parse_status({**asdict(STATUS), "added_later": 1}) == STATUS

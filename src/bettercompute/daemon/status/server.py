@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -130,4 +130,6 @@ def ask(state_dir: Path, *, identity_import: Path | None = None) -> DaemonStatus
 def _parse_status(values: dict[str, Any]) -> DaemonStatus:
     conditions = tuple(ConditionStatus(**condition) for condition in values.pop("conditions"))
     running = tuple(values.pop("running_commands"))
-    return DaemonStatus(**values, conditions=conditions, running_commands=running)
+    # While an upgrade is on trial, the previous version runs `bcd status`, so the answer may have newer fields.
+    known = {item.name: values[item.name] for item in fields(DaemonStatus) if item.name in values}
+    return DaemonStatus(**known, conditions=conditions, running_commands=running)
