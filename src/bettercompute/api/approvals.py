@@ -1,7 +1,7 @@
 """`/v1/approvals`: list the batches that need approval, read their commands, approve or refuse them.
 
-An approver reads the bodies of all commands, computes the scope root from them and signs that root, so the API cannot
-show one thing and have another one signed. See docs/approvals.md.
+An approver reads the bodies of all commands, computes their Merkle root (the "scope root") and signs it, so the API
+cannot show one thing and have another one signed. See docs/approvals.md.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ class ApprovalShape(BaseModel):
     batch_id: str
     kind: str
     scope_root: str
+    """The Merkle root of the batch's commands, in hex."""
     scope_size: int
+    """The number of commands."""
     not_after: str | None
     not_after_ms: int
     trust_domain: str
@@ -51,7 +53,7 @@ class ApprovalShape(BaseModel):
     decided_by: str | None
     why: str
     stepwise: bool
-    """`asked_by` sends the approved commands in steps. Nodes do not check the pace."""
+    """The requester releases the approved commands a few at a time. Nodes do not enforce that pace."""
 
 
 class ScopeShape(BaseModel):

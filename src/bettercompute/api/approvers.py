@@ -52,7 +52,9 @@ class SetShape(BaseModel):
     approvers: list[ApproverShape]
     threshold: int
     tiers: list[int]
+    """The classes of destructive commands that need approval: 1 node, 2 disk, 3 fleet."""
     unbatched_per_hour: int
+    """How many destructive commands each node runs per hour without approval."""
     sha256: str
     signed_by: list[str]
     """Key ids of the signers."""
@@ -101,7 +103,7 @@ async def propose(
 ) -> ApproversShape:
     """Propose a set. The first set takes effect at once. The current approvers must sign any later one."""
     proposal = ProposedSet(
-        approvers={_bytes(approver.public_key): approver.name for approver in request.approvers},
+        approvers={_decode_base64(approver.public_key): approver.name for approver in request.approvers},
         threshold=request.threshold,
         tiers=request.tiers,
         unbatched_per_hour=request.unbatched_per_hour,
@@ -139,13 +141,13 @@ async def withdraw(context: Context, caller: Annotated[Principal, Depends(requir
 def read_signature(text: str) -> messages.Signature:
     """Decode a base64 Signature and drop its certificate chain. Refuses invalid input with BAD_REQUEST."""
     try:
-        found = messages.Signature.FromString(_bytes(text))
+        found = messages.Signature.FromString(_decode_base64(text))
     except DecodeError as error:
         raise refuse(Reason.BAD_REQUEST, "the signature does not decode") from error
     return messages.Signature(value=found.value, kid=found.kid)
 
 
-def _bytes(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error as error:
@@ -160,7 +162,7 @@ async def _read_sets(context: ApiContext) -> ApproversShape:
     return ApproversShape(
         trust_domain=domain,
         current=None if current is None else _shape(current, missing=0),
-        proposed=None if proposed is None else _shape(proposed, missing=_missing(proposed, current, domain)),
+        proposed=None if proposed is None else _shape(proposed, missing=_missing_signatures(proposed, current, domain)),
         replaced=[
             _shape(stored_set, missing=0)
             for stored_set in sets
@@ -169,7 +171,7 @@ async def _read_sets(context: ApiContext) -> ApproversShape:
     )
 
 
-def _missing(proposed: StoredSet, current: StoredSet | None, trust_domain: str) -> int:
+def _missing_signatures(proposed: StoredSet, current: StoredSet | None, trust_domain: str) -> int:
     if current is None:
         return 0
     signatures = [messages.Signature.FromString(signature) for signature in proposed.signatures]

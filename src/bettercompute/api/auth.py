@@ -38,7 +38,7 @@ class Principal:
     """The account on a node that the caller may run programs as, see `services.access.check_login`."""
     token_id: str = ""
     session_id: str | None = None
-    """None: the request came with the API token itself."""
+    """The caller's web console session. None: the request used an API token directly."""
     expires_at_ms: int | None = None
 
     @property
@@ -60,25 +60,25 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
         signed_in = await api_sessions.find(queries, sha256=sha256)
         if signed_in is None:
             raise refuse(Reason.UNAUTHENTICATED, "this session has ended: sign in again")
-        session, found = signed_in
+        session, api_token = signed_in
     else:
         by_digest = await api_tokens.find(queries, sha256=sha256)
         if by_digest is None:
             raise refuse(Reason.UNAUTHENTICATED, "this token is not known")
-        found = by_digest
+        api_token = by_digest
     return Principal(
-        name=found.name,
-        role=Role[found.role.upper()],
-        labels=found.label_scope,
-        login=found.login,
-        token_id=found.token_id,
+        name=api_token.name,
+        role=Role[api_token.role.upper()],
+        labels=api_token.label_scope,
+        login=api_token.login,
+        token_id=api_token.token_id,
         session_id=None if session is None else session.session_id,
-        expires_at_ms=found.expires_at_ms if session is None else session.expires_at_ms,
+        expires_at_ms=api_token.expires_at_ms if session is None else session.expires_at_ms,
     )
 
 
 def require(role: Role, *, scoped: bool = False) -> Callable[[HTTPConnection], Awaitable[Principal]]:
-    """Return a dependency that provides the `Principal` authenticated by `bounds`, and refuses roles below `role`.
+    """Return a dependency that provides the caller, as authenticated by the middleware. Refuses roles below `role`.
 
     Only a `scoped` route accepts a token with a label scope. It must enforce that scope through `label_scopes`.
     """

@@ -30,22 +30,23 @@ from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands
 from bettercompute.store.commands import CommandStatus
 
-# Proxies may drop a request that is idle for longer.
+# The longest long poll. Proxies may drop a request that is idle for longer.
 WAIT_MS_MAX: Final = 30_000
-# A batch of 20,000 commands takes about 8 MB. A client that returns to an evicted batch receives it in full again.
+# How many batches are cached. One of 20,000 commands takes about 8 MB.
+# A client that returns to an evicted batch receives it in full again.
 WATCHES_MAX: Final = 32
 # The fallback poll of unfinished commands: its shortest interval, and its highest rate in rows.
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
-# Each request counts the commands of every batch that it lists.
+# The page size of the list. It is small because a request counts the commands of every batch that it lists.
 BATCHES_MAX: Final = 50
 CURSOR_CHARACTERS_MAX: Final = 64
-# The ids and offsets of this many commands fit into one query string.
+# The most commands per output request. Their ids and offsets must fit into one query string.
 FOLLOWED_MAX: Final = 100
 
 _CURSOR = re.compile(r"([0-9a-f-]{36})\.([0-9]{1,6})", re.ASCII)
 
-_FROM: Final = r"^[0-9a-f-]{36}:[0-9]{1,18}$"
+_ID_AND_OFFSET: Final = r"^[0-9a-f-]{36}:[0-9]{1,18}$"
 
 router = APIRouter(prefix="/v1/batches", tags=["commands"])
 
@@ -76,6 +77,7 @@ class Batch(BaseModel):
 
     batch_id: str
     open: int
+    """How many commands have not finished."""
     items: list[BatchItem]
     cursor: str
     """Pass it as `since` to get only commands that finish later."""
@@ -102,7 +104,7 @@ class BatchWatch:
     def __init__(self, context: ApiContext, batch_id: str) -> None:
         self._context = context
         self._batch_id = batch_id
-        self._token = context.world.ids.uuid7()
+        self._cursor_prefix = context.world.ids.uuid7()
         self._states: dict[str, CommandStatus] = {}
         self._open: dict[str, None] = {}
         self._ended: list[str] = []
@@ -129,7 +131,7 @@ class BatchWatch:
             self._stale.update(self._open.keys() & command_ids if self._states else command_ids)
 
     async def refresh(self, *, size: int) -> None:
-        """Reread stale commands. Also look for new ones if the caller knows of more (`size`) than are cached."""
+        """Reread stale commands. Also read new ones if fewer than `size`, the client's count, are cached."""
         async with self._lock:
             now_ms = self._context.world.clock.monotonic_ms()
             if not self._states:
@@ -166,7 +168,7 @@ class BatchWatch:
     def news(self, since: str | None) -> Batch | None:
         """Return the commands that finished after the cursor, or None. Without a valid cursor, return all."""
         parsed = _CURSOR.fullmatch(since or "")
-        if parsed is None or parsed[1] != self._token:
+        if parsed is None or parsed[1] != self._cursor_prefix:
             command_ids = list(self._states)
         else:
             command_ids = self._ended[int(parsed[2]) :]
@@ -189,12 +191,12 @@ class BatchWatch:
             )
             for state in (self._states[command_id] for command_id in command_ids)
         ]
-        cursor = f"{self._token}.{len(self._ended)}"
+        cursor = f"{self._cursor_prefix}.{len(self._ended)}"
         return Batch(batch_id=self._batch_id, open=len(self._open), items=items, cursor=cursor)
 
 
 class BatchBoard:
-    """The batches with waiting callers; the most recently requested ones are kept."""
+    """An LRU cache of the batches that clients are waiting for."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
@@ -283,7 +285,7 @@ async def get_output(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
     command: Annotated[
-        list[Annotated[Id, StringConstraints(pattern=_FROM, max_length=CURSOR_CHARACTERS_MAX)]],
+        list[Annotated[Id, StringConstraints(pattern=_ID_AND_OFFSET, max_length=CURSOR_CHARACTERS_MAX)]],
         Query(max_length=FOLLOWED_MAX, description="COMMAND_ID:FROM_OFFSET; may be repeated."),
     ],
 ) -> BatchOutput:

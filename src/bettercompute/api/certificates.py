@@ -16,7 +16,7 @@ from bettercompute.services.unknown_node import no_node
 from bettercompute.store import certificates, controller_runs, nodes
 from bettercompute.store.certificates import StoredCertificate
 
-# A node has one or two valid certificates, plus those of the last week.
+# How many certificates are listed. A node has one or two valid certificates, plus those of the last week.
 SHOWN_MAX = 20
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])

@@ -26,7 +26,7 @@ from bettercompute.services.commands.unknown import no_batch, no_command
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import commands, controller_runs, nodes
 
-# The newest commands of each node are looked up one by one.
+# The most nodes that a selector may match when listing commands: each node costs one lookup.
 SELECTED_NODES_MAX = 500
 
 IdempotencyKey = Annotated[Id, StringConstraints(max_length=255)]
@@ -216,7 +216,7 @@ async def list_commands(
             context.database,
             before=after or commands.NEWEST,
             page_size=limit,
-            node_ids=[node_id] if node_id is not None else await _selected(context, selector, caller),
+            node_ids=[node_id] if node_id is not None else await _selected_node_ids(context, selector, caller),
             kind=kind,
             states=states,
         )
@@ -227,7 +227,7 @@ async def list_commands(
     )
 
 
-async def _selected(context: ApiContext, selector: str | None, caller: Principal) -> list[str] | None:
+async def _selected_node_ids(context: ApiContext, selector: str | None, caller: Principal) -> list[str] | None:
     requirements = (*label_scopes.requirements(caller), *(() if selector is None else selectors.parse(selector)))
     if not requirements:
         return None

@@ -37,6 +37,7 @@ class ApiContext(ServiceContext):
     tunnels: TunnelService | None = None
     """None: this process reaches no gateway."""
     node_link: str = ""
+    """The URL of a node's external dashboard, with `{node}` for its id. Empty: there is none."""
 
 
 def _context(request: HTTPConnection) -> ApiContext:

@@ -15,7 +15,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.doctor.service import CheckResult
 
 LEVELS = ("ok", "warning", "failed")
-# The exit code of `better-compute doctor` for each worst level, see `cli.doctor`.
+# The exit code of `better-compute doctor` for each of `LEVELS`. The worst level among the checks decides.
 EXIT_CODES = (0, 4, 1)
 NAMES_MAX = 100
 
@@ -27,6 +27,7 @@ class ConcernedShape(BaseModel):
 
     node_id: str
     about: str
+    """Details for this node, if any."""
 
 
 class CheckShape(BaseModel):

@@ -1,7 +1,7 @@
 """`/v1/events`: fleet events, as pages or as server-sent events that resume from any position.
 
 Positions are assigned after commit, so no event can appear behind a reader's position. Each subscriber reads the table
-from its own position, and costs one slot and one page of memory. A client that does not read a page in time is
+from its own position, and buffers at most one page. A client that does not read a page in time is
 disconnected, and may resume.
 """
 
@@ -34,16 +34,16 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store import channels, outbox
 from bettercompute.store.outbox import PublishedEvent
 
-# Each subscriber may buffer one page. More readers than this should use a copy of the table.
+# The most concurrent event streams per process. Each may buffer one page.
 SUBSCRIBERS_MAX = 64
 FOLLOW_ROWS = 200
-# A page is a few hundred kilobytes. A client that has not read it in this time is stalled.
+# How long a client may take to read one page (a few hundred kilobytes) before it is considered stalled.
 SEND_S = 20.0
 # How long a stalled client then has to read the final error event.
 END_S = 20.0
 # How many positions one page scans when filtering by node.
 SPAN_POSITIONS = 20_000
-# Proxies close connections that are idle for a minute.
+# How often an idle stream sends a keep-alive. Proxies close connections that are idle for a minute.
 KEEP_ALIVE_S = 15.0
 # After this time the client must reconnect, which checks its token again.
 FOLLOW_S = 3_600.0
@@ -190,7 +190,7 @@ class EventStream(StreamingResponse):
             _log.warning("a reader of events was dropped", reason=Reason.SLOW_CONSUMER, after_s=SEND_S)
             last = _DROPPED.encode()
         finally:
-            # Free the slot first, so that a stalled reader does not block others.
+            # Unsubscribe first, so that a stalled reader no longer counts against SUBSCRIBERS_MAX.
             assert isinstance(self.body_iterator, AsyncGenerator)
             await self.body_iterator.aclose()
         # A slow reader gets a final error event if it reads again in time. Otherwise the server closes the connection.
@@ -199,11 +199,11 @@ class EventStream(StreamingResponse):
                 await send({"type": "http.response.body", "body": last, "more_body": False})
 
 
-async def _all(page: Sequence[PublishedEvent]) -> list[PublishedEvent]:
+async def _keep_all(page: Sequence[PublishedEvent]) -> list[PublishedEvent]:
     return list(page)
 
 
-async def follow(context: ApiContext, *, after: int, wanted: EventFilter = _all) -> AsyncGenerator[str, None]:
+async def follow(context: ApiContext, *, after: int, wanted: EventFilter = _keep_all) -> AsyncGenerator[str, None]:
     """Yield server-sent events after a position, filtered by `wanted`, for an hour at most."""
     context.finished.subscribers += 1
     try:
@@ -226,7 +226,7 @@ async def follow(context: ApiContext, *, after: int, wanted: EventFilter = _all)
                 yield "".join(_frame(event.type, shape, position=event.position) for event, shape in shapes)
                 idle_since_s = now_s
             elif now_s - idle_since_s > KEEP_ALIVE_S:
-                # Include the position, so that a client with a narrow filter does not resume from its start.
+                # Include the position, so that a client with a narrow filter resumes after the events it skipped.
                 yield f": {after}\nid: {after}\n\n"
                 idle_since_s = now_s
             if len(page) < FOLLOW_ROWS:

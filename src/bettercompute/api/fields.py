@@ -14,7 +14,7 @@ from pydantic_core import PydanticCustomError
 
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 
-# The deepest nesting of objects and arrays. No payload needs half of it, and it overflows no parser's stack.
+# The deepest nesting of objects and arrays. It is ample for payloads, and safe for recursive parsers.
 JSON_DEPTH_MAX = 32
 
 # `validation_errors` passes messages of this error type on unchanged. `inside` is the path within a nested value.
@@ -23,25 +23,25 @@ UNSTORABLE = "unstorable"
 _NUL = "has a NUL character (U+0000), which cannot be stored: leave it out"
 _SURROGATE = "has half of a surrogate pair: send valid Unicode"
 
-# A place in a nested value, innermost first: paths are only spelled out for an error.
-_Place = tuple["_Place", str | int] | None
+# A path into a nested value, as a linked list of (parent, key). It is formatted only for an error.
+_JsonPath = tuple["_JsonPath", str | int] | None
 
 
-def _refuse(why: str, place: _Place = None) -> PydanticCustomError:
+def _refuse(why: str, path: _JsonPath = None) -> PydanticCustomError:
     parts: list[str] = []
-    while place is not None:
-        place, part = place
+    while path is not None:
+        path, part = path
         parts.append(f"[{part}]" if isinstance(part, int) else f".{ascii(part[:40])[1:-1]}")
     return PydanticCustomError(UNSTORABLE, "{why}", {"why": why, "inside": "".join(reversed(parts))})
 
 
-def _check(text: str, place: _Place = None) -> str:
+def _check(text: str, path: _JsonPath = None) -> str:
     if "\x00" in text:
-        raise _refuse(_NUL, place)
+        raise _refuse(_NUL, path)
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise _refuse(_SURROGATE, place) from None
+        raise _refuse(_SURROGATE, path) from None
     return text
 
 
@@ -54,21 +54,21 @@ def _check_id(text: str) -> str:
 
 
 def _check_json(value: dict[str, Any]) -> dict[str, Any]:
-    pending: list[tuple[Any, _Place, int]] = [(value, None, 1)]
+    pending: list[tuple[Any, _JsonPath, int]] = [(value, None, 1)]
     while pending:
-        item, place, depth = pending.pop()
+        item, path, depth = pending.pop()
         if isinstance(item, str):
-            _check(item, place)
+            _check(item, path)
         elif isinstance(item, float) and not math.isfinite(item):
-            raise _refuse("is not a JSON number: send a finite one", place)
+            raise _refuse("is not a JSON number: send a finite one", path)
         elif isinstance(item, dict | list):
             if depth > JSON_DEPTH_MAX:
                 raise _refuse(f"is nested deeper than {JSON_DEPTH_MAX} objects and lists: send a flatter value")
             members = item.items() if isinstance(item, dict) else enumerate(item)
             for key, child in members:
                 if isinstance(key, str):
-                    _check(key, place)
-                pending.append((child, (place, key), depth + 1))
+                    _check(key, path)
+                pending.append((child, (path, key), depth + 1))
     return value
 
 
@@ -79,7 +79,7 @@ class Body(BaseModel):
 
 
 Storable = AfterValidator(_check)
-"""Marks a string that has its own length limit instead of the limit for names."""
+"""Checks that PostgreSQL can store a string. Unlike `Text`, it sets no length limit."""
 
 # Strip the whitespace that often surrounds a pasted name.
 _Name = StringConstraints(max_length=MAX_NAME_CHARS, strip_whitespace=True)

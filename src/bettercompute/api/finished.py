@@ -48,9 +48,9 @@ class FinishedFeed:
             async with asyncio.timeout(max(0.0, min(timeout_s, POLL_S))):
                 await self._wakeups[channel].wait()
 
-    def on_finished(self, hear: Callable[[frozenset[str] | None], None]) -> None:
-        """Call `hear` with the ids of ended commands before waiting requests wake. None: any command may have ended."""
-        self._callbacks.append(hear)
+    def on_finished(self, callback: Callable[[frozenset[str] | None], None]) -> None:
+        """Call `callback` with the ids of ended commands (None: unknown), before waiting requests wake."""
+        self._callbacks.append(callback)
 
     def _wake(self, channel: str, payload: str) -> None:
         if channel == channels.FINISHED:

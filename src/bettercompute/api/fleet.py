@@ -28,7 +28,8 @@ from bettercompute.store.nodes import FleetNode
 # together thus cost at most a twentieth of a core.
 AGE_MS_MIN: Final = 1_000
 AGE_PER_READ: Final = 20
-# Beyond this many forgotten nodes, all tags are invalidated and every caller reloads the whole fleet.
+# How many deleted nodes are remembered for deltas.
+# Beyond that, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
 TAG_CHARACTERS_MAX: Final = 64
 # gzip levels. The whole fleet is compressed once for many callers, but a delta serves only a few.
@@ -48,7 +49,7 @@ class FleetShape(BaseModel):
     whole: bool
     """True: the response lists every node, not just changes."""
     gone: list[str]
-    """Nodes that were forgotten."""
+    """Nodes that were deleted (`nodes forget`)."""
     labels: list[dict[str, str]]
     nodes: list[tuple[str, str, int, str, str, str, int, int]]
     """Id, state, since when (Unix ms), site, role, address, flags and the index of its labels in `labels`.
@@ -62,21 +63,21 @@ class FleetCopy:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._process = ""
+        self._tag_prefix = ""
         self._version = 0
         self._nodes: dict[str, FleetNode] = {}
         self._changed: dict[str, int] = {}
         self._gone: dict[str, int] = {}
         self._answers: dict[int | None, bytes] = {}
-        self._due_ms = 0
+        self._stale_at_ms = 0
         self._lock = asyncio.Lock()
 
     async def answer(self, since: str) -> bytes:
         """Return the compressed response for a tag. An empty tag gets the whole fleet."""
         async with self._lock:
             await self._refresh()
-            process, _, version = since.rpartition(".")
-            after = int(version) if process == self._process and version.isascii() and version.isdigit() else None
+            prefix, _, version = since.rpartition(".")
+            after = int(version) if prefix == self._tag_prefix and version.isascii() and version.isdigit() else None
             if after not in self._answers:
                 self._answers[after] = await asyncio.to_thread(self._encode, after)
             return self._answers[after]
@@ -87,27 +88,27 @@ class FleetCopy:
             await self._refresh()
             found = list(self._nodes.values())
         scope = (caller.labels or {}).items()
-        sets = {text for text in {node.labels for node in found} if scope <= json.loads(text).items()}
+        label_sets = {text for text in {node.labels for node in found} if scope <= json.loads(text).items()}
         inside = await label_scopes.within(
-            self._context.database, caller, [node.node_id for node in found if node.labels in sets]
+            self._context.database, caller, [node.node_id for node in found if node.labels in label_sets]
         )
         return _encoded([node for node in found if inside is None or node.node_id in inside], level=CHANGES_LEVEL)
 
     async def _refresh(self) -> None:
         clock = self._context.world.clock
         began_ms = clock.monotonic_ms()
-        if self._process and began_ms < self._due_ms:
+        if self._tag_prefix and began_ms < self._stale_at_ms:
             return
         # Nodes with the same labels share one string.
-        sets: dict[str, str] = {}
+        label_sets: dict[str, str] = {}
         found = {
-            node.node_id: node._replace(labels=sets.setdefault(node.labels, node.labels))
+            node.node_id: node._replace(labels=label_sets.setdefault(node.labels, node.labels))
             for node in await nodes.fleet(self._context.database)
         }
         changed = [node_id for node_id, node in found.items() if self._nodes.get(node_id) != node]
         gone = self._nodes.keys() - found.keys()
-        if not self._process or len(self._gone) > GONE_MAX:
-            self._process = self._context.world.ids.random_bytes(6).hex()
+        if not self._tag_prefix or len(self._gone) > GONE_MAX:
+            self._tag_prefix = self._context.world.ids.random_bytes(6).hex()
             self._gone.clear()
             self._answers.clear()
         if changed or gone:
@@ -121,10 +122,10 @@ class FleetCopy:
                 self._gone.pop(node_id, None)
         self._nodes = found
         now_ms = clock.monotonic_ms()
-        self._due_ms = now_ms + max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms))
+        self._stale_at_ms = now_ms + max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms))
 
     def _encode(self, after: int | None) -> bytes:
-        tag = f"{self._process}.{self._version}"
+        tag = f"{self._tag_prefix}.{self._version}"
         if after is None:
             return _encoded(self._nodes.values(), tag=tag, level=WHOLE_LEVEL)
         changed = [self._nodes[node_id] for node_id, version in self._changed.items() if version > after]
@@ -139,7 +140,7 @@ def _encoded(
     rows = [(*node[:-1], label_indexes.setdefault(node.labels, len(label_indexes))) for node in found]
     head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone)}
     rest = json.dumps({**head, "nodes": rows}, separators=(",", ":"))[1:]
-    # The database has written the labels as JSON.
+    # The labels come from the database as JSON text, so splice them in without parsing.
     return gzip.compress(f'{{"labels":[{",".join(label_indexes)}],{rest}'.encode(), level)
 
 

@@ -1,6 +1,6 @@
 """`/v1/gateways`: list the gateways, and drain one.
 
-A repeated request changes nothing, so it needs no idempotency key. The gateway sees it at its next lease renewal.
+A repeated request changes nothing, so it needs no idempotency key. A drain starts at the next lease renewal.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class GatewayDetail(GatewayShape):
 
     nodes: int
     node_ids: list[str]
-    """The ids of the first connected nodes."""
+    """The ids of the connected nodes. The list may be truncated; `nodes` is the full count."""
     refuses: bool
     """The gateway is draining and refuses new sessions."""
 

@@ -66,7 +66,7 @@ def _decoded(message: Message, section: StoredSection | None) -> Message:
 
 
 def _address(network: messages.NetworkInventory) -> str:
-    routed = {route.interface: place for place, route in reversed([*enumerate(network.default_routes)])}
-    interfaces = sorted(network.interfaces, key=lambda item: routed.get(item.name, len(routed)))
+    route_rank = {route.interface: rank for rank, route in reversed([*enumerate(network.default_routes)])}
+    interfaces = sorted(network.interfaces, key=lambda item: route_rank.get(item.name, len(route_rank)))
     addresses = [address for interface in interfaces for address in interface.addresses]
     return addresses[0].partition("/")[0] if addresses else ""

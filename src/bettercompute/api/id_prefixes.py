@@ -20,7 +20,8 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import id_prefixes
 from bettercompute.store.id_prefixes import IdKind
 
-# 8 characters cover about a minute. On a quiet day, a shorter prefix could match the only command by accident.
+# The shortest prefix. Ids created within about a minute share their first 8 characters.
+# On a quiet day, a shorter prefix could match the only command by accident.
 CHARACTERS_MIN: Final = 8
 CANDIDATES_MAX: Final = 10
 
@@ -69,19 +70,19 @@ TokenId = Annotated[str, Depends(_token)]
 TunnelId = Annotated[str, Depends(_tunnel)]
 
 
-async def _expand(context: ApiContext, caller: Principal, things: IdKind, text: str) -> str:
+async def _expand(context: ApiContext, caller: Principal, id_kind: IdKind, text: str) -> str:
     """Return the only id that begins with `text`. If there is none, return `text`: the route then refuses it."""
     prefix = text.strip().lower()
     if _TOO_SHORT.fullmatch(prefix):
         raise refuse(
             Reason.NOT_FOUND,
-            f"{prefix} is too short to find one of the {things}: write at least {CHARACTERS_MIN} characters",
+            f"{prefix} is too short to find one of the {id_kind}: write at least {CHARACTERS_MIN} characters",
         )
     if _PREFIX.fullmatch(prefix) is None:
         return prefix if _FULL_ID.fullmatch(prefix) else text
-    found = await id_prefixes.find(context.database, things, beginning=prefix, page_size=CANDIDATES_MAX + 1)
+    found = await id_prefixes.find(context.database, id_kind, beginning=prefix, page_size=CANDIDATES_MAX + 1)
     visible = [
-        (candidate, about) for candidate, about in found.items() if await _may_see(context, caller, things, candidate)
+        (candidate, about) for candidate, about in found.items() if await _may_see(context, caller, id_kind, candidate)
     ]
     if len(found) <= 1 or (len(visible) == 1 and len(found) <= CANDIDATES_MAX):
         return visible[0][0] if visible else text
@@ -90,20 +91,20 @@ async def _expand(context: ApiContext, caller: Principal, things: IdKind, text: 
     # One id per line: an id that a terminal breaks over two lines cannot be copied.
     candidates = "\n".join(f"{candidate}  {about}" for candidate, about in visible[:CANDIDATES_MAX])
     more = "\nand more" if len(found) > CANDIDATES_MAX else ""
-    raise refuse(Reason.BAD_REQUEST, f"{prefix} matches several {things}; use a longer prefix:\n{candidates}{more}")
+    raise refuse(Reason.BAD_REQUEST, f"{prefix} matches several {id_kind}; use a longer prefix:\n{candidates}{more}")
 
 
-async def _may_see(context: ApiContext, caller: Principal, things: IdKind, found: str) -> bool:
+async def _may_see(context: ApiContext, caller: Principal, id_kind: IdKind, found: str) -> bool:
     if caller.labels is None:
         return True
     try:
-        if things == "commands":
+        if id_kind == "commands":
             await label_scopes.check_command(context.database, caller, found)
-        elif things == "batches":
+        elif id_kind == "batches":
             await label_scopes.check_batch(context.database, caller, found)
-        elif things == "rollouts":
+        elif id_kind == "rollouts":
             await label_scopes.check_rollout(context.database, caller, found)
-        elif things == "tunnels":
+        elif id_kind == "tunnels":
             await label_scopes.check_tunnel(context.database, caller, found)
     except Refused:
         return False

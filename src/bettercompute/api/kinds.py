@@ -41,7 +41,7 @@ class KindShape(BaseModel):
     roles: list[str]
     """The node roles that run it: node, site, ramdisk."""
     login: str
-    """The login that a token needs for it: none, user or root."""
+    """The node account that the caller's token must be allowed to use: none, user or root."""
     timeout_ms: int
     fields: list[FieldShape]
 

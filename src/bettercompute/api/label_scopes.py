@@ -57,7 +57,7 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
     """Refuse a rollout that includes a node outside the caller's scope."""
     if caller.labels is not None:
         node_ids = await rollouts.subjects(queries, rollout_id=rollout_id)
-        # A run that an older command line left unfinished becomes a rollout when it is resumed.
+        # The id may still be a plain batch's: a run begun by an older CLI becomes a rollout only when it is resumed.
         await check_nodes(queries, caller, node_ids or await commands.nodes_of_batch(queries, batch_id=rollout_id))
 
 

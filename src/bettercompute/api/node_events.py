@@ -26,7 +26,7 @@ from bettercompute.store.node_events import EventPosition, NodeEvent
 
 GAPS_SHOWN_MAX = 100
 
-_PLACE = re.compile(r"([0-9]{1,19}):(.*)", re.ASCII | re.DOTALL)
+_CURSOR = re.compile(r"([0-9]{1,19}):(.*)", re.ASCII | re.DOTALL)
 
 Before = Annotated[
     Annotated[str, StringConstraints(max_length=MAX_NAME_CHARS + 20), Storable] | None,
@@ -98,7 +98,7 @@ async def list_node_events(
 
 
 def _parse_cursor(text: str) -> EventPosition:
-    match = _PLACE.fullmatch(text)
+    match = _CURSOR.fullmatch(text)
     if match is None or int(match[1]) > MAX_BIGINT:
         raise refuse(Reason.BAD_REQUEST, "before: invalid cursor; pass the previous page's `next`")
     return EventPosition(match[2], int(match[1]))

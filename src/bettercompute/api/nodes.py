@@ -74,8 +74,8 @@ def _node_filters(**wanted: str | None) -> tuple[Requirement, ...]:
     )
 
 
-# FastAPI reads the parameters from here: one for each field.
-_node_filters.__signature__ = Signature(  # type: ignore[attr-defined] # functions may have one
+# FastAPI derives query parameters from the signature, so declare one for each node field.
+_node_filters.__signature__ = Signature(  # type: ignore[attr-defined] # `inspect` honours this attribute
     [
         Parameter(
             name,

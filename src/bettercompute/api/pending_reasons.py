@@ -35,7 +35,7 @@ class WhyAnswer(BaseModel):
     state: str
     reasons: list[ReasonShape]
     credit_holders: list[str]
-    """The other commands of the lane that hold a credit of the node."""
+    """The other commands that occupy the node's concurrency slots (credits) in the same lane."""
 
 
 class AbandonRequest(Body):

@@ -37,7 +37,7 @@ _HTTP = {
 }
 
 
-# The reason codes for HTTP exceptions raised by the framework or by `bounds`.
+# The reason codes for HTTP exceptions raised by the framework or by the request limits middleware.
 _REASONS = {HTTPStatus.REQUEST_ENTITY_TOO_LARGE: "too-large", HTTPStatus.REQUEST_TIMEOUT: "slow-body"}
 
 # SQLSTATE class 22, data exception: the statement is right, a value that it was given is not.
@@ -79,7 +79,7 @@ def answer(error: BetterComputeError, *, path: str) -> JSONResponse:
 def install(app: FastAPI) -> None:
     """Make every error of `app` a problem document; a bug is logged, and answered without details."""
 
-    async def ours(request: Request, error: Exception) -> JSONResponse:
+    async def own_error(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, BetterComputeError)
         return answer(error, path=request.url.path)
 
@@ -111,7 +111,7 @@ def install(app: FastAPI) -> None:
     async def bug(request: Request, error: Exception) -> JSONResponse:
         return _internal_error(error, path=request.url.path)
 
-    app.add_exception_handler(BetterComputeError, ours)
+    app.add_exception_handler(BetterComputeError, own_error)
     app.add_exception_handler(RequestValidationError, validation)
     app.add_exception_handler(HTTPException, http)
     app.add_exception_handler(Exception, bug)

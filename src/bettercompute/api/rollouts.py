@@ -44,9 +44,9 @@ class NewRollout(Body):
     kind: Text | None = None
     payload: JsonObject = Field(default_factory=dict)
     sections: JsonObject | None = None
-    """Sections of the spec by name, or units such as `host.telemetry`, in place of `kind`. The rest is kept."""
+    """Instead of `kind`: spec sections, or parts of one such as `host.telemetry`, by name. Others are unchanged."""
     version: Id | None = None
-    """A version of `/v1/releases`, in place of `kind`. Each node gets the release for its platform."""
+    """Instead of `kind`: a version listed by `/v1/releases`. Each node gets the release for its platform."""
     nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
     selector: SelectorText | None = None
     all: bool = False
@@ -213,7 +213,7 @@ async def list_rollouts(
     """List rollouts, newest first. Rollouts with a node outside the caller's scope are omitted."""
     page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     visible = [
-        rollout for rollout in page if caller.labels is None or await _is_within(context, caller, rollout.rollout_id)
+        rollout for rollout in page if caller.labels is None or await _is_in_scope(context, caller, rollout.rollout_id)
     ]
     counts = await rollouts.counts(context.database, rollout_ids=[rollout.rollout_id for rollout in visible])
     return Page(
@@ -316,7 +316,7 @@ async def cancel(
     return await _read(context, rollout_id)
 
 
-async def _is_within(context: ApiContext, caller: Principal, rollout_id: str) -> bool:
+async def _is_in_scope(context: ApiContext, caller: Principal, rollout_id: str) -> bool:
     try:
         await label_scopes.check_rollout(context.database, caller, rollout_id)
     except Refused:

@@ -127,6 +127,7 @@ class SectionShape(BaseModel):
     sha256: str
     received_at: str | None
     agrees: bool
+    """Whether the stored section matches the hash that the node last reported."""
 
 
 class LoadShape(BaseModel):
@@ -161,10 +162,10 @@ class NodeDetail(NodeShape):
     inventory: dict[str, Any]
     inventory_sections: dict[str, SectionShape]
     attestation: str
-    """`none`, `verified`, `unsigned` or `forged`: whether the node's key signed the statement in its last status."""
+    """`none`, `verified`, `unsigned` or `forged`: the result of checking the signature in the last status report."""
     attestation_reason: str
     attested_at: str | None
-    """The time of the newest statement that verified."""
+    """The time of the newest status report with a valid signature."""
     refusals: list[RefusalShape]
     load: LoadShape | None
     """As old as `session.last_seen_at`. None: the session has had no heartbeat."""
@@ -182,12 +183,13 @@ class CommandShape(BaseModel):
     reason: str
     message: str
     overdue: bool
+    """The command was sent, and is still unfinished after `not_after`."""
     batch_id: str | None
     payload: dict[str, Any]
     """Listings truncate the long strings of a script. `GET /v1/commands/ID` returns them in full."""
     result: dict[str, Any] | None
     withheld: bool
-    """Payload, result and output of scripts are shown only to tokens whose login may run them."""
+    """Payload, result and output are hidden, because this is a script that the caller's token may not run."""
     attestation: str
     """`none`, `expected`, `verified`, `unsigned` or `forged`: whether the node's own key signed the outcome."""
     attestation_reason: str
@@ -260,7 +262,7 @@ def node_fields(node: Node, *, host: HostShape | None, now_ms: int) -> dict[str,
         "spec_generation": node.spec_generation,
         "observed_generation": node.observed_generation,
         "applied_generation": node.applied_generation,
-        **_standing_fields(node, now_ms=now_ms),
+        **_restriction_fields(node, now_ms=now_ms),
         "labels": labels_of(node),
         "host": host,
         "session": SessionShape(
@@ -282,7 +284,7 @@ def node_fields(node: Node, *, host: HostShape | None, now_ms: int) -> dict[str,
     }
 
 
-def _standing_fields(node: Node, *, now_ms: int) -> dict[str, Any]:
+def _restriction_fields(node: Node, *, now_ms: int) -> dict[str, Any]:
     """Return the restrictions, if any, that operators or the control plane have put on a node."""
     lock = None
     if node.locked_by is not None:
@@ -312,13 +314,13 @@ def node_detail(
     now_ms: int,
 ) -> NodeDetail:
     """Return a node's details. An undecodable section is listed, but left out of `inventory`."""
-    whole = messages.NodeInventory()
+    inventory = messages.NodeInventory()
     for name, section in sections.items():
         if name in messages.NodeInventory.DESCRIPTOR.fields_by_name:
             try:
-                getattr(whole, name).ParseFromString(section.body)
+                getattr(inventory, name).ParseFromString(section.body)
             except DecodeError:
-                whole.ClearField(name)  # type: ignore[arg-type]  # checked to be one of its fields
+                inventory.ClearField(name)  # type: ignore[arg-type]  # checked to be one of its fields
     return NodeDetail(
         **node_fields(node, host=hosts.host_of(sections), now_ms=now_ms),
         conditions=[
@@ -341,7 +343,7 @@ def node_detail(
             for name, methods in sorted((driver_methods or {}).items())
             if (version := node.system_labels.get(DRIVER_LABEL_PREFIX + name))
         ],
-        inventory=message_json(whole),
+        inventory=message_json(inventory),
         inventory_sections={
             name: SectionShape(
                 sha256=section.sha256.hex(), received_at=rfc3339(section.received_at_ms), agrees=section.agrees
@@ -371,7 +373,7 @@ def _attestation_fields(attestation: NodeAttestation | None) -> dict[str, Any]:
 
 
 def command_shape(command: Command, *, now_ms: int, login: Login) -> CommandShape:
-    """Return a command as a token with this login sees it. A result that its kind cannot decode is left out."""
+    """Return a command as JSON, hiding scripts that `login` may not run. An undecodable result is left out."""
     is_shown = scripts.is_shown(command.kind, login=login)
     return CommandShape(
         id=command.command_id,
@@ -434,7 +436,7 @@ def _result(command: Command) -> dict[str, Any] | None:
     kind = KINDS.get(command.kind)
     if kind is None or command.result is None:
         return None
-    # A failed command has a result only if that adds to its reason, as a script's output does.
+    # A failed command usually has an empty result. Show only a non-empty one, such as a script's output.
     if command.state is not CommandState.SUCCEEDED and not command.result:
         return None
     try:

@@ -24,8 +24,8 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.payloads import known, takes, with_quantities
 from bettercompute.text.quoting import shown
 
-# json_format lets some of Python's own errors through.
-_FAULTS = (ParseError, TypeError, ValueError, ArithmeticError, KeyError, AttributeError)
+# Besides ParseError, protobuf's json_format raises built-in exceptions for some invalid input.
+_PARSE_ERRORS = (ParseError, TypeError, ValueError, ArithmeticError, KeyError, AttributeError)
 SITE_TYPE: Final = "type.googleapis.com/bettercompute.site.v1.SiteSpec"
 
 
@@ -72,7 +72,7 @@ def read_section(name: str, value: object) -> messages.NodeSpec:
     getattr(spec, name).SetInParent()
     try:
         ParseDict(dict(value), getattr(spec, name))
-    except _FAULTS as error:
+    except _PARSE_ERRORS as error:
         raise _invalid_spec(f"{name} cannot be read: {ascii(str(error)[:200])[1:-1]}") from None
     if name == "daemon":
         spec.daemon.log_level = spec.daemon.log_level.strip().lower()
@@ -114,9 +114,9 @@ def _check(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> No
         items = item if field.is_repeated and isinstance(item, list) else [item]
         if field.is_repeated and not isinstance(item, list):
             raise _invalid_spec(f"{child} is {shown(item)}: it takes {takes(field)}")
-        for index, each in enumerate(items):
+        for index, element in enumerate(items):
             place = f"{child}[{index}]" if field.is_repeated else child
-            _check_one(field, each, path=place)
+            _check_one(field, element, path=place)
 
 
 def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
@@ -126,9 +126,9 @@ def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
             raise _invalid_spec(f"{path} is {shown(value)}: it takes an object of {', '.join(inner.fields_by_name)}")
         _check(inner, value, path=path)
         return
-    holder = GetMessageClass(cast("Descriptor", field.containing_type))()
+    scratch_message = GetMessageClass(cast("Descriptor", field.containing_type))()
     try:
-        ParseDict({field.name: [value] if field.is_repeated else value}, holder)
-    except _FAULTS:
+        ParseDict({field.name: [value] if field.is_repeated else value}, scratch_message)
+    except _PARSE_ERRORS:
         expected = takes(field).removeprefix("a list, each entry ")
         raise _invalid_spec(f"{path} is {shown(value)}: it takes {expected}") from None

@@ -137,7 +137,7 @@ async def get_spec(
             f"generation {generation} of node {node_id} is not kept, its newest is {newest.generations.generation}: "
             f"`spec history {node_id}` lists the available ones",
         )
-    return _older(newest, *found)
+    return _replaced_shape(newest, *found)
 
 
 @router.get("/history")
@@ -197,8 +197,8 @@ async def change_spec(
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> SetAnswer:
     """Set the named sections of a node's spec, or units such as `host.telemetry`. The others stay as they are."""
-    read = read_parts(request.sections)
-    return await _set(context, node_id, request, edit=lambda current: with_sections(current, read), caller=caller)
+    parts = read_parts(request.sections)
+    return await _set(context, node_id, request, edit=lambda current: with_sections(current, parts), caller=caller)
 
 
 async def _set(
@@ -290,7 +290,7 @@ def _section(state: messages.SectionState) -> SectionStateShape:
     )
 
 
-def _older(newest: NewestSpec, item: Generation, body: bytes) -> SpecShape:
+def _replaced_shape(newest: NewestSpec, item: Generation, body: bytes) -> SpecShape:
     return SpecShape(
         node_id=newest.node_id,
         generation=item.generation,

@@ -53,8 +53,8 @@ class TokenRequest(Body):
 
     @field_validator("ttl_ms")
     @classmethod
-    def _within_limit(cls, ttl_ms: int, earlier: ValidationInfo) -> int:
-        limit_ms = CLOUD_TTL_MS_MAX if earlier.data.get("attestor") == "cloud-iid" else TTL_MS_MAX
+    def _within_limit(cls, ttl_ms: int, info: ValidationInfo) -> int:
+        limit_ms = CLOUD_TTL_MS_MAX if info.data.get("attestor") == "cloud-iid" else TTL_MS_MAX
         if ttl_ms > limit_ms:
             raise PydanticKnownError("less_than_equal", {"le": limit_ms})
         return ttl_ms

@@ -67,6 +67,7 @@ class NodeTrustShape(BaseModel):
     connected: bool
     trust_version: int
     behind: bool
+    """The node lacks the current trust bundle."""
     approver_set_epoch: int | None
     approver_set_sha256: str | None
     quorum_behind: bool
@@ -100,7 +101,7 @@ class RotatedShape(BaseModel):
     trust_version: int
     keys: list[KeyShape]
     left_behind: list[str]
-    """The excepted nodes that would have blocked the step."""
+    """The nodes in `except_nodes` that would have blocked the step."""
 
 
 @router.get("/trust")

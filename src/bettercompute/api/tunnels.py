@@ -34,6 +34,7 @@ from bettercompute.store.tunnels import Tunnel
 PROTOCOL: Final = "bc.tunnel.v1"
 # Room for the largest data frame, or for the request.
 MESSAGE_BYTES_MAX: Final = 2 * DATA_BYTES_MAX
+# How long a client has to send its request after the WebSocket opens.
 REQUEST_S: Final = 30.0
 
 router = APIRouter(prefix="/v1", tags=["tunnels"])
@@ -45,7 +46,7 @@ async def _caller_with_login(caller: Annotated[Principal, Depends(require(Role.O
 
 
 CallerWithLogin = Annotated[Principal, Depends(_caller_with_login)]
-"""A caller that may run programs on nodes: only they may see what others ran."""
+"""A caller that may run programs on nodes. Only such callers may see what others ran."""
 
 
 class TunnelShape(BaseModel):
@@ -78,7 +79,7 @@ class TunnelShape(BaseModel):
 
 @router.websocket("/nodes/{node_id}/tunnel")
 async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, caller: CallerWithLogin) -> None:
-    """Open a tunnel. Before the upgrade, a refusal is a problem document; after it, the frame `closed`."""
+    """Open a tunnel. A refusal is a problem document before the WebSocket upgrade, and a `closed` frame after it."""
     await label_scopes.check_nodes(context.database, caller, [node_id])
     service = _service(context)
     await service.check_node(node_id)
@@ -150,7 +151,7 @@ async def end_tunnel(tunnel_id: TunnelId, context: Context, caller: CallerWithLo
 
 
 class _Client:
-    """The WebSocket as `services.tunnels` sees it."""
+    """Adapts the WebSocket to the client interface of `services.tunnels`."""
 
     def __init__(self, websocket: WebSocket) -> None:
         self._websocket = websocket

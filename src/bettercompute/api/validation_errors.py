@@ -10,9 +10,9 @@ from bettercompute.api.fields import UNSTORABLE
 from bettercompute.text.quantities import SECOND_MS, format_duration
 from bettercompute.text.quoting import shown
 
-# Errors after the first few are mostly repetitions.
+# How many errors are reported. Later ones are mostly repetitions.
 SENTENCES_MAX = 5
-# A longer duration is simply a wrong number, so showing it with a unit would not help.
+# The longest duration that is also shown with a unit. A larger value is simply a wrong number.
 DURATION_MS_MAX = 1_000 * 86_400_000
 
 NOT_JSON = "send a JSON object in UTF-8 with `content-type: application/json`"
@@ -34,7 +34,7 @@ _REQUIREMENTS: Mapping[str, str] = MappingProxyType(
     }
 )
 
-_BOUNDED: Mapping[str, Callable[[Mapping[str, Any]], str]] = MappingProxyType(
+_REQUIREMENTS_WITH_LIMITS: Mapping[str, Callable[[Mapping[str, Any]], str]] = MappingProxyType(
     {
         "greater_than_equal": lambda limits: f"must be at least {limits['ge']}",
         "less_than_equal": lambda limits: f"must be at most {limits['le']}",
@@ -89,7 +89,11 @@ def _sentence(error: Mapping[str, Any]) -> str:
         return f"{field}{limits['inside']} {limits['why']}"
     if kind == "value_error":
         return f"{field} is {shown(value)}: {limits['error']}"
-    requirement = _BOUNDED[kind](limits) if kind in _BOUNDED else _REQUIREMENTS.get(kind, str(error["msg"])[:200])
+    requirement = (
+        _REQUIREMENTS_WITH_LIMITS[kind](limits)
+        if kind in _REQUIREMENTS_WITH_LIMITS
+        else _REQUIREMENTS.get(kind, str(error["msg"])[:200])
+    )
     if field.endswith("_ms") and kind in {"greater_than_equal", "less_than_equal"}:
         limit = limits.get("ge", limits.get("le"))
         return f"{field} is {_with_duration(value)}: it {requirement.partition(str(limit))[0]}{_with_duration(limit)}"

@@ -10,7 +10,7 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.workload_tokens import KEY_SET_PATH
 
-# A new key is published an hour before it signs.
+# Caching for five minutes is safe: a new key is published an hour before it is used.
 CACHE_CONTROL = "public, max-age=300"
 
 router = APIRouter(tags=["workload identity"])

@@ -103,7 +103,7 @@ def revoke(name: str, api: Api = None) -> None:
 
 
 def _login(token: dict[str, object]) -> str:
-    """Return the login as a phrase. Older control planes do not report one."""
+    """Describe the node account that the token may use. Older control planes do not report one."""
     return f"login {token.get('login') or 'none'}"
 
 

@@ -23,13 +23,13 @@ from bettercompute.system import system_world
 GRACE_S = 15.0
 # How long to wait for a restarting API before giving up. The commands keep running either way.
 RESTART_S = 120.0
-# After Ctrl-C, the rest of the run is cancelled within this time.
+# After Ctrl-C, how long to keep retrying the request that stops the run.
 STOP_S = 5.0
 TERMINAL = frozenset({"succeeded", "failed", "cancelled", "expired"})
 RETRY_S_MIN = 0.25
 RETRY_S_MAX = 5.0
 
-_SHARE = re.compile(r"(\d{1,6})(%?)", re.ASCII)
+_COUNT_OR_PERCENT = re.compile(r"(\d{1,6})(%?)", re.ASCII)
 
 T = TypeVar("T")
 
@@ -58,9 +58,9 @@ class Run:
     sends_from: float = 0.0
     """No step's commands are sent before this time on the monotonic clock."""
     not_asked: list[str] = field(default_factory=list)
-    """Nodes whose turn has not come."""
+    """Nodes that have not been started yet."""
     held: dict[str, str] = field(default_factory=dict)
-    """Maps those nodes to commands that exist but are not released yet."""
+    """Maps each node to its held command: one created up front for approval, to be released in a later step."""
     approval: str = ""
     """`waiting`, `approved`, `refused` or `expired`; empty: no approval is needed."""
     needs_approval: bool = False
@@ -72,16 +72,16 @@ class Run:
         """How many commands the run will have."""
         return self.size if self.held else self.size + len(self.not_asked)
 
-    def add(self, made: dict[str, Any]) -> None:
+    def add(self, batch: dict[str, Any]) -> None:
         """Record new commands that are in progress."""
-        self.waiting |= {command["id"]: command["node_id"] for command in made["commands"]}
-        self._record_batch(made)
+        self.waiting |= {command["id"]: command["node_id"] for command in batch["commands"]}
+        self._record_batch(batch)
 
-    def hold(self, made: dict[str, Any]) -> None:
+    def hold(self, batch: dict[str, Any]) -> None:
         """Record new commands that wait for approval, and then for their step."""
-        self.held |= {command["node_id"]: command["id"] for command in made["commands"]}
+        self.held |= {command["node_id"]: command["id"] for command in batch["commands"]}
         self.approval = "waiting"
-        self._record_batch(made)
+        self._record_batch(batch)
 
     def drop_held(self, ended: dict[str, Any]) -> bool:
         """Drop a held command that was refused, cancelled or expired before its step. Return whether it was held."""
@@ -122,7 +122,7 @@ def rebuild_run(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
 
 def parse_count_or_percent(text: str, total: int, *, option: str) -> int:
     """Return `N` as it is, and `P%` of `total`, rounded down."""
-    match = _SHARE.fullmatch(text.strip())
+    match = _COUNT_OR_PERCENT.fullmatch(text.strip())
     if match is None or (match[2] and int(match[1]) > 100):
         output.fail(f"{option} {text!r}: write a number (10) or a percentage (25%)", code=output.EXIT_USAGE)
     return int(match[1]) * total // 100 if match[2] else int(match[1])

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from bettercompute.daemon.config import DaemonConfig
     from bettercompute.daemon.status.server import DaemonStatus
 
-# Exit codes as in `cli.output`: 1 the work failed, 2 you must change something, 3 try again later.
+# Exit codes as in `cli.exit_codes`: 1 the work failed, 2 you must change something, 3 try again later.
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_UNAVAILABLE = 3
@@ -46,7 +46,7 @@ def main() -> None:
     """Run the command line, or hand over to the release that an upgrade has installed."""
     started = launcher.launch(sys.argv[1:])
     # structlog imports rich for tracebacks if it can, which would waste a tenth of an idle daemon's memory.
-    sys.modules["rich"] = None  # type: ignore[assignment]  # how Python spells "there is no such module"
+    sys.modules["rich"] = None  # type: ignore[assignment]  # None makes the import fail
     stream.standard_error()
     replace_missing_letters()
     if not started.trial:
@@ -54,12 +54,12 @@ def main() -> None:
     code: object = EXIT_FAILED
     try:
         code = run(sys.argv[1:], started)
-    except SystemExit as end:  # how argparse ends
+    except SystemExit as end:  # raised by argparse
         code = end.code
     except Exception as error:
         launcher.note_error(started, redacted(f"{type(error).__name__}: {error}"))
         raise
-    # systemd does not restart after exit code 2, but a release on trial needs a restart to roll back.
+    # systemd does not restart after exit code 2, but an unconfirmed upgrade needs a restart to roll back.
     sys.exit(EXIT_FAILED if code == EXIT_USAGE and launcher.on_trial(started) else code)
 
 
@@ -110,12 +110,12 @@ def node(options: argparse.Namespace) -> int:
         releases=releases,
     )
 
-    async def live() -> bool:
+    async def run_agent() -> bool:
         agent = Agent(parts, config_path=options.config, adopt=options.adopt)
         await agent.run()
         return not agent.stop.is_set()
 
-    if asyncio.run(live()):
+    if asyncio.run(run_agent()):
         launcher.restart(started)
     return 0
 
@@ -265,7 +265,7 @@ def journal_check(options: argparse.Namespace) -> int:
 
 
 def clock_reset(options: argparse.Namespace) -> int:
-    """Trust this host's clock."""
+    """Reset the node's stored estimate of server time to this host's clock."""
     from bettercompute.daemon.maintenance import reset_clock
     from bettercompute.system import system_world
 
@@ -286,7 +286,7 @@ def _parser() -> PlainParser:
         join_parser = _command(commands, name, join, help_)
         join_parser.set_defaults(rejoin=rejoin)
         token = join_parser.add_mutually_exclusive_group()
-        # Several words are one token that was copied over several lines.
+        # A token copied across line breaks arrives as several words, which are joined again.
         token.add_argument(
             "word", nargs="*", default="", metavar="TOKEN", help="the join token; others see it in the process list"
         )
@@ -454,7 +454,7 @@ def _print_facts(facts: Mapping[str, object]) -> None:
 
 
 def _write(text: str) -> None:
-    """Print a result. If it cannot be written (a full disk, a closed pipe), say so, or at least exit."""
+    """Print a result. If that fails, exit with an error message, or silently for a closed pipe."""
     if sys.stdout is None:  # the caller closed it and wants no output
         return
     try:

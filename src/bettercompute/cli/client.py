@@ -22,7 +22,7 @@ from bettercompute.system import environment
 
 REQUEST_TIMEOUT_S = 30.0
 PAGE_ROWS = 500
-# The address comes from an untrusted server and is printed on a terminal.
+# How much of a redirect's URL is printed. It comes from an untrusted server.
 ADDRESS_CHARS_MAX = 200
 # Reconnecting a broken stream: the first delay, the longest delay, and when to give up.
 RESUME_S_MIN = 0.25
@@ -45,7 +45,7 @@ _HTTP_STATUS = {
 
 
 class _Document(dict[str, Any]):
-    """A JSON object in a response. Fields may be missing if it comes from another server or another release."""
+    """A JSON object in a response. A missing field raises `Refused`, because it means a wrong server or release."""
 
     def __missing__(self, name: str) -> Any:
         raise _missing_field(name)
@@ -67,7 +67,7 @@ class ApiClient:
             raise _refuse(
                 f"the API's address {address!a} is not a URL: write {example}, or the same with https://"
             ) from None
-        # Commands exit anywhere; dropping the client closes its connections.
+        # Commands may exit without calling `close`, so also close on garbage collection.
         weakref.finalize(self, self.http.close)
 
     @classmethod

@@ -17,7 +17,7 @@ def _named_or_installed(named: Path | None) -> Path | None:
     """Default to the installed service's file, so that commands and the service use the same configuration."""
     try:
         return named or (INSTALLED if INSTALLED.exists() else _installed_by_user())
-    except PermissionError:  # the file exists, and the command must not go on without it
+    except PermissionError:  # fail later on reading it, instead of silently using the defaults
         return INSTALLED
 
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 CURE = "specify it with --ca-file, ca_file in the profile, or SSL_CERT_FILE"
 # The default of `api.port`.
 API_PORT = 8420
+# The timeout for checking whether a failed address is a gateway's port.
 PROBE_S = 3.0
 _PROXY_VARIABLES = frozenset({"http_proxy", "https_proxy", "all_proxy"})
 
@@ -48,10 +49,10 @@ class Route:
         self._context = https.context_for(ca_file, environment) if secure else None
         self._proxy = self._find_proxy(environment)
         # HTTPS goes through a CONNECT tunnel. Plain HTTP is sent to the proxy itself, with an absolute URL.
-        self.before_path = ""
+        self.absolute_url_prefix = ""
         self.headers: Mapping[str, str] = {}
         if self._proxy is not None and not secure:
-            self.before_path = f"http://{authority_of(self.host, self.port)}"
+            self.absolute_url_prefix = f"http://{authority_of(self.host, self.port)}"
             if self._proxy.authorization is not None:
                 self.headers = {"proxy-authorization": self._proxy.authorization}
 
@@ -167,7 +168,7 @@ def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     if why is not None:
         return refuse(Reason.INVALID_CONFIG, f"the API at {address}: {why}")
     cause = str(error) or type(error).__name__
-    # Only text is left of the errors of a name's several addresses.
+    # Match the text: errno is lost when the errors for a host's addresses are merged into one message.
     if os.strerror(errno.ECONNREFUSED) in cause and "the proxy " not in cause:
         cause += "; check that the control plane runs there (`systemctl status better-compute`)"
     return Unavailable(f"the API at {address} did not answer: {cause}")
@@ -185,7 +186,7 @@ def _is_gateway(error: Exception, *, address: str) -> bool:
     try:
         with socket.create_connection((url.hostname, url.port or 443), timeout=PROBE_S) as link:
             family, peer = link.family, link.getpeername()
-        # Wrapped before it connects: `wrap_socket` leaks a connection that the server has reset already.
+        # Wrap a new socket, then connect: `wrap_socket` leaks a connected one that the server has already reset.
         with probe_context().wrap_socket(socket.socket(family), server_hostname=url.hostname) as secure:
             secure.settimeout(PROBE_S)
             secure.connect(peer)

@@ -29,7 +29,7 @@ def parse_place(text: str) -> Place:
     node, colon, path = text.partition(":")
     if not colon or not node or "/" in node:
         return Place("", text)
-    # Programs begin in their user's home.
+    # The remote script starts in the user's home, so `~` is `.`.
     return Place(node, f".{path[1:]}" if path.partition("/")[0] == "~" else path)
 
 

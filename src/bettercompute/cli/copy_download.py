@@ -1,7 +1,7 @@
 """Copy files from a node.
 
-The node sends a file as `cat` reads it, because logs grow and files of /proc have no size; a directory is sent as a tar
-archive. It sends the SHA-256 of the whole stream afterwards, on standard error. A local scratch folder next to the
+The node sends a directory with `tar`, but a single file with `cat`: tar needs the size in advance, while logs grow and
+/proc files have none. The SHA-256 of the whole stream follows on standard error. A local scratch folder next to the
 target holds the copy until the checksums match.
 """
 
@@ -57,7 +57,7 @@ exec 3>&1
   } | tee /proc/self/fd/4 >&3
 } 4>&1 | sha256sum >&2
 """
-_END: Final = re.compile(rb"(?:^|(?<=\n))exit (\d+)\n([0-9a-f]{64}) .*\n$")
+_TRAILER: Final = re.compile(rb"(?:^|(?<=\n))exit (\d+)\n([0-9a-f]{64}) .*\n$")
 _HEADER_BYTES_MAX: Final = 100
 _MESSAGES_BYTES_MAX: Final = 64 * KIB
 
@@ -66,10 +66,10 @@ Buffer = TypeVar("Buffer", bytearray, memoryview)
 
 def download(api: ApiClient, node: str, source: str, target: str, *, recursive: bool, root: bool, why: str) -> None:
     """Copy a file, or a directory if `recursive`. Raises as `exchange` does, and for an invalid `target`."""
-    place = Path(os.path.realpath(target))
-    if target.endswith("/") and not place.is_dir():
+    resolved = Path(os.path.realpath(target))
+    if target.endswith("/") and not resolved.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {target} here")
-    folder, name = (place, copied_name(source)) if place.is_dir() else (place.parent, place.name)
+    folder, name = (resolved, copied_name(source)) if resolved.is_dir() else (resolved.parent, resolved.name)
     if not folder.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
     request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why)
@@ -87,7 +87,7 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
         finally:
             stream.close()
         stderr = _tail(messages)
-        trailer = _END.search(stderr)
+        trailer = _TRAILER.search(stderr)
         if trailer is None or trailer[2].decode() != stream.digest.hexdigest():
             raise CopyFailed(f"{source} from {node} failed its checksum: nothing was copied; try again")
         progress.end()
@@ -95,7 +95,7 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
         failed = int(trailer[1]) != 0
         if failed and not (scratch / "data").is_dir():
             raise CopyFailed(f"{source} could not be read completely: nothing was copied")
-        _place(scratch / "data", folder / name)
+        _move_into_place(scratch / "data", folder / name)
         for special in skipped:
             say(f"{special} is neither a file, a directory nor a link: it was left out")
         if failed:
@@ -219,7 +219,7 @@ def _outside(name: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"the node sent {name!a}, which is outside the target directory")
 
 
-def _place(source: Path, final: Path) -> None:
+def _move_into_place(source: Path, final: Path) -> None:
     """Move a copy into place. Directories are merged. A file inherits the mode of the file that it replaces.
 
     A symlink is replaced, never followed: it may come from an earlier copy, in which case the node chose its target.
@@ -229,7 +229,7 @@ def _place(source: Path, final: Path) -> None:
     is_directory = source.is_dir() and not source.is_symlink()
     if is_directory and final.is_dir():
         for child in source.iterdir():
-            _place(child, final / child.name)
+            _move_into_place(child, final / child.name)
         return
     if final.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"{final} is a directory here")

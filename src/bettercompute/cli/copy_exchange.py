@@ -71,7 +71,7 @@ def copied_name(source: str) -> str:
 
 
 def script_request(script: str, *arguments: str, root: bool, why: str) -> ExecRequest:
-    """Return the request for a shell script. Refuses arguments that no request can carry."""
+    """Return the request for a shell script. Refuses arguments that the API would reject."""
     request = ExecRequest(argv=("sh", "-c", script, "better-compute-cp", *arguments), root=root, why=why)
     parse_request(request_fields(request))
     return request

@@ -99,7 +99,7 @@ def upload(
         streams = LocalStreams(input=read_fd)
         asyncio.run(exchange(api, node, request, streams, lambda: _pack(entries, sink, progress), end=read_fd))
     finally:
-        # Only after the tunnel has ended. Otherwise the node would report a truncated archive on top of the real error.
+        # Close only after the tunnel has ended, or the node would report a truncated archive besides the real error.
         with suppress(BrokenPipeError):
             sink.close()
     progress.end()
@@ -116,11 +116,11 @@ def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
     elif not path.exists():
         raise refuse(Reason.BAD_REQUEST, f"there is no {source} here")
     elif not path.is_file():
-        raise _no_file(source)
+        raise _not_a_regular_file(source)
     return [(path, path.name)]
 
 
-def _no_file(source: str) -> Refused:
+def _not_a_regular_file(source: str) -> Refused:
     return refuse(
         Reason.BAD_REQUEST,
         f"{source} is not a regular file; `better-compute exec NODE -- tee FILE < {source}` can send it",
@@ -180,7 +180,7 @@ def _add_text(archive: tarfile.TarFile, name: str, content: bytes) -> None:
 
 
 class _CountedSink:
-    """A pipe that knows its position, which is all that `tarfile` asks of a file that it writes."""
+    """Adds `tell` to a pipe, because `tarfile` needs it for writing."""
 
     def __init__(self, sink: IO[bytes]) -> None:
         self._sink, self._written = sink, 0

@@ -127,11 +127,13 @@ def restore(
     json: Json = False,
 ) -> None:
     """Restore a backup into the configured database and key folder. The control plane must be stopped."""
-    from bettercompute.server.backup import restore as bring_back
+    from bettercompute.server.backup import restore as restore_backup
     from bettercompute.server.config import load
 
     interrupt_by_signals()
-    restored = output.run(lambda: bring_back(load(config), file, replace=replace, now_ms=time.time_ns() // 1_000_000))
+    restored = output.run(
+        lambda: restore_backup(load(config), file, replace=replace, now_ms=time.time_ns() // 1_000_000)
+    )
     old_keys = restored.replaced_keys
     if json:
         output.print_json(
@@ -163,9 +165,9 @@ def _with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, 
 
     config = load(config_path)
 
-    async def bound(dsn: str) -> tuple[str, T]:
+    async def run_and_describe(dsn: str) -> tuple[str, T]:
         result = await work(dsn)
         return describe(config, await dumps.inspect(dsn)), result
 
     with database(config, make=make) as dsn:
-        return asyncio.run(bound(dsn))
+        return asyncio.run(run_and_describe(dsn))

@@ -111,16 +111,16 @@ async def _until_connected(client: ApiClient, node_ids: list[str], stop: asyncio
     """Wait for these nodes, and return those that are connected: an operator may have locked or revoked some."""
     deadline = time.monotonic() + CONNECT_S
     while node_ids and not stop.is_set():
-        # Nodes may still appear connected through a gateway that was killed, or restored from a backup.
+        # Count only the newest gateway: after a crash or a restore, nodes may still appear connected to an old one.
         gateways = await asyncio.to_thread(client.get, "/v1/gateways")
         gateway_id = max(gateways["items"], key=lambda gateway: str(gateway["started_at"]))["gateway_id"]
         fleet = {node["node_id"]: node for node in await asyncio.to_thread(lambda: list(client.pages("/v1/nodes")))}
-        barred = [name for name in node_ids if fleet[name]["lock"] or fleet[name]["revoked"]]
-        missing = [name for name in node_ids if name not in barred and not _is_connected(fleet[name], gateway_id)]
+        blocked = [name for name in node_ids if fleet[name]["lock"] or fleet[name]["revoked"]]
+        missing = [name for name in node_ids if name not in blocked and not _is_connected(fleet[name], gateway_id)]
         if not missing:
-            if barred:
-                output.note(f"not connected because an operator locked or revoked them: {', '.join(barred)}")
-            return [name for name in node_ids if name not in barred]
+            if blocked:
+                output.note(f"not connected because an operator locked or revoked them: {', '.join(blocked)}")
+            return [name for name in node_ids if name not in blocked]
         if time.monotonic() > deadline:
             raise Unavailable(
                 f"{', '.join(sorted(missing))} did not connect within {CONNECT_S:.0f} s; see nodes/*/bcd.log"

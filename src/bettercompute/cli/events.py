@@ -94,5 +94,5 @@ def _print(event: dict[str, Any], *, json: bool) -> None:
 
         output.console.print(Text.assemble((local(event["at"]), "dim"), "  ", (sentence, style_of(event))))
         return
-    place = f"{event['position']}  {event['at']}  {event['type']}  {event['node_id'] or '-'}"
-    output.console.print(f"{place}  {sentence}", markup=False)
+    prefix = f"{event['position']}  {event['at']}  {event['type']}  {event['node_id'] or '-'}"
+    output.console.print(f"{prefix}  {sentence}", markup=False)

@@ -90,17 +90,17 @@ async def _in_terminal(tunnel: Tunnel) -> Closed:
     loop = asyncio.get_running_loop()
     with RawTerminal(0, 1 if os.isatty(1) else None) as terminal:
 
-        def fit() -> None:
+        def sync_size() -> None:
             tunnel.resize(*window_size())
 
-        def go_on() -> None:
+        def on_resume() -> None:
             terminal.apply()
-            fit()
+            sync_size()
 
-        loop.add_signal_handler(signal.SIGWINCH, fit)
-        loop.add_signal_handler(signal.SIGCONT, go_on)
+        loop.add_signal_handler(signal.SIGWINCH, sync_size)
+        loop.add_signal_handler(signal.SIGCONT, on_resume)
         # The window may have changed since the request was made.
-        fit()
+        sync_size()
         closed = await attach(tunnel, LocalStreams(edit_input=EscapeKeys().filter, watch_output=terminal.modes.watch))
         terminal.cut_off = bool(closed.reason)
         return closed

@@ -15,9 +15,10 @@ EXIT_UNAVAILABLE: Final = 3
 EXIT_SOFTWARE: Final = 70
 """An internal error, as in sysexits.h."""
 
+# The keys are UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED and INTERNAL.
 _STATUS_EXITS: Final = {14: EXIT_UNAVAILABLE, 4: EXIT_UNAVAILABLE, 8: EXIT_UNAVAILABLE, 13: EXIT_SOFTWARE}
 
 
 def exit_code_of(error: BetterComputeError) -> int:
-    """Return the exit code that says who must act on an error."""
+    """Map an error's gRPC status to an exit code."""
     return _STATUS_EXITS.get(error.status, EXIT_USAGE)

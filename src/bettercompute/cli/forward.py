@@ -77,7 +77,7 @@ def run(options: argparse.Namespace) -> int:
 
 async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, address: str, why: str) -> None:
     servers = []
-    # Further connections wait here, and begin as soon as one ends.
+    # Connections beyond the node's tunnel limit wait until another one closes.
     slots = asyncio.Semaphore(TUNNELS_PER_NODE_MAX)
     for forwarding in forwardings:
         request = TcpRequest(host=forwarding.host, port=forwarding.host_port, why=why)
@@ -166,7 +166,7 @@ async def _to_local(tunnel: Tunnel, writer: asyncio.StreamWriter) -> Closed:
 
 
 def _suggest(words: Sequence[str]) -> str:
-    """Return the arguments that `NODE:PORT` stands for."""
+    """Suggest `NODE PORT` to a user who typed `NODE:PORT`."""
     node, _, port = "".join(words).partition(":")
     return f"{node} {port}" if port and not node.isdigit() else ""
 

@@ -22,7 +22,7 @@ POLL_S = 0.5
 # How often to print progress when there is no terminal for a bar.
 LINE_EVERY_S = 5.0
 NAMED_MAX = 20
-_ALONE = "no other gateway takes sessions"
+_NO_OTHER_GATEWAY = "no other gateway takes sessions"
 
 
 @app.command("list")
@@ -75,10 +75,12 @@ def drain(
     if alone and confirmation.should_prompt(yes=force):
         nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
         if nodes:
-            confirmation.confirm_nodes(f"{_ALONE}: its {nodes} nodes stay offline until another starts", nodes)
+            confirmation.confirm_nodes(
+                f"{_NO_OTHER_GATEWAY}: its {nodes} nodes stay offline until another starts", nodes
+            )
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
     if alone:
-        output.note(f"{_ALONE}: these nodes stay offline until another starts")
+        output.note(f"{_NO_OTHER_GATEWAY}: these nodes stay offline until another starts")
     try:
         gateway = output.run(lambda: _wait_until_empty(client, gateway, timeout_s=timeout_s, json=json))
     except typer.Exit as stopped:
@@ -87,7 +89,7 @@ def drain(
                 f"stopped waiting; the drain continues: better-compute gateway drain {gateway_id} --undo ends it"
             )
         raise
-    if not _empty(gateway):
+    if not _is_drained(gateway):
         _say(gateway, "remains", _describe_remaining(gateway, timeout=timeout), json=json)
         raise typer.Exit(output.EXIT_FAILED)
     sentence = f"{gateway_id} holds no session: it may be stopped"
@@ -96,8 +98,8 @@ def drain(
     _say(gateway, "drained", sentence, json=json)
 
 
-def _empty(gateway: dict[str, Any]) -> bool:
-    """Say whether the gateway is empty and stays so, or has ended and all its nodes have moved."""
+def _is_drained(gateway: dict[str, Any]) -> bool:
+    """Return whether the gateway has no nodes and accepts no new ones."""
     return not gateway["nodes"] and bool(gateway["refuses"] or gateway["retired_at"])
 
 
@@ -118,7 +120,7 @@ def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, timeout_s: 
     """Wait until no node is assigned to the gateway, it has stopped, or the time is up. Return its last status."""
     deadline = time.monotonic() + timeout_s
     with _Progress(gateway, json=json) as show:
-        while not _empty(gateway) and gateway["retired_at"] is None and time.monotonic() < deadline:
+        while not _is_drained(gateway) and gateway["retired_at"] is None and time.monotonic() < deadline:
             time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
             gateway = client.get(path_of("gateways", gateway["gateway_id"]))
             show(gateway)
@@ -180,8 +182,8 @@ class _Progress:
     def _show(self, gateway: dict[str, Any]) -> None:
         # A Hello that was in flight when the drain began may raise the total.
         self._total = max(self._total, gateway["nodes"])
-        left = self._total - gateway["nodes"]
-        self._bar.update(self._task, completed=left, total=self._total, tunnels=_tunnels(gateway))
+        moved = self._total - gateway["nodes"]
+        self._bar.update(self._task, completed=moved, total=self._total, tunnels=_tunnels(gateway))
         at, before = self._last_report
         if gateway["nodes"] == before:
             return
@@ -198,5 +200,5 @@ class _Progress:
             return
         else:
             tunnels = f"; it has {_tunnels(gateway)}" if _tunnels(gateway) else ""
-            output.note(f"{left} of {self._total} sessions have left {gateway['gateway_id']}{tunnels}")
+            output.note(f"{moved} of {self._total} sessions have left {gateway['gateway_id']}{tunnels}")
         self._last_report = (time.monotonic(), gateway["nodes"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-# How many interfaces and disks are listed by name. A container host has hundreds.
+# How many network interfaces are listed by name. A container host has hundreds.
 NAMED_MAX = 8
 
 
@@ -46,7 +46,7 @@ def describe_disk(disk: dict[str, Any]) -> str:
 
 
 def describe_disks(disks: Iterable[dict[str, Any]]) -> str:
-    """Return disks of one kind and size together: `8 x 3.5 TiB nvme (nvme0n1 to nvme7n1)`."""
+    """Describe disks, grouped by transport and size: `8 x 3.5 TiB nvme (nvme0n1 to nvme7n1)`."""
     groups: dict[tuple[str, str], list[str]] = {}
     for disk in disks:
         kind = describe_bytes(disk.get("size_bytes", 0)), disk.get("transport", "")
@@ -61,7 +61,7 @@ def describe_disks(disks: Iterable[dict[str, Any]]) -> str:
 
 
 def describe_gpus(gpus: dict[str, Any]) -> str:
-    """Return GPUs of one model together, and the driver."""
+    """Describe GPUs, grouped by model, and their driver version."""
     groups: dict[str, int] = {}
     for gpu in gpus.get("gpus", ()):
         name = gpu.get("name") or "?"

@@ -56,6 +56,7 @@ class HttpClient:
         secure = url.scheme == "https"
         self.route = Route(url.hostname, url.port, secure=secure, ca_file=ca_file, environment=environment())
         self.folder = url.path.rstrip("/")
+        """The URL's path prefix, for an API behind a reverse proxy."""
         self.headers = headers
         self._timeout_s = timeout_s
         self._idle: http.client.HTTPConnection | None = None
@@ -83,7 +84,7 @@ class HttpClient:
     ) -> Iterator[http.client.HTTPResponse]:
         """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP."""
         query = "?" + urlencode(_query_pairs(params), doseq=True) if params else ""
-        target = self.route.before_path + self.folder + path + query
+        target = self.route.absolute_url_prefix + self.folder + path + query
         request_headers = {**self.headers, **self.route.headers, **(headers or {})}
         body: bytes | io.BytesIO | None = None
         if json is not None:

@@ -18,7 +18,9 @@ def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False, a
         output.fail(f"{name}: {text[1:]} cannot be read: {_describe_error(error, text[1:])}", code=output.EXIT_USAGE)
     except ValueError as error:
         where = f"{text[1:]}: " if text.startswith("@") else ""
-        output.fail(f"{name}: {where}{error}: write a JSON object, or @FILE{_named_file(text)}", code=output.EXIT_USAGE)
+        output.fail(
+            f"{name}: {where}{error}: write a JSON object, or @FILE{_missing_at_hint(text)}", code=output.EXIT_USAGE
+        )
     if not isinstance(value, dict | list if array else dict) and not (null and value is None):
         output.fail(f"{name}: a JSON object is needed, this is {_kind(value)}", code=output.EXIT_USAGE)
     return value
@@ -41,7 +43,7 @@ def _describe_error(error: OSError, name: str) -> str:
     return error.strerror or str(error)
 
 
-def _named_file(text: str) -> str:
+def _missing_at_hint(text: str) -> str:
     """Return the hint for a file name without its @."""
     try:
         is_file = not text.startswith("@") and text != "-" and Path(text).is_file()

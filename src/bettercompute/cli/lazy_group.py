@@ -19,10 +19,10 @@ from bettercompute.cli.command_list import LazyCommand
 from bettercompute.cli.light_command import LightCommand
 from bettercompute.cli.program_words import ProgramCommand
 
-SUMMARY_CHARACTERS_MAX = 1_000  # characters: more than any sentence has
+SUMMARY_CHARACTERS_MAX = 1_000  # large enough that no summary is truncated
 
 
-# Any: typer brings its own click, whose classes have no public name.
+# Typed as Any because typer vendors click, whose classes have no public name.
 
 
 class _LazyCommands(Mapping[str, Any]):
@@ -69,7 +69,7 @@ class CommandGroup(TyperGroup):
             typer.echo(ctx.get_help())
             ctx.exit()
         if args[:1] == ["help"]:
-            # Only the names of commands are kept: as an argument of `exec` or `script`, `--help` would be run.
+            # Drop the command's arguments: after them, `exec` and `script` would pass `--help` to the node.
             is_group = isinstance(self.commands.get(args[1]), TyperGroup)
             args = [args[1], "help", *args[2:]] if is_group else [args[1], "--help"]
         if args and args[0] not in self.commands:
@@ -80,7 +80,7 @@ class CommandGroup(TyperGroup):
 def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
     """Return the `cls` of a `typer.Typer` whose commands are those of `table`."""
 
-    class LateGroup(CommandGroup):
+    class LazyGroup(CommandGroup):
         def __init__(self, **options: Any) -> None:
             super().__init__(**{**options, "commands": _LazyCommands(table)})
 
@@ -90,11 +90,11 @@ def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
         def main(self, *arguments: Any, **options: Any) -> Any:
             return usage_errors.run_with_plain_errors(super().main, *arguments, **options)
 
-    return LateGroup
+    return LazyGroup
 
 
-class _ListedCommand(TyperCommand):
-    """A command that typer lists, completes and describes, while it parses its arguments itself."""
+class _LightCommandAdapter(TyperCommand):
+    """Wraps a `LightCommand` for typer's help and completion. argparse still parses the arguments."""
 
     def __init__(self, light: LightCommand) -> None:
         self._light = light
@@ -142,7 +142,7 @@ class _ListedCommand(TyperCommand):
 def _command(name: str, target: Any, *, takes_program: bool) -> Any:
     # Help without rich's frames: drawing them costs more than everything else that `--help` does.
     if isinstance(target, LightCommand):
-        return _ListedCommand(target)
+        return _LightCommandAdapter(target)
     holder = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(target, typer.Typer):
         holder.add_typer(target, name=name, cls=CommandGroup)

@@ -60,7 +60,7 @@ class LightCommand:
     failed_exit_code: int | None = None
     """The exit code for all failures of the CLI itself. None: the usual codes."""
     suggest: Callable[[Sequence[str]], str] | None = None
-    """Takes too few arguments, and returns what the user probably meant, or an empty string."""
+    """Called when arguments are missing. Returns what the user probably meant, or an empty string."""
 
     def parser(self) -> PlainParser:
         """Return the parser of its options."""
@@ -72,7 +72,7 @@ class LightCommand:
         return parser
 
     def main(self, options: argparse.Namespace) -> int:
-        """Run the command and return its exit code. A failure is one sentence."""
+        """Run the command and return its exit code. Errors are printed without a traceback."""
         _open_closed_streams()
         replace_missing_letters()
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:

@@ -27,13 +27,16 @@ from bettercompute.system import system_world
 
 # Matches the interval at which nodes send output.
 POLL_S = 0.5
-# How long the command may wait for its turn on a connected node, and after which time the reason is printed.
+# How long the command may stay queued on a connected node.
 ANSWER_MS = 60_000
+# After this long in the queue, print why the command waits.
 REASON_AFTER_S = 3.0
+# How often to check that the node is still connected.
 NODE_EVERY_S = 5.0
+# The command's timeout without --follow.
 READ_MS = 5 * 60_000
-# A node runs only two bulk commands at once. The command needs a timeout in case this process dies without cancelling
-# it.
+# The timeout with --follow. If this process dies without cancelling the command, the timeout frees its slot: a node
+# runs only two commands of the bulk lane at once.
 FOLLOW_MS = 2 * 3_600_000
 # The same default as `journalctl --follow`.
 FOLLOWED_LINES = 10
@@ -144,7 +147,7 @@ class _WaitExplainer:
 
 
 class _OutputPrinter:
-    """The part of a command's output that has been printed."""
+    """Prints a command's output incrementally."""
 
     def __init__(self, client: ApiClient, command_id: str) -> None:
         self._client = client

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
-# Two names are easier to read than a range.
+# The fewest names that are folded. Two names are easier to read than a range.
 FOLDED_MIN = 3
-# More nodes than one run accepts.
+# The most names that one range expands to. This is more than a run accepts.
 RANGE_MAX = 100_000
 
 # Matches the last number before the first dot. Numbers in the domain are the same for all hosts.

@@ -28,7 +28,7 @@ app = typer.Typer(no_args_is_help=True, help="The fleet's nodes.")
 
 
 def standing_of(node: dict[str, Any]) -> str:
-    """Return the node's restriction in one word, or a dash if it may connect."""
+    """Return the node's restrictions (revoked, quarantined, locked), or a dash if it may connect."""
     restrictions = [name for name in ("revoked", "quarantined") if node[name]]
     if node["lock"]:
         restrictions.append("locked")
@@ -209,14 +209,14 @@ def print_load(node: dict[str, Any]) -> None:
     load = node.get("load")
     if not load:
         return
-    old = "" if node["state"] == "connected" else f" {format_age(node['session']['last_seen_age_ms'])} ago"
+    age_suffix = "" if node["state"] == "connected" else f" {format_age(node['session']['last_seen_age_ms'])} ago"
     output.print_facts(
         {
             "load": f"{load['load1']:.2f}, {load['load5']:.2f}, {load['load15']:.2f} over 1, 5 and 15 minutes",
             "free memory": describe_bytes(load["available_memory_bytes"]) if load["available_memory_bytes"] else None,
             "uptime": format_age(load["uptime_ms"]) if load["uptime_ms"] else None,
         },
-        title=f"Load{old}",
+        title=f"Load{age_suffix}",
     )
 
 

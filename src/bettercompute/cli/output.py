@@ -1,4 +1,4 @@
-"""Output of both commands: tables for people, JSON lines for programs, one sentence and an exit code for a failure.
+"""Output of the CLI: tables for people, JSON lines for programs, one sentence and an exit code for a failure.
 
 Standard output carries results only; progress and failures go to standard error, so that `--json | jq` always works.
 """
@@ -46,7 +46,7 @@ error_console = Terminal(stderr=True)
 
 
 def guard(program: Callable[[], object]) -> None:
-    """Run a command line. If its output cannot be written (a full disk, a closed pipe), say so, or at least exit."""
+    """Run a command line. If writing its output fails, exit with an error message, or silently for a closed pipe."""
     if sys.stdout is None:  # the caller closed it and wants no output
         sys.stdout = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115 - until the process ends
     replace_missing_letters()
@@ -57,7 +57,7 @@ def guard(program: Callable[[], object]) -> None:
             sys.stdout.flush()
     except Bug:
         raise
-    except BetterComputeError as error:  # found while an answer was printed, outside of `run`
+    except BetterComputeError as error:  # raised outside `run`, such as while printing a response
         _print_error(error.message)
         sys.exit(exit_code_of(error))
     except OSError as error:
@@ -82,7 +82,7 @@ def print_table(
     order: Sequence[str] = (),
     wide: bool = False,
 ) -> None:
-    """Print a table on standard output: as much as fits a terminal, or, where it is piped, all of it with tabs.
+    """Print a table. A terminal gets the columns that fit; a pipe gets all columns, separated by tabs.
 
     `order` lists the columns by importance. `wide` shows all of them, even on a terminal. `empty` is the sentence
     printed on standard error when there is nothing to list.
@@ -156,7 +156,7 @@ def run(action: Callable[[], T]) -> T:
     except (Bug, BrokenPipeError):  # `guard` ends the command quietly when its reader has gone
         raise
     except BetterComputeError as error:
-        fail(_in_options(error.message), code=exit_code_of(error))
+        fail(_with_option_names(error.message), code=exit_code_of(error))
     except OSError as error:
         # The user must fix OS errors: a wrong path, a missing permission, a full disk.
         where = f"{error.filename}: " if error.filename else ""
@@ -165,7 +165,7 @@ def run(action: Callable[[], T]) -> T:
         raise typer.Exit(130) from None
 
 
-def _in_options(sentence: str) -> str:
+def _with_option_names(sentence: str) -> str:
     """Replace the request field names in an API error with the options that the user typed."""
     typed_options = {argument.partition("=")[0] for argument in sys.argv[1:] if argument.startswith("--")}
     durations = False

@@ -17,7 +17,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text import files, spelling
 
 KEYS: Final = ("api", "token", "ca_file")
-_AROUND: Final = " \t\r\n'\""
+_SPACES_AND_QUOTES: Final = " \t\r\n'\""
 # Common wrong names for the keys, too different for fuzzy matching.
 _OTHER_NAMES: Final[Mapping[str, str]] = {
     "address": "api",
@@ -53,7 +53,7 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     path = file_path(variables)
     values, problem = _read(path)
     # `docker run --env-file` keeps the quotes around a value.
-    address = (api or variables.get("BETTER_COMPUTE_API") or values.get("api", "")).strip(_AROUND)
+    address = (api or variables.get("BETTER_COMPUTE_API") or values.get("api", "")).strip(_SPACES_AND_QUOTES)
     token = tokens.clean(variables.get("BETTER_COMPUTE_TOKEN") or values.get("token", ""))
     if problem and not (address and token):
         raise _refuse(f"profile file {path}: {problem}")
@@ -91,13 +91,13 @@ def _read(path: Path) -> tuple[dict[str, str], str]:
     values: dict[str, str] = {}
     problem = ""
     for name, value in found.items():
-        plain = name.casefold()
+        key = name.casefold()
         if not str(value).isprintable():
             raise _refuse(f"profile file {path}: {name} contains a line break or control character: remove it")
-        if plain in KEYS and not isinstance(value, dict | list):
-            values[plain] = str(value)
+        if key in KEYS and not isinstance(value, dict | list):
+            values[key] = str(value)
         elif not problem:
-            meant = _OTHER_NAMES.get(plain.replace("-", "_"))
+            meant = _OTHER_NAMES.get(key.replace("-", "_"))
             hint = f"did you mean {meant}?" if meant else spelling.hint(name, KEYS)
             problem = f"{name} is not a known key; {hint}"
     return values, problem

@@ -17,19 +17,19 @@ _KEY = f"{__name__}.words"
 class ProgramCommand(TyperCommand):
     """A command whose words after `--` are a program and its arguments."""
 
-    # Any: typer brings its own click, whose classes have no public name.
+    # Typed as Any because typer vendors click, whose classes have no public name.
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments before `--`."""
-        place = args.index("--") if "--" in args else len(args)
-        ctx.meta[_KEY] = args[place + 1 :]
-        own = args[:place]
+        dashes_at = args.index("--") if "--" in args else len(args)
+        ctx.meta[_KEY] = args[dashes_at + 1 :]
+        own = args[:dashes_at]
         if self._has_program_option(ctx, own):
             ctx.fail(f"-h follows other words: {dashes_hint(ctx.command_path)}; --help shows the help")
         return super().parse_args(ctx, own)
 
     def _has_program_option(self, ctx: Any, args: list[str]) -> bool:
-        """Return whether `-h` seems to be a program's, as in `web-7 df -h`. Help and exit code 0 would hide that."""
+        """Detect a `-h` meant for the program, as in `web-7 df -h`. Printing help and exiting 0 would mislead."""
         if "-h" not in args[2:] or ctx.resilient_parsing:
             return False
         values, _, _ = self.make_parser(ctx).parse_args(list(args))
@@ -48,5 +48,5 @@ def words_of(context: Any) -> Sequence[str]:
 
 
 def dashes_hint(command_path: str) -> str:
-    """Return the cure for a program that was written without `--`."""
+    """Return the hint for a program that was written without `--`."""
     return f"a program and its options go after --, as in `{command_path} web-7 -- df -h`"

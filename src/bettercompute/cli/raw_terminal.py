@@ -1,7 +1,7 @@
 """Put the local terminal into raw mode for `exec -t`, and restore it afterwards.
 
 This restores both the kernel's terminal settings and the emulator modes that the remote program has set: after a lost
-connection `vim` has no chance to leave its screen or to show the cursor again.
+connection `vim` has no chance to leave the alternate screen or to show the cursor again.
 """
 
 from __future__ import annotations
@@ -82,39 +82,39 @@ class EscapeKeys:
     """Handles escapes at the start of a line, as ssh does: `~.` disconnects, and `~~` sends one `~`."""
 
     def __init__(self) -> None:
-        self._line_begins, self._held = True, False
+        self._at_line_start, self._tilde_pending = True, False
 
     def filter(self, data: bytes) -> bytes:
         """Return the typed bytes to send. Raises `LeftTunnel`."""
-        if not self._held and b"~" not in data:
-            self._line_begins = data[-1:] in {b"\r", b"\n"}
+        if not self._tilde_pending and b"~" not in data:
+            self._at_line_start = data[-1:] in {b"\r", b"\n"}
             return data
         sent = bytearray()
         for key in data:
-            if self._held:
-                self._held = False
+            if self._tilde_pending:
+                self._tilde_pending = False
                 if key == ord("."):
                     raise LeftTunnel("disconnected with `~.`: the remote program is terminated")
                 sent += b"~"
                 if key == ord("~"):
-                    self._line_begins = False
+                    self._at_line_start = False
                     continue
-            elif self._line_begins and key == ord("~"):
-                self._held = True
+            elif self._at_line_start and key == ord("~"):
+                self._tilde_pending = True
                 continue
             sent.append(key)
-            self._line_begins = key in b"\r\n"
+            self._at_line_start = key in b"\r\n"
         return bytes(sent)
 
 
 class RawTerminal:
-    """Forwards every key within the block, including Ctrl-C. A fatal signal restores the terminal first."""
+    """A context manager for raw mode, which passes on even Ctrl-C. A fatal signal restores the terminal first."""
 
     def __init__(self, keyboard: int, window: int | None) -> None:
         self._keyboard, self._window = keyboard, window
         self.modes = WindowModes()
         self.cut_off = True
-        """Whether the program did not end by itself. The cursor may then be in mid-line, as after a prompt."""
+        """The tunnel ended before the program did. The cursor may be in mid-line, so restoring adds a newline."""
         self._saved: list[Any] = []
         self._handlers: dict[signal.Signals, Any] = {}
 
@@ -136,7 +136,7 @@ class RawTerminal:
         tty.setraw(self._keyboard, termios.TCSANOW)
 
     def _restore(self) -> None:
-        # A background process that changes its terminal would be stopped.
+        # Ignore SIGTTOU, which stops a background process that changes its terminal.
         before = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
         try:
             termios.tcsetattr(self._keyboard, termios.TCSANOW, self._saved)

@@ -87,13 +87,13 @@ def describe_result(kind: str, result: Result) -> str:
 def _refresh(result: Result) -> str:
     sections = result.get("sections", ())
     changed = [section["name"] for section in sections if section.get("changed")]
-    unread = [f"{section['name']} ({gaps})" for section in sections if (gaps := _gaps(section))]
+    unread = [f"{section['name']} ({gaps})" for section in sections if (gaps := _unreadable_parts(section))]
     summary = f"{output.pluralize(len(sections), 'section')} read, "
     summary += f"changed: {', '.join(changed)}" if changed else "nothing changed"
     return summary + (f"; incomplete: {', '.join(unread)}" if unread else "")
 
 
-def _gaps(section: Result) -> str:
+def _unreadable_parts(section: Result) -> str:
     """List a section's unreadable parts with their reasons. Absent parts are ignored, except in `facts`."""
     gaps = [
         f"{gap['what']}: {gap['reason']}"
@@ -175,6 +175,7 @@ _GPU_COLUMNS: Final = (
     "uuid",
     "pci",
 )
+# The labels for the values of `_gpu_rows` when they are printed on one line. Empty: no label.
 _GPU_FACTS: Final = ("GPU", "", "", "busy", "memory", "power", "errors:", "driver", "", "")
 _GPU_ORDER: Final = ("node", "gpu", "temp", "busy", "memory", "power", "errors", "name", "driver")
 

@@ -1,6 +1,6 @@
 """Follow a rollout from the CLI: the output and result of each node, and the overall outcome.
 
-The control plane drives the rollout. Ctrl-C in the command that began it pauses it; a lost terminal changes nothing.
+The control plane drives the rollout. Ctrl-C in the starting command pauses the rollout; a lost terminal does not.
 """
 
 from __future__ import annotations
@@ -106,8 +106,9 @@ class RolloutOutcome:
 
     rollout: dict[str, Any]
     commands: list[dict[str, Any]]
-    """The last command of each node that was asked."""
+    """The last command of each node that was started."""
     not_asked: list[str]
+    """Nodes that are still waiting, or never got a command."""
     unable: dict[str, list[str]]
     """Nodes that failed without a command, grouped by error message."""
 
@@ -190,7 +191,7 @@ def _pause(client: ApiClient, rollout_id: str) -> None:
     path = path_of("rollouts", rollout_id)
     try:
         rollout = retry_unavailable(lambda: client.post(f"{path}/pause", {}), until=time.monotonic() + STOP_S)
-    except Refused as refusal:  # it has stopped by itself
+    except Refused as refusal:  # the rollout has already stopped
         output.note(refusal.message)
     except Unavailable as error:
         output.note(f"the rollout continues ({error.message}): better-compute rollouts pause {rollout_id}")

@@ -141,9 +141,9 @@ def run(
         "kind": kind,
         "payload": read_object(payload, name="--payload", limit_bytes=PAYLOAD_BYTES_MAX),
     }
-    begun = begin(body, run_options, api=api)
-    if begun is not None:
-        _drive(begun, json=json)
+    started = begin(body, run_options, api=api)
+    if started is not None:
+        _drive(started, json=json)
 
 
 def request_body(run_options: RunOptions) -> dict[str, Any]:
@@ -294,7 +294,7 @@ def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: R
         state.hold(batch)
         output.note(_approval_sentence(batch, not_after=run_options.deadline))
     else:
-        # Each step is a request of its own, with the time that is left.
+        # Each step is a separate request, so turn the --not-before delay into a fixed time.
         state.sends_from = time.monotonic() + body.pop("not_before_ms", 0) / 1000
     return StartedRun(client=client, body=body, state=state, rolling=rolling)
 
@@ -331,14 +331,14 @@ def resume(
     _drive(StartedRun(client=client, body={}, state=state, rolling=rolling), json=json)
 
 
-def _drive(begun: StartedRun, *, json: bool) -> None:
+def _drive(started: StartedRun, *, json: bool) -> None:
     """Drive a run until it finishes or stops, and print the outcome."""
-    client, state = begun.client, begun.state
-    if begun.rollout is not None:
-        _follow(client, begun.rollout, json=json)
+    client, state = started.client, started.state
+    if started.rollout is not None:
+        _follow(client, started.rollout, json=json)
         return
     try:
-        commands = output.run(lambda: _proceed(begun, quiet=json))
+        commands = output.run(lambda: _proceed(started, quiet=json))
     except typer.Exit:
         stop_waiting(client, state)
         raise
@@ -379,7 +379,7 @@ def stop_waiting(client: ApiClient, state: Run) -> None:
 
 
 def print_not_asked(client: ApiClient, state: Run) -> None:
-    """End the rest of a rolling run that stopped, and say which nodes it did not reach."""
+    """List the nodes that a stopped rolling run never started, and cancel their unsent commands."""
     if state.not_asked:
         output.note(
             f"{state.failed} failed and {len(state.waiting)} did not answer; "
@@ -397,18 +397,18 @@ def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> l
     return _proceed(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet)
 
 
-def _proceed(begun: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
-    live = None if quiet else LiveOutput(begun.client)
-    with Progress(begun.state.total, kind=begun.state.kind, quiet=quiet) as progress:
-        proceed(begun, live=live, progress=progress)
+def _proceed(started: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
+    live = None if quiet else LiveOutput(started.client)
+    with Progress(started.state.total, kind=started.state.kind, quiet=quiet) as progress:
+        proceed(started, live=live, progress=progress)
     return retry_unavailable(
-        lambda: list(begun.client.pages("/v1/commands", batch_id=begun.state.batch_id)),
+        lambda: list(started.client.pages("/v1/commands", batch_id=started.state.batch_id)),
         until=time.monotonic() + RESTART_S,
     )
 
 
 def proceed(
-    begun: StartedRun,
+    started: StartedRun,
     *,
     live: Live | None,
     progress: Callable[[str, str], None],
@@ -419,10 +419,10 @@ def proceed(
 
     `on_silence` is called when a wait of `wait_ms` ends with no finished command.
     """
-    client, state, rolling = begun.client, begun.state, begun.rolling
+    client, state, rolling = started.client, started.state, started.rolling
     while True:
         if rolling is not None:
-            take_step(client, begun.body, state, rolling)
+            take_step(client, started.body, state, rolling)
         left_s = state.gives_up_at - time.monotonic()
         unapproved = state.approval == "waiting" and bool(state.not_asked)
         if not (state.waiting or unapproved) or left_s <= 0:

@@ -50,13 +50,15 @@ BEGINS_WITHIN_S: Final = 10.0
 STRAGGLERS_AFTER_S: Final = 30.0
 # After Ctrl-C, nodes have this long to report how their programs ended.
 STOPS_WITHIN_S: Final = 15.0
+# The long-poll timeout. The quiet periods above are checked this often.
 NEWS_WAIT_MS: Final = 2_000
+# For how many skipped commands the reason is fetched. Each costs one request.
 EXPLAINED_MAX: Final = 50
 NOT_CONNECTED: Final = "its node is not connected"
 STOPPING: Final = "stopping the programs; press Ctrl-C again to stop waiting"
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
-_SHELL = re.compile(r"[\s|;&<>$`]")
+_SHELL_SYNTAX = re.compile(r"[\s|;&<>$`]")
 
 
 def script(
@@ -150,12 +152,12 @@ def script(
     }
     one_node = len(body.get("nodes", ())) == 1 and not run_options.is_rollout
     try:
-        begun = begin(body, run_options, api=api, report_offline=not_after is not None)
-        if begun is None:
+        started = begin(body, run_options, api=api, report_offline=not_after is not None)
+        if started is None:
             return
-        if begun.rollout is not None:
-            raise typer.Exit(_follow_rollout(begun.client, begun.rollout, json=json))
-        follower = _RunFollower(begun, waits=bool(not_after or not_before))
+        if started.rollout is not None:
+            raise typer.Exit(_follow_rollout(started.client, started.rollout, json=json))
+        follower = _RunFollower(started, waits=bool(not_after or not_before))
         code = follower.print_one(json=json) if one_node else follower.print_all(json=json)
     except typer.Exit as end:
         reserves_exit_codes = one_node and not dry_run and not detach and end.exit_code != EXIT_INTERRUPTED
@@ -210,16 +212,16 @@ def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Repor
 class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
-    def __init__(self, begun: StartedRun, *, waits: bool) -> None:
-        self._begun = begun
-        self._client = begun.client
-        self._state = begun.state
-        self._waits = waits or begun.state.needs_approval
+    def __init__(self, started: StartedRun, *, waits: bool) -> None:
+        self._begun = started
+        self._client = started.client
+        self._state = started.state
+        self._waits = waits or started.state.needs_approval
         """Whether commands are expected to wait (for nodes, a start time or approval). If so, none is skipped."""
         self._left_out: dict[str, str] = {}
         self._last_result_at = time.monotonic()
         self._interrupted = False
-        self._has_left_out = self._listed_stragglers = False
+        self._has_skipped = self._listed_stragglers = False
 
     def print_one(self, *, json: bool) -> int:
         """Follow the program of one node, print its output as it is, and return its exit code."""
@@ -233,7 +235,7 @@ class _RunFollower:
                 lambda: self._client.get(path_of("commands", command_id)), until=time.monotonic() + RESTART_S
             )
         )
-        ending = describe_failure(command, left_out=self._left_out)
+        failure = describe_failure(command, left_out=self._left_out)
         if live is None or not live.has_printed:
             [command] = output.run(lambda: list(with_kept_output(self._client, [command])))
         if json:
@@ -241,9 +243,9 @@ class _RunFollower:
         else:
             if live is None or not live.has_printed:
                 print_streams(command)
-            if ending:
+            if failure:
                 output.error_console.print(
-                    output.one_line(f"{command['node_id']}: {ending}"), style="red", markup=False
+                    output.one_line(f"{command['node_id']}: {failure}"), style="red", markup=False
                 )
         if self._interrupted:
             return EXIT_INTERRUPTED
@@ -271,7 +273,7 @@ class _RunFollower:
 
                 def progress(node_id: str, state: str) -> None:
                     self._last_result_at = time.monotonic()
-                    self._has_left_out = False
+                    self._has_skipped = False
                     bar(node_id, state)
 
                 following = partial(proceed, live=live, progress=progress, wait_ms=NEWS_WAIT_MS)
@@ -302,9 +304,9 @@ class _RunFollower:
     def _on_silence(self) -> None:
         """After a quiet period, skip nodes that have not started. After a longer one, list those still running."""
         silent_s = time.monotonic() - self._last_result_at
-        if silent_s >= BEGINS_WITHIN_S and not self._waits and not self._has_left_out:
-            self._has_left_out = True
-            self._leave_out()
+        if silent_s >= BEGINS_WITHIN_S and not self._waits and not self._has_skipped:
+            self._has_skipped = True
+            self._skip_unstarted()
         if (
             silent_s >= STRAGGLERS_AFTER_S
             and not self._listed_stragglers
@@ -313,7 +315,7 @@ class _RunFollower:
             self._listed_stragglers = True
             output.note(f"still running on {fold(self._state.waiting.values())}; Ctrl-C ends it and prints the rest")
 
-    def _leave_out(self) -> None:
+    def _skip_unstarted(self) -> None:
         state, batch_id = self._state, self._state.batch_id
         unacked = {
             command["id"]: command["state"]
@@ -348,7 +350,7 @@ class _RunFollower:
 
 
 def _json(command: dict[str, Any]) -> dict[str, Any]:
-    """Return a command with its program's output as text, which the result has in base64."""
+    """Return the command with `exit_code` added, and `stdout` and `stderr` decoded from base64."""
     texts = {name: stream_of(command, name).data.decode(errors="replace") for name in ("stdout", "stderr")}
     return command | {"exit_code": exit_code_of(command)} | texts
 
@@ -367,7 +369,7 @@ def _payload(
             "--file",
             code=output.EXIT_USAGE,
         )
-    if file is None and len(words) == 1 and _SHELL.search(words[0]) and not words[0].startswith(("/", ".")):
+    if file is None and len(words) == 1 and _SHELL_SYNTAX.search(words[0]) and not words[0].startswith(("/", ".")):
         output.fail(
             f"{words[0]!r} is a single argument, and no shell is used: split it up, or write -- sh -c {words[0]!r}",
             code=output.EXIT_USAGE,

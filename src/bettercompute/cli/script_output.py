@@ -38,7 +38,7 @@ class Stream:
 
     @property
     def text(self) -> str:
-        """The text without control characters."""
+        """The text without colour escape sequences."""
         return _COLOURS.sub("", self.data.decode(errors="replace"))
 
 
@@ -92,7 +92,7 @@ def _note_dropped(dropped_bytes: int, *, what: str = "") -> None:
 
 
 def with_kept_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield up to `FOLLOWED_MAX` commands. An interrupted one has no result, so its live output becomes `stdout`."""
+    """Yield `commands` (at most `FOLLOWED_MAX`). One that ended without a result gets its live output as `stdout`."""
     offsets = {command["id"]: 0 for command in commands if command["result"] is None and command["state"] in TERMINAL}
     written: dict[str, Stream] = {}
     while offsets:
@@ -154,41 +154,41 @@ class Report:
     """Maps the id of each skipped command to the reason."""
     total: int = 0
     answered: int = 0
-    _endings: dict[str, list[str]] = field(default_factory=dict)
+    _nodes_by_failure: dict[str, list[str]] = field(default_factory=dict)
     _outputs: dict[tuple[str, str, Stream], list[str]] = field(default_factory=dict)
 
     @property
     def succeeded(self) -> int:
         """The number of nodes that succeeded."""
-        return len(self._endings.get("", ()))
+        return len(self._nodes_by_failure.get("", ()))
 
     def add(self, command: Mapping[str, Any]) -> None:
         """Add the command of a node."""
-        ending = describe_failure(command, left_out=self.left_out)
+        failure = describe_failure(command, left_out=self.left_out)
         self.total += 1
         self.answered += command["state"] in TERMINAL and command["id"] not in self.left_out
-        self._endings.setdefault(ending, []).append(command["node_id"])
+        self._nodes_by_failure.setdefault(failure, []).append(command["node_id"])
         for name in ("stdout", "stderr"):
             stream = stream_of(command, name)
             if stream.data:
-                self._outputs.setdefault((ending, name, stream), []).append(command["node_id"])
+                self._outputs.setdefault((failure, name, stream), []).append(command["node_id"])
 
     def print(self) -> None:
         """Print the outputs, the most common first and failures last. Then list the failed nodes."""
-        # Failures come last, where people look first.
+        # Failures come last, so that they stay on the screen.
         ordered = sorted(self._outputs.items(), key=lambda item: (item[0][0] != "", -len(item[1]), item[1][0]))
         lines_max = max(LINES_MIN, LINES_MAX // max(1, len(ordered))) if output.on_terminal() else None
-        for (ending, name, stream), node_ids in ordered:
-            words = ", ".join(part for part in (ending, "" if name == "stdout" else name) if part)
+        for (failure, name, stream), node_ids in ordered:
+            words = ", ".join(part for part in (failure, "" if name == "stdout" else name) if part)
             self._print_output(fold(node_ids) + (f" ({words})" if words else ""), name, stream, lines_max=lines_max)
         output.note(f"{self.succeeded} of {self.total} succeeded")
-        for ending, node_ids in self._endings.items():
-            if ending:
-                output.error_console.print(output.one_line(f"{fold(node_ids)}: {ending}"), style="red", markup=False)
+        for failure, node_ids in self._nodes_by_failure.items():
+            if failure:
+                output.error_console.print(output.one_line(f"{fold(node_ids)}: {failure}"), style="red", markup=False)
 
     def _print_output(self, head: str, name: str, stream: Stream, *, lines_max: int | None) -> None:
         console = output.console if name == "stdout" else output.error_console
-        # On a terminal both streams are read as one, so neither may wait in a buffer.
+        # Flush, so that stdout and stderr appear in order on a terminal.
         sys.stdout.flush()
         if b"\0" in stream.data:
             lines: Sequence[str] = [f"[{describe_bytes(len(stream.data))} of binary data: --json prints them]"]
