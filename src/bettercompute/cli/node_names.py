@@ -26,6 +26,9 @@ def fold(names: Iterable[str]) -> str:
         groups.setdefault(key, []).append(match[2] if match else "")
     words = []
     for (before, after), numbers in groups.items():
+        if "" in numbers:  # a name without a number, such as `web` beside `web1`
+            numbers.remove("")
+            words.append(before)
         if len(numbers) < FOLDED_MIN:
             words += [f"{before}{number}{after}" for number in numbers]
         else:

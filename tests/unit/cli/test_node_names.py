@@ -20,6 +20,7 @@ NAMES = st.builds(
     ("names", "folded"),
     [
         (["web-1"], "web-1"),
+        (["web", "web1", "web2", "web3"], "web, web[1-3]"),
         (["web-2", "web-1"], "web-1, web-2"),
         (["web-1", "web-2", "web-3", "web-10", "db"], "db, web-[1-3,10]"),
         ([f"n{number:03}.dc1.example.com" for number in range(98, 103)], "n[098-102].dc1.example.com"),
