@@ -7,7 +7,6 @@ docs/approvals.md.
 from __future__ import annotations
 
 import base64
-import binascii
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
@@ -150,7 +149,7 @@ def read_signature(text: str) -> messages.Signature:
 def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except binascii.Error as error:
+    except ValueError as error:
         raise refuse(Reason.BAD_REQUEST, "this is not base64") from error
 
 

@@ -69,7 +69,9 @@ def _field(location: Sequence[str | int]) -> str:
 
 def _with_duration(value: Any) -> str:
     """Return milliseconds as they were written, and as people read them: `604800000 (7d)`."""
-    return f"{shown(value)} ({format_duration(value)})" if SECOND_MS <= value <= DURATION_MS_MAX else shown(value)
+    if isinstance(value, str) or not SECOND_MS <= value <= DURATION_MS_MAX:  # query values arrive as text
+        return shown(value)
+    return f"{shown(value)} ({format_duration(value)})"
 
 
 def _sentence(error: Mapping[str, Any]) -> str:

@@ -366,9 +366,10 @@ async def test_epochs_rise_above_what_nodes_enforce(api: httpx.AsyncClient, cont
         ({"approvers": [ALICE.shape], "threshold": 2, "tiers": [1]}, "threshold of 2"),
         ({"approvers": [{"public_key": "AAAA"}], "threshold": 1, "tiers": [1]}, "not a SubjectPublicKeyInfo"),
         ({"approvers": [{"public_key": "?"}], "threshold": 1, "tiers": [1]}, "not base64"),
+        ({"approvers": [{"public_key": "é"}], "threshold": 1, "tiers": [1]}, "not base64"),
         ({"approvers": [], "threshold": 1, "tiers": [1]}, "have no effect"),
     ],
-    ids=["threshold", "key", "base64", "nobody"],
+    ids=["threshold", "key", "base64", "non-ascii", "nobody"],
 )
 async def test_a_set_that_no_node_could_use_is_refused(api: httpx.AsyncClient, body: dict[str, Any], says: str) -> None:
     answer = await api.post("/v1/approvers/proposal", json=body)

@@ -114,3 +114,9 @@ async def test_a_preview_asks_nobody(clients: Clients, context: ApiContext, two_
     listed = (await clients["viewer"].get("/v1/commands", params={"selector": "gpu"})).json()["items"]
     assert [command["node_id"] for command in listed] == ["n2"]
     assert (await clients["viewer"].get("/v1/commands", params={"selector": "gpu", "node_id": "n1"})).status_code == 400
+
+
+async def test_too_long_a_wait_is_refused_with_the_limit(clients: Clients) -> None:
+    answer = await clients["viewer"].get("/v1/batches/unknown", params={"wait_ms": 60_000})
+    assert answer.status_code == 400
+    assert answer.json()["detail"] == "wait_ms is '60000': it must be at most 30000 (30s)"
