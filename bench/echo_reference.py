@@ -35,7 +35,7 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.system import system_world
 from bettercompute.transport.h2_bounds import silence_hot_paths
-from bettercompute.transport.streams import ServerCall, ServerSecrets, serve, server_context, tune_collector
+from bettercompute.transport.streams import ServerCall, ServerSecrets, serve, server_context, tune_garbage_collector
 
 READ_BYTES = 64 * 1024
 PING_S = 20.0
@@ -129,7 +129,7 @@ SERVERS = {"bare": _serve_bare, "transport": _serve_transport}
 async def _serve(server: str, port: int, context: ssl.SSLContext) -> None:
     await SERVERS[server](port, context)
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, setattr, Echo, "silent", True)
-    tune_collector()
+    tune_garbage_collector()
     print("ready", flush=True)
     await asyncio.Event().wait()
 

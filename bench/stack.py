@@ -39,7 +39,7 @@ POOL_SIZE = 16
 ENQUEUE_STATEMENTS = (
     "nodes.existing",
     "controller_runs.now",
-    "commands.draw_seqs",
+    "commands.allocate_seqs",
     "commands.insert",
     "notifications.tell",
 )

@@ -162,7 +162,7 @@ class Stage:
     def _controller_pass(self, watch):
         """Judge what nobody reports, as src/bettercompute/controllers/liveness.py does, every 5 s."""
         in_grace = liveness.in_grace(watch, monotonic_ms=self.now_ms)
-        self.watch = liveness.watched(watch, database_ms=self.server_ms, monotonic_ms=self.now_ms)
+        self.watch = liveness.record_pass(watch, database_ms=self.server_ms, monotonic_ms=self.now_ms)
         if self.watch.quiet_until_ms != watch.quiet_until_ms and self.watch.quiet_until_ms is not None:
             left_ms = self.watch.quiet_until_ms - self.now_ms
             self.tell(f"the Liveness controller was away: it judges nothing for {wording.seconds(left_ms)}")

@@ -13,7 +13,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.services import scripts
-from bettercompute.services.commands.payloads import takes
+from bettercompute.services.commands.payloads import describe_accepted_values
 
 FieldType = Literal["text", "number", "boolean", "list", "json"]
 
@@ -61,7 +61,9 @@ def _shape(kind: CommandKind) -> KindShape:
         login=scripts.login_for(kind).name.lower(),
         timeout_ms=kind.timeout_ms,
         fields=[
-            FieldShape(name=field.name, type=_type(field), takes=takes(field), choices=_choices(field))
+            FieldShape(
+                name=field.name, type=_type(field), takes=describe_accepted_values(field), choices=_choices(field)
+            )
             for field in payload.fields
         ],
     )

@@ -21,7 +21,7 @@ from bettercompute.delivery.spec_values import faults
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.commands.payloads import known, takes, with_quantities
+from bettercompute.services.commands.payloads import describe_accepted_values, list_with_suggestion, with_quantities
 from bettercompute.text.quoting import shown
 
 # Besides ParseError, protobuf's json_format raises built-in exceptions for some invalid input.
@@ -56,7 +56,9 @@ def read_parts(given: Mapping[str, Any]) -> dict[str, messages.NodeSpec | None]:
 def require_known(name: str) -> None:
     """Refuse the name of a section that this release does not know."""
     if name not in SECTIONS:
-        raise _invalid_spec(f"there is no section {shown(name)}; the sections are: {known(name, SECTIONS)}")
+        raise _invalid_spec(
+            f"there is no section {shown(name)}; the sections are: {list_with_suggestion(name, SECTIONS)}"
+        )
 
 
 def read_section(name: str, value: object) -> messages.NodeSpec:
@@ -107,13 +109,13 @@ def _check(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> No
         child = f"{path}.{ascii(name[:40])[1:-1]}"
         if field is None:
             raise _invalid_spec(
-                f"{child}: there is no such field; the fields of {path} are: {known(name, descriptor.fields_by_name)}"
+                f"{child}: there is no such field; the fields of {path} are: {list_with_suggestion(name, descriptor.fields_by_name)}"
             )
         if item is None:
             continue
         items = item if field.is_repeated and isinstance(item, list) else [item]
         if field.is_repeated and not isinstance(item, list):
-            raise _invalid_spec(f"{child} is {shown(item)}: it takes {takes(field)}")
+            raise _invalid_spec(f"{child} is {shown(item)}: it takes {describe_accepted_values(field)}")
         for index, element in enumerate(items):
             place = f"{child}[{index}]" if field.is_repeated else child
             _check_one(field, element, path=place)
@@ -130,5 +132,5 @@ def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:
     try:
         ParseDict({field.name: [value] if field.is_repeated else value}, scratch_message)
     except _PARSE_ERRORS:
-        expected = takes(field).removeprefix("a list, each entry ")
+        expected = describe_accepted_values(field).removeprefix("a list, each entry ")
         raise _invalid_spec(f"{path} is {shown(value)}: it takes {expected}") from None

@@ -24,7 +24,7 @@ from bettercompute.errors import BetterComputeError, Bug, Refused
 from bettercompute.logs import stream
 from bettercompute.text import files
 from bettercompute.text.redaction import redacted
-from bettercompute.text.terminal import json_line, replace_missing_letters
+from bettercompute.text.terminal import json_line, replace_unencodable_characters
 
 if TYPE_CHECKING:
     from bettercompute.daemon.config import DaemonConfig
@@ -48,7 +48,7 @@ def main() -> None:
     # structlog imports rich for tracebacks if it can, which would waste a tenth of an idle daemon's memory.
     sys.modules["rich"] = None  # type: ignore[assignment]  # None makes the import fail
     stream.standard_error()
-    replace_missing_letters()
+    replace_unencodable_characters()
     if not started.trial:
         sys.exit(run(sys.argv[1:], started))
     code: object = EXIT_FAILED

@@ -8,7 +8,7 @@ import os
 import signal
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.light_command import Argument, LightCommand, Rest
+from bettercompute.cli.light_command import Argument, LightCommand, TrailingArguments
 from bettercompute.cli.raw_terminal import EscapeKeys, RawTerminal, window_size
 from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
 from bettercompute.cli.tunnel_ends import finish
@@ -129,6 +129,6 @@ COMMAND = LightCommand(
     ),
     add_options=add_options,
     run=run,
-    rest=Rest.PROGRAM,
+    rest=TrailingArguments.PROGRAM,
     failed_exit_code=FAILED_EXIT_CODE,
 )

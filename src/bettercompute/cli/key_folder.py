@@ -22,7 +22,7 @@ def key_folder(config: Path | None, folder: Path | None) -> KeyFolder:
     return KeyFolder(folder or load(config).pki_path)
 
 
-def same_options(config: Path | None, folder: Path | None = None) -> str:
+def key_folder_options(config: Path | None, folder: Path | None = None) -> str:
     """Return the options that a suggested next command needs to find the same keys."""
     options = (("--config", config), ("--dir", folder))
     return "".join(f" {name} {shlex.quote(str(value))}" for name, value in options if value is not None)
@@ -32,4 +32,4 @@ def serve_command(config: Path | None) -> str:
     """Return the command that starts the control plane: its service, if one is installed."""
     from bettercompute.cli import units
 
-    return units.start_command("better-compute", config) or f"better-compute serve{same_options(config)}"
+    return units.start_command("better-compute", config) or f"better-compute serve{key_folder_options(config)}"

@@ -21,14 +21,14 @@ from bettercompute.cli.plain_parser import PlainParser
 from bettercompute.cli.tables import one_line
 from bettercompute.errors import BetterComputeError, Bug
 from bettercompute.text.redaction import redacted
-from bettercompute.text.terminal import replace_missing_letters
+from bettercompute.text.terminal import replace_unencodable_characters
 
 PROGRAM: Final = "better-compute"
 STANDARD_ERROR: Final = 2
 API_HELP: Final = "The API's address. Default: BETTER_COMPUTE_API, or the profile."
 
 
-class Rest(Enum):
+class TrailingArguments(Enum):
     """What follows the first argument of a command."""
 
     OURS = "options and arguments of the command"
@@ -56,7 +56,7 @@ class LightCommand:
     add_options: Callable[[argparse.ArgumentParser], None]
     run: Callable[[argparse.Namespace], int]
     """Takes the options, with all arguments in `words`, and returns the exit code."""
-    rest: Rest = Rest.OURS
+    rest: TrailingArguments = TrailingArguments.OURS
     failed_exit_code: int | None = None
     """The exit code for all failures of the CLI itself. None: the usual codes."""
     suggest: Callable[[Sequence[str]], str] | None = None
@@ -74,7 +74,7 @@ class LightCommand:
     def main(self, options: argparse.Namespace) -> int:
         """Run the command and return its exit code. Errors are printed without a traceback."""
         _open_closed_streams()
-        replace_missing_letters()
+        replace_unencodable_characters()
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             # Let SIGINT kill the process, so that Ctrl-C also stops a surrounding shell loop.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -96,11 +96,11 @@ class LightCommand:
         """Return the options, or exit with a usage error. `help` is set if the user only asked for help."""
         parser = self.parser()
         parser.add_argument("--help", "-h", action="store_true")
-        if self.rest is not Rest.OURS:
+        if self.rest is not TrailingArguments.OURS:
             parser.add_argument("words", nargs=argparse.REMAINDER)
             options, unknown = parser.parse_known_args(arguments)
             words = _without_dashes(options.words)
-            if words and not unknown and self.rest is Rest.PROGRAM:
+            if words and not unknown and self.rest is TrailingArguments.PROGRAM:
                 options, unknown = parser.parse_known_args(words[1:], options)
                 words = [words[0], *_without_dashes(options.words)]
             options.words = words

@@ -27,7 +27,7 @@ from bettercompute.cli.tables import printable as printable  # noqa: PLC0414 - a
 from bettercompute.cli.terminal import Terminal
 from bettercompute.errors import BetterComputeError, Bug
 from bettercompute.text.redaction import redacted
-from bettercompute.text.terminal import json_line, replace_missing_letters
+from bettercompute.text.terminal import json_line, replace_unencodable_characters
 
 # Matches a field name: a word in snake_case, or the subject of a clause such as "limit is ...".
 _FIELD = re.compile(r"\b[a-z]+(?:_[a-z]+)+\b|(?:^|(?<=; ))[a-z]+(?= is )")
@@ -49,7 +49,7 @@ def guard(program: Callable[[], object]) -> None:
     """Run a command line. If writing its output fails, exit with an error message, or silently for a closed pipe."""
     if sys.stdout is None:  # the caller closed it and wants no output
         sys.stdout = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115 - until the process ends
-    replace_missing_letters()
+    replace_unencodable_characters()
     try:
         try:
             program()

@@ -10,7 +10,7 @@ import typer
 
 from bettercompute.cli import approvers, output, rotation
 from bettercompute.cli.config_file import ConfigFile
-from bettercompute.cli.key_folder import KeyDir, key_folder, same_options, serve_command
+from bettercompute.cli.key_folder import KeyDir, key_folder, key_folder_options, serve_command
 from bettercompute.cli.lazy_group import CommandGroup
 from bettercompute.cli.options import Json
 
@@ -40,7 +40,7 @@ def init(config: ConfigFile = None, folder: KeyDir = None, json: Json = False) -
     output.console.print(f"made {', '.join(names)} in {keys.folder}", markup=False)
     output.note(
         "keep a copy of this folder offline. Next, with the name that nodes dial after --san:\n"
-        f"  better-compute pki issue-gateway --san {socket.gethostname()}{same_options(config, folder)}"
+        f"  better-compute pki issue-gateway --san {socket.gethostname()}{key_folder_options(config, folder)}"
     )
 
 
@@ -65,7 +65,7 @@ def issue_gateway(
     keys = output.run(lambda: key_folder(config, folder))
     if not output.run(keys.names):
         output.fail(
-            f"{keys.folder} holds no keys yet: run `better-compute pki init{same_options(config, folder)}` first",
+            f"{keys.folder} holds no keys yet: run `better-compute pki init{key_folder_options(config, folder)}` first",
             code=output.EXIT_USAGE,
         )
     bundle = None if out is None else KeyFolder(out.absolute())

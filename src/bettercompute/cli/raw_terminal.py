@@ -74,7 +74,7 @@ class WindowModes:
         return b"".join(reversed(self._changed.values()))
 
 
-class LeftTunnel(Unavailable):
+class UserDisconnected(Unavailable):
     """The user disconnected by typing Enter and then `~.`."""
 
 
@@ -85,7 +85,7 @@ class EscapeKeys:
         self._at_line_start, self._tilde_pending = True, False
 
     def filter(self, data: bytes) -> bytes:
-        """Return the typed bytes to send. Raises `LeftTunnel`."""
+        """Return the typed bytes to send. Raises `UserDisconnected`."""
         if not self._tilde_pending and b"~" not in data:
             self._at_line_start = data[-1:] in {b"\r", b"\n"}
             return data
@@ -94,7 +94,7 @@ class EscapeKeys:
             if self._tilde_pending:
                 self._tilde_pending = False
                 if key == ord("."):
-                    raise LeftTunnel("disconnected with `~.`: the remote program is terminated")
+                    raise UserDisconnected("disconnected with `~.`: the remote program is terminated")
                 sent += b"~"
                 if key == ord("~"):
                     self._at_line_start = False

@@ -345,7 +345,7 @@ def _drive(started: StartedRun, *, json: bool) -> None:
     unreleased = {state.held[node] for node in state.not_asked if node in state.held}
     commands = [command for command in commands if command["id"] not in unreleased]
     _print_commands(commands, json=json)
-    print_not_asked(client, state)
+    report_unstarted(client, state)
     if state.not_asked or any(command["state"] != "succeeded" for command in commands):
         raise typer.Exit(output.EXIT_FAILED)
 
@@ -378,7 +378,7 @@ def stop_waiting(client: ApiClient, state: Run) -> None:
         )
 
 
-def print_not_asked(client: ApiClient, state: Run) -> None:
+def report_unstarted(client: ApiClient, state: Run) -> None:
     """List the nodes that a stopped rolling run never started, and cancel their unsent commands."""
     if state.not_asked:
         output.note(

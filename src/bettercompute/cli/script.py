@@ -27,7 +27,7 @@ from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.program_words import words_of
 from bettercompute.cli.rollout_watch import EXIT_INTERRUPTED, RolloutOutcome, RolloutWatch, read_outcome
-from bettercompute.cli.run import RunOptions, StartedRun, begin, print_not_asked, proceed, request_body, stop_waiting
+from bettercompute.cli.run import RunOptions, StartedRun, begin, proceed, report_unstarted, request_body, stop_waiting
 from bettercompute.cli.script_output import (
     LiveStreams,
     Report,
@@ -35,7 +35,7 @@ from bettercompute.cli.script_output import (
     exit_code_of,
     print_streams,
     stream_of,
-    with_kept_output,
+    with_live_output,
 )
 from bettercompute.errors import BetterComputeError
 from bettercompute.text import files
@@ -201,7 +201,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
 def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Report, *, json: bool) -> None:
     """Print what the programs wrote and how they ended."""
     while chunk := list(islice(commands, FOLLOWED_MAX)):
-        for command in output.each(with_kept_output(client, chunk)):
+        for command in output.each(with_live_output(client, chunk)):
             report.add(command)
             if json:
                 output.print_json(_json(command))
@@ -237,7 +237,7 @@ class _RunFollower:
         )
         failure = describe_failure(command, left_out=self._left_out)
         if live is None or not live.has_printed:
-            [command] = output.run(lambda: list(with_kept_output(self._client, [command])))
+            [command] = output.run(lambda: list(with_live_output(self._client, [command])))
         if json:
             output.print_json(_json(command))
         else:
@@ -260,7 +260,7 @@ class _RunFollower:
         pages = output.each(self._client.pages("/v1/commands", batch_id=state.batch_id))
         ended = (command for command in (pages if state.batch_id else ()) if command["id"] not in unreleased)
         _report(self._client, ended, report, json=json)
-        print_not_asked(self._client, state)
+        report_unstarted(self._client, state)
         if self._interrupted:
             return EXIT_INTERRUPTED
         if report.total and not report.answered:

@@ -91,7 +91,7 @@ def _note_dropped(dropped_bytes: int, *, what: str = "") -> None:
     output.note(f"[{describe_bytes(dropped_bytes)} of {what}before this were dropped: the last 64 KiB are kept]")
 
 
-def with_kept_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Yield `commands` (at most `FOLLOWED_MAX`). One that ended without a result gets its live output as `stdout`."""
     offsets = {command["id"]: 0 for command in commands if command["result"] is None and command["state"] in TERMINAL}
     written: dict[str, Stream] = {}

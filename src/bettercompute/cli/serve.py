@@ -11,7 +11,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.config_file import ConfigFile
-from bettercompute.cli.key_folder import same_options
+from bettercompute.cli.key_folder import key_folder_options
 from bettercompute.cli.signals import interrupt_by_signals, stop_event
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
         # Check the keys before creating the database, so that the user learns at once which command to run.
         needs_certificate = Role.GATEWAY in roles or not config.gateway.advertise_url
         check_installation(
-            KeyFolder(config.pki_path), with_gateway=needs_certificate, options=same_options(config_path)
+            KeyFolder(config.pki_path), with_gateway=needs_certificate, options=key_folder_options(config_path)
         )
     structlog.get_logger("bettercompute.server").info("configuration", file=str(config_path or "none: using defaults"))
     interrupt_by_signals()
@@ -71,14 +71,14 @@ async def _run(config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole]) 
     from bettercompute.server.keys import OPERATOR_TOKEN_FILE
     from bettercompute.store import migrations
     from bettercompute.system import environment, system_world
-    from bettercompute.transport.streams import tune_collector
+    from bettercompute.transport.streams import tune_garbage_collector
 
     stop = stop_event()
     if not config.database.dsn:
         # Migrate an embedded database automatically: it has no administrator who would.
         await migrations.migrate(dsn)
     async with control_plane(config, dsn=dsn, roles=roles, world=system_world()) as running:
-        tune_collector()
+        tune_garbage_collector()
         SystemdNotifier(environment()).ready()
         if running.operator_token and sys.stderr.isatty():
             token = shlex.quote(str(config.state_path.absolute() / OPERATOR_TOKEN_FILE))

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.light_command import Argument, LightCommand, Rest, say
+from bettercompute.cli.light_command import Argument, LightCommand, TrailingArguments, say
 from bettercompute.cli.tunnel_client import open_tunnel
 from bettercompute.cli.tunnel_ends import finish
 from bettercompute.cli.tunnel_streams import LocalStreams, attach
@@ -119,6 +119,6 @@ COMMAND = LightCommand(
     ),
     add_options=add_options,
     run=run,
-    rest=Rest.EVERYTHING,
+    rest=TrailingArguments.EVERYTHING,
     failed_exit_code=FAILED_EXIT_CODE,
 )

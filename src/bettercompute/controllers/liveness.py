@@ -120,7 +120,7 @@ class LivenessController:
                 left_ms = min(rules.GRACE_MS, last.grace_until_ms - now_ms)
                 self._watch = Watch(database_ms=last.ran_at_ms, quiet_until_ms=monotonic_ms + left_ms)
         before = self._watch
-        watch = rules.watched(before, database_ms=now_ms, monotonic_ms=monotonic_ms)
+        watch = rules.record_pass(before, database_ms=now_ms, monotonic_ms=monotonic_ms)
         quiet = rules.in_grace(watch, monotonic_ms=monotonic_ms)
         if quiet and watch.quiet_until_ms != before.quiet_until_ms:
             log.info("no controller was running: node states stay unchanged for a while", grace_ms=rules.GRACE_MS)

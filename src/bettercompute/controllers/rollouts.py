@@ -38,7 +38,7 @@ from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     CommandSnapshot,
     End,
-    PutBack,
+    Requeue,
     WorkflowSnapshot,
     WorkflowState,
     WorkflowType,
@@ -124,7 +124,7 @@ class RolloutController:
                 )
                 if step.cancel and node.command_id is not None:
                     silent.append(node.command_id)
-            elif isinstance(step, PutBack):
+            elif isinstance(step, Requeue):
                 requeued.append(node)
         await rollouts.end_workflows(transaction, rollout, ended)
         waiting = await rollouts.put_back(transaction, rollout, requeued)
@@ -398,7 +398,7 @@ def _workflow_status(rollout: StoredRollout, node: RunningNode) -> WorkflowSnaps
         now_ms=rollout.now_ms,
         started_at_ms=node.started_at_ms,
         timeout_ms=rollout.timeout_ms,
-        last_turn=rollout.now_ms >= rollout.not_after_ms and node.tries >= workflows.TURNS_MIN,
+        last_turn=rollout.now_ms >= rollout.not_after_ms and node.tries >= workflows.ATTEMPTS_MIN,
         command=command,
         section=section,
     )

@@ -12,7 +12,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.gateway.hello_records import CertificateFacts
 
 # Cached: parsing a certificate costs as much as refusing its stream, and refused nodes retry with the same one.
-CERTIFICATES_KEPT = 8_192
+CERTIFICATE_CACHE_SIZE = 8_192
 ROLE_NUMBERS = {
     identity.ROLE_NODE: messages.AGENT_ROLE_NODE,
     identity.ROLE_SITE: messages.AGENT_ROLE_SITE,
@@ -20,7 +20,7 @@ ROLE_NUMBERS = {
 }
 
 
-@functools.lru_cache(maxsize=CERTIFICATES_KEPT)
+@functools.lru_cache(maxsize=CERTIFICATE_CACHE_SIZE)
 def read_certificate(chain: tuple[bytes, ...], trust_domain: str) -> CertificateFacts:
     """Parse the leaf of a chain. Raises `Refused` unless it is a node certificate of this trust domain."""
     if not chain:

@@ -59,7 +59,7 @@ RETRY_S = 0.5
 # If the connection breaks during a dispatch, the transaction may still commit. This is how long to keep looking for its
 # commands: the statement timeout plus one second. Closing the sessions instead would cost up to 500 reconnects at each
 # database restart.
-UNSURE_MS = 6_000
+UNKNOWN_OUTCOME_MS = 6_000
 
 
 class Dispatcher:
@@ -259,7 +259,7 @@ class Dispatcher:
 
     def _note_unknown_outcome(self, sessions: Iterable[LiveSession]) -> None:
         """Schedule a search for these sessions' marked commands: the transaction may have committed, or still may."""
-        until_ms = self._world.clock.monotonic_ms() + UNSURE_MS
+        until_ms = self._world.clock.monotonic_ms() + UNKNOWN_OUTCOME_MS
         self._unsure_until_ms.update(dict.fromkeys(sessions, until_ms))
         asyncio.get_running_loop().call_later(RETRY_S, self._poll_now.set)
 

@@ -30,7 +30,7 @@ from bettercompute.store import replay
 from bettercompute.store.database import Database
 from bettercompute.transport.calls import ServerCall
 from bettercompute.transport.tls import ServerSecrets
-from bettercompute.transport.websocket import CONNECTION_LOST, PostCall, Receive, Send, WebSocketCall, encode_frame
+from bettercompute.transport.websocket import CONNECTION_LOST, PostCall, Receive, Send, WebSocketCall, encode_headers
 from bettercompute.world import Clock
 
 PROOF_PURPOSE: Final = "websocket"
@@ -83,7 +83,7 @@ class HttpEndpoint:
                 "content-type": "text/plain; charset=utf-8",
                 **({"upgrade": "websocket"} if is_stream_path else {}),
             }
-            await send({"type": "http.response.start", "status": status.value, "headers": encode_frame(headers)})
+            await send({"type": "http.response.start", "status": status.value, "headers": encode_headers(headers)})
             await send({"type": "http.response.body", "body": _HELP_TEXT})
 
     async def _authenticate(self, call: WebSocketCall, path: str) -> None:

@@ -139,7 +139,7 @@ def signer_certificate(
         found = possession.verify_presented_chain(
             list(signature.certificate_chain), roots=roots, trust_domain=trust_domain, now_ms=now_ms
         )
-        possession.prove(found, covered, signature)
+        possession.verify_proof(found, covered, signature)
     except Refused:
         return None
     return found if found.identity.node_id == node_id else None

@@ -95,7 +95,7 @@ def check_clock_skew(client_time_ms: int, *, now_ms: int) -> None:
         )
 
 
-def prove(certificate: PossessionProof, signing_input: bytes, proof: messages.Signature) -> str:
+def verify_proof(certificate: PossessionProof, signing_input: bytes, proof: messages.Signature) -> str:
     """Verify a proof and return its id in hex. Refuse one that the certificate's key did not sign, with BAD_PROOF.
 
     The id is the digest of the signed content. The signature cannot be the id, because each ECDSA signature has a

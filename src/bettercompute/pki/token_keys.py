@@ -18,9 +18,9 @@ from bettercompute.pki import keyfiles
 
 HOUR_S: Final = 3_600
 # How long a key is published before it starts to sign.
-ANNOUNCED_S: Final = HOUR_S
+PUBLISHED_BEFORE_USE_S: Final = HOUR_S
 # The age at which a key gets a successor.
-SIGNS_S: Final = 90 * 24 * HOUR_S
+ROTATION_PERIOD_S: Final = 90 * 24 * HOUR_S
 # How long a key stays published after its successor has started to sign.
 KEPT_S: Final = 2 * HOUR_S
 
@@ -40,16 +40,16 @@ def renewed(
     kept = [
         entry
         for entry, successor in zip_longest(keys, keys[1:])
-        if successor is None or now_s < successor.made_at_s + ANNOUNCED_S + KEPT_S
+        if successor is None or now_s < successor.made_at_s + PUBLISHED_BEFORE_USE_S + KEPT_S
     ]
-    if not kept or now_s >= kept[-1].made_at_s + SIGNS_S:
+    if not kept or now_s >= kept[-1].made_at_s + ROTATION_PERIOD_S:
         kept.append(TokenKey(make(), now_s))
     return tuple(kept)
 
 
 def signing_key(keys: Sequence[TokenKey], *, now_s: int) -> TokenKey:
     """Return the newest key that has been published for long enough. The very first key is used at once."""
-    announced = [entry for entry in keys if now_s >= entry.made_at_s + ANNOUNCED_S]
+    announced = [entry for entry in keys if now_s >= entry.made_at_s + PUBLISHED_BEFORE_USE_S]
     return announced[-1] if announced else keys[0]
 
 

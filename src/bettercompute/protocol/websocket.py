@@ -43,7 +43,7 @@ PROTOCOL_ERROR: Final = 1002
 UNSUPPORTED_DATA: Final = 1003
 MESSAGE_TOO_BIG: Final = 1009
 SERVICE_RESTART: Final = 1012
-STATUS_CODES: Final = 4000
+STATUS_CODE_BASE: Final = 4000
 """The base of the close codes that carry a gRPC status: code = base + status."""
 _REASON_CHARS_MAX: Final = 80
 CLOSE_CODES: Final[Mapping[str, int]] = MappingProxyType(
@@ -96,7 +96,7 @@ def encode_close(status: int, trailers: Mapping[str, str]) -> tuple[int, str]:
     """Return code and reason of the close frame that ends a session."""
     reason = trailers.get(REASON_TRAILER, "")[:_REASON_CHARS_MAX]
     fields = (reason, trailers.get(PUSHBACK_TRAILER, ""), trailers.get(SERVER_TIME_TRAILER, ""))
-    return CLOSE_CODES.get(reason, STATUS_CODES + status), ";".join(fields).rstrip(";")
+    return CLOSE_CODES.get(reason, STATUS_CODE_BASE + status), ";".join(fields).rstrip(";")
 
 
 def decode_close(code: int, text: str) -> tuple[int, dict[str, str]] | None:
@@ -104,8 +104,8 @@ def decode_close(code: int, text: str) -> tuple[int, dict[str, str]] | None:
     values = text.split(";") if text else []
     names = (REASON_TRAILER, PUSHBACK_TRAILER, SERVER_TIME_TRAILER)
     trailers = {name: value for name, value in zip(names, values, strict=False) if value}
-    if STATUS_CODES <= code <= STATUS_CODES + max(Status):
-        return code - STATUS_CODES, trailers
+    if STATUS_CODE_BASE <= code <= STATUS_CODE_BASE + max(Status):
+        return code - STATUS_CODE_BASE, trailers
     if code not in _STATUS_BY_CODE:
         return None
     reason = trailers.get(REASON_TRAILER, "")

@@ -20,7 +20,7 @@ SENT_WITHIN_MS: Final = 60_000
 """How long a command may wait to be sent. The node was connected, so a longer wait means that it disconnected."""
 ANSWER_GRACE_MS: Final = 30 * 60_000
 """How long after a command's timeout its result may still come. Large machines take 20 minutes to boot."""
-TURNS_MIN: Final = 3
+ATTEMPTS_MIN: Final = 3
 """The minimum number of attempts that a connected node gets to accept its command, even after the deadline."""
 CONVERGE_MS: Final = 15 * 60_000
 """How long a node may take to apply a section of its spec."""
@@ -92,7 +92,7 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class PutBack:
+class Requeue:
     """The node disconnected before anything ran: requeue it. A pre-approved command is held back for the retry."""
 
 
@@ -107,7 +107,7 @@ class End:
     """Cancel the command, so that the node does not begin it when it returns."""
 
 
-Step: TypeAlias = Wait | PutBack | End
+Step: TypeAlias = Wait | Requeue | End
 
 # The reason that a node gives if the command arrived too late to start.
 TOO_LATE: Final = "rejected-expired"
@@ -173,7 +173,7 @@ def _after_command(status: WorkflowSnapshot) -> Step:
 
 def _after_missed_turn(status: WorkflowSnapshot, *, cancel: bool) -> Step:
     if not status.last_turn:
-        return PutBack()
+        return Requeue()
     return End(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
 
 

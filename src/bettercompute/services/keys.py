@@ -28,7 +28,7 @@ NEXT_SUFFIX = "-next"
 PREVIOUS_SUFFIX = "-previous"
 
 
-@dataclass(frozen=True, stems=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceKeys:
     """What JoinService needs: it signs node certificates, answers and trust bundles, and opens sealed tokens.
 

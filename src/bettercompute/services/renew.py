@@ -57,7 +57,9 @@ def check_renewal(
     possession.check_clock_skew(renewal.client_time_ms, now_ms=now_ms)
     possession.check_new_key(shown, renewal.key_attestation, csr_der=request.csr_der, public_key=request.public_key)
     signed = renew_pop_input(csr=request.csr_der, node_id=shown.identity.node_id, client_time_ms=renewal.client_time_ms)
-    return ProvenRenewal(shown=shown, request=request, proof_sha256=possession.prove(shown, signed, renewal.proof))
+    return ProvenRenewal(
+        shown=shown, request=request, proof_sha256=possession.verify_proof(shown, signed, renewal.proof)
+    )
 
 
 async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issuer, now_ms: int) -> IssuedIdentity:

@@ -46,7 +46,7 @@ def is_possible(epoch: int) -> bool:
     return 1 <= epoch <= MAX_BIGINT
 
 
-def remembered(last_epoch: int, *, told: int) -> int:
+def epoch_after_welcome(last_epoch: int, *, told: int) -> int:
     """Return the epoch that a daemon keeps after a Welcome: the Welcome's (`told`), even if it is lower.
 
     A control plane that accepts a Hello's `last_epoch` answers with a higher one. A lower answer means that

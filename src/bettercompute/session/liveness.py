@@ -166,7 +166,7 @@ class Watch:
     """No transition before this time, on the monotonic clock."""
 
 
-def watched(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
+def record_pass(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
     """Return the watch after a pass. An outage or a jump of the database's clock starts a 5-minute grace period."""
     quiet_until_ms = watch.quiet_until_ms
     if watch.database_ms is not None:

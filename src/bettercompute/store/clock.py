@@ -18,7 +18,7 @@ from bettercompute.world import Clock
 # How long a session relies on one report. This plus the 15 s of a lease must stay below 23 s: the 20 s by which session
 # time may run ahead of a report, and the 3 s that a lease keeps in reserve. Otherwise a gateway that hung would not see
 # that its lease has expired.
-KEPT_MS = 5_000
+REPORT_EVERY_MS = 5_000
 # The longest round trip of a report. After a slower one, it is unclear when the server read its clock.
 ANSWER_MS = 10_000
 # A larger step of the wall clock is a jump. Routine NTP corrections are smaller.

@@ -29,7 +29,7 @@ class NewCommand:
     kind: str
     lane: int
     seq: int
-    """From `draw_seqs`."""
+    """From `allocate_seqs`."""
     body: bytes
     created_by: str
     not_after_ms: int
@@ -160,9 +160,9 @@ class Batch:
     counts: Mapping[CommandState, int]
 
 
-async def draw_seqs(queries: Queries, *, count: int) -> list[int]:
+async def allocate_seqs(queries: Queries, *, count: int) -> list[int]:
     """Return new sequence numbers in rising order. The signed bodies contain them."""
-    return sorted(row["seq"] for row in await queries.fetch("commands.draw_seqs", count=count))
+    return sorted(row["seq"] for row in await queries.fetch("commands.allocate_seqs", count=count))
 
 
 async def enqueue(transaction: Transaction, commands: Sequence[NewCommand]) -> None:

@@ -54,7 +54,7 @@ class ServerConnection(_DriverConnection):
     async def keep_clock(self, time: SteadyTime) -> None:
         """Report this host's time to the session if the last report is too old. See `store.clock`."""
         read_at_ms = self._clock_read_at_ms
-        if read_at_ms is None or time.monotonic_ms() - read_at_ms >= session_clock.KEPT_MS:
+        if read_at_ms is None or time.monotonic_ms() - read_at_ms >= session_clock.REPORT_EVERY_MS:
             self._clock_read_at_ms = await session_clock.keep(self.fetch, time)
 
 

@@ -97,7 +97,7 @@ async def quarantined(queries: Queries) -> list[AffectedNode]:
     return [AffectedNode(node_id=row["node_id"], about=row["reason"]) for row in rows]
 
 
-async def unsettled(queries: Queries, *, within_ms: int, ends_min: int, event_type: str) -> list[AffectedNode]:
+async def flapping(queries: Queries, *, within_ms: int, ends_min: int, event_type: str) -> list[AffectedNode]:
     """Return flapping nodes, with at least `ends_min` ended sessions within this time, the worst first."""
     rows = await queries.fetch(
         "doctor.unsettled",

@@ -28,8 +28,8 @@ FOLDER = Path(__file__).parent / "migrations"
 # idempotent statement.
 NO_TRANSACTION = "-- no-transaction"
 # How long to wait for another runner, which may be building an index on a large table.
-TURN_WAIT_MS = 3_600_000
-TURN_POLL_MS = 100
+LOCK_WAIT_MS = 3_600_000
+LOCK_POLL_MS = 100
 
 # IF NOT EXISTS does not see tables that another runner has not committed yet. Creating them then fails with a unique
 # violation in the catalogue, a duplicate table or a duplicate type.
@@ -208,7 +208,7 @@ async def _runner_lock(lock_connection: DedicatedConnection) -> AsyncIterator[No
     Waiting runners poll instead of queueing for the lock. A waiting transaction would hold a snapshot, and CREATE INDEX
     CONCURRENTLY of the active runner would wait for that snapshot for ever.
     """
-    for _ in range(TURN_WAIT_MS // TURN_POLL_MS):
+    for _ in range(LOCK_WAIT_MS // LOCK_POLL_MS):
         locked = False
         try:
             async with lock_connection.transaction() as transaction:
@@ -220,7 +220,7 @@ async def _runner_lock(lock_connection: DedicatedConnection) -> AsyncIterator[No
                 raise
         else:
             return
-        await asyncio.sleep(TURN_POLL_MS / 1000)
+        await asyncio.sleep(LOCK_POLL_MS / 1000)
     raise Unavailable("another `better-compute db migrate` is still running: try again later", reason=Reason.DATABASE)
 
 

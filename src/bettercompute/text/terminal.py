@@ -7,7 +7,7 @@ import json
 import sys
 
 
-def replace_missing_letters() -> None:
+def replace_unencodable_characters() -> None:
     """Write `?` for characters that the encoding of standard output or error lacks, instead of failing."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):

@@ -344,7 +344,7 @@ async def serve(
     return Server(handler, listener=listener, tls_context=tls, world=world, limits=limits, admit=admit)
 
 
-def tune_collector() -> None:
+def tune_garbage_collector() -> None:
     """Tune the garbage collector for thousands of connections. Call it once, just before serving.
 
     With Python's defaults, collector pauses at 5,000 connections raise the p99 of a handshake from 34 ms to 211 ms.

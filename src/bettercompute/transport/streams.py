@@ -24,7 +24,7 @@ from bettercompute.transport.server import (
     refuse_unknown_method,
     run_handler,
     serve,
-    tune_collector,
+    tune_garbage_collector,
 )
 from bettercompute.transport.tls import ServerSecrets, reloading_context, server_context
 
@@ -58,5 +58,5 @@ __all__ = [
     "run_handler",
     "serve",
     "server_context",
-    "tune_collector",
+    "tune_garbage_collector",
 ]

@@ -48,7 +48,7 @@ def http_answer(status: int, message: str, trailers: Mapping[str, str]) -> tuple
     return websocket.http_status(status), headers, f"{message}\n".encode()
 
 
-def encode_frame(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
+def encode_headers(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
     """Return headers in ASGI's form."""
     return [(name.encode("ascii"), value.encode("ascii")) for name, value in headers.items()]
 
@@ -114,7 +114,7 @@ class PostCall(_HttpCall):
         else:
             status, headers, body = http_answer(*self._end)
         headers["content-length"] = str(len(body))
-        await self._send({"type": "http.response.start", "status": status.value, "headers": encode_frame(headers)})
+        await self._send({"type": "http.response.start", "status": status.value, "headers": encode_headers(headers)})
         await self._send({"type": "http.response.body", "body": body})
 
     async def body(self) -> bytes:
@@ -243,7 +243,7 @@ class WebSocketCall(_HttpCall):
     async def _accept(self) -> None:
         if self._end is not None:
             raise CallEnded(EndKind.FINISHED, "the call was finished here")
-        headers = encode_frame(self.accept_headers())
+        headers = encode_headers(self.accept_headers())
         try:
             await self._send(
                 {"type": "websocket.accept", "subprotocol": websocket.SUBPROTOCOL, "headers": headers},
@@ -338,6 +338,6 @@ class WebSocketCall(_HttpCall):
             return
         answer, headers, body = http_answer(status, message, trailers)
         await self._send(
-            {"type": "websocket.http.response.start", "status": answer.value, "headers": encode_frame(headers)}
+            {"type": "websocket.http.response.start", "status": answer.value, "headers": encode_headers(headers)}
         )
         await self._send({"type": "websocket.http.response.body", "body": body})

@@ -3,10 +3,10 @@
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.pki.token_keys import (
-    ANNOUNCED_S,
     HOUR_S,
     KEPT_S,
-    SIGNS_S,
+    PUBLISHED_BEFORE_USE_S,
+    ROTATION_PERIOD_S,
     read_keys,
     renewed,
     signing_key,
@@ -28,7 +28,7 @@ def test_every_token_can_be_verified_by_the_key_set_of_an_hour_ago_and_of_an_hou
         assert key in published[now_s - HOUR_S] & published[now_s] & published[now_s + HOUR_S]
     assert len(set(signed.values())) == 3
     assert all(len(found) <= 2 for found in published.values())
-    assert ANNOUNCED_S + KEPT_S < SIGNS_S
+    assert PUBLISHED_BEFORE_USE_S + KEPT_S < ROTATION_PERIOD_S
 
 
 def test_keys_are_read_as_they_were_written():

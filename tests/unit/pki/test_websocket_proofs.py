@@ -122,7 +122,7 @@ def test_a_close_frame_says_what_the_trailers_said(status, reason, pushback_ms):
     assert len(text.encode()) <= 123
     decoded = websocket.decode_close(code, text)
     assert decoded is not None
-    if code >= websocket.STATUS_CODES:
+    if code >= websocket.STATUS_CODE_BASE:
         assert decoded[0] == status
     assert decoded[1] == {name: value for name, value in trailers.items() if value} | {
         "x-bc-server-time": "1800000000000"

@@ -9,7 +9,7 @@ from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     CommandSnapshot,
     End,
-    PutBack,
+    Requeue,
     SectionSnapshot,
     Wait,
     WorkflowSnapshot,
@@ -40,10 +40,10 @@ def test_a_command_without_an_answer_is_cancelled_half_an_hour_after_its_timeout
 
 
 def test_a_node_that_went_away_before_anything_ran_gets_another_turn():
-    assert after(CommandState.EXPIRED) == PutBack()
-    assert after(CommandState.FAILED, reason="rejected-expired") == PutBack()
+    assert after(CommandState.EXPIRED) == Requeue()
+    assert after(CommandState.FAILED, reason="rejected-expired") == Requeue()
     assert after(CommandState.PENDING, held=True) == Wait()
-    assert after(CommandState.PENDING, held=True, later_ms=SENT_WITHIN_MS) == PutBack()
+    assert after(CommandState.PENDING, held=True, later_ms=SENT_WITHIN_MS) == Requeue()
 
 
 def test_what_approvers_signed_is_not_asked_again_after_its_deadline():

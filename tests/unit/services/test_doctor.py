@@ -217,7 +217,7 @@ async def test_nodes_are_found_by_what_is_wrong_with_them(database: Database, ar
     assert await doctor.conditions(database, types=["ClockUnconfirmed", "JournalFull"]) == [
         AffectedNode(node_id="fine", about="ClockUnconfirmed (ahead)")
     ]
-    assert await doctor.unsettled(database, within_ms=600_000, ends_min=5, event_type="node.disconnected") == [
+    assert await doctor.flapping(database, within_ms=600_000, ends_min=5, event_type="node.disconnected") == [
         AffectedNode(node_id="fine", about="5 sessions ended")
     ]
     assert await doctor.behind(database, version=2) == [AffectedNode(node_id="due")]

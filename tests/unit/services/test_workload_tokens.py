@@ -70,7 +70,7 @@ async def test_tokens_verify_while_the_key_changes(issuer, database, monkeypatch
     await issuer.key_set()
     tokens, key_sets = [], []
     for half_hours in range(-2, 9):
-        at_ms = began_ms + (token_keys.SIGNS_S + half_hours * 1_800) * 1000
+        at_ms = began_ms + (token_keys.ROTATION_PERIOD_S + half_hours * 1_800) * 1000
         key_sets.append(KeySet.import_key_set(await issuer.key_set()))
         response = await issuer.answer(asked(key, one_use=one_use), "n1")
         tokens.append(jwe.unseal(one_use, jwe.WORKLOAD_TOKEN, response.jwe, now_ms=at_ms)["token"])

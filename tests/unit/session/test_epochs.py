@@ -40,7 +40,7 @@ def test_a_row_is_behind_only_what_is_later_and_credible(row, last, *, behind):
     ("told", "kept"), [(-1, 5), (0, 5), (1, 1), (4, 4), (2**63 - 1, 2**63 - 1), (2**63, 5)], ids=str
 )
 def test_a_daemon_keeps_the_epoch_it_is_told_if_it_can_be_one(told, kept):
-    assert epochs.remembered(5, told=told) == kept
+    assert epochs.epoch_after_welcome(5, told=told) == kept
     assert epochs.is_possible(told) is (kept == told)
 
 
@@ -83,13 +83,13 @@ class Epochs(RuleBasedStateMachine):
     @precondition(lambda self: self.given)
     @rule()
     def welcome(self):
-        kept = epochs.remembered(self.last_epoch, told=self.given[-1])
+        kept = epochs.epoch_after_welcome(self.last_epoch, told=self.given[-1])
         assert kept == self.given[-1]
         self.last_epoch = kept
 
     @rule(told=st.sampled_from([0, -1, 2**63]))
     def nonsense(self, told):
-        assert epochs.remembered(self.last_epoch, told=told) == self.last_epoch
+        assert epochs.epoch_after_welcome(self.last_epoch, told=told) == self.last_epoch
 
     @rule()
     def back_up(self):

@@ -101,7 +101,7 @@ def test_what_the_transitions_write():
 def passes(*readings, before=None):
     watch = Watch(database_ms=before)
     for database_ms, monotonic_ms in readings:
-        watch = liveness.watched(watch, database_ms=database_ms, monotonic_ms=monotonic_ms)
+        watch = liveness.record_pass(watch, database_ms=database_ms, monotonic_ms=monotonic_ms)
     return watch
 
 

@@ -96,7 +96,7 @@ async def test_a_session_reads_the_clock_again_after_some_seconds(dsn, database)
         assert await off_ms(told) == 0
         told._time = clock.SteadyTime(AdjustedClock(-DAY_MS))
         assert await off_ms(told) == 0, "it was read a moment ago"
-        told._time._clock.passed_ms = clock.KEPT_MS
+        told._time._clock.passed_ms = clock.REPORT_EVERY_MS
         assert abs(await off_ms(told) + DAY_MS) < 60_000
 
 

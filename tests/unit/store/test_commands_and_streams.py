@@ -51,7 +51,7 @@ async def fleet(database):
 
 
 async def enqueue(database, *names, node_id="n1", **changes):
-    seqs = await commands.draw_seqs(database, count=len(names))
+    seqs = await commands.allocate_seqs(database, count=len(names))
     async with database.transaction() as transaction:
         await commands.enqueue(
             transaction,

@@ -31,7 +31,7 @@ from bettercompute.transport.streams import (
     dial,
     serve,
     server_context,
-    tune_collector,
+    tune_garbage_collector,
 )
 from tests.contract.transport.authority import shared_pki
 from tests.unit.transport.wire import GRPC_HEADERS
@@ -487,7 +487,7 @@ def test_the_collector_is_tuned_and_can_be_put_back():
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
     young = [[] for _ in range(100_000)]
     try:
-        tune_collector()
+        tune_garbage_collector()
         assert gc.get_threshold() == (20_000, 50, 1_000)
         assert gc.get_freeze_count() > frozen + len(young) // 2
     finally:

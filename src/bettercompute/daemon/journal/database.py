@@ -36,7 +36,7 @@ from bettercompute.daemon.journal.records import (
     Write,
     entry_of,
     entry_values,
-    mark_of,
+    process_of,
     row_crc,
     weight_bytes,
     without_acked_update,
@@ -259,7 +259,7 @@ class JournalDatabase:
             meta=meta,
             commands=tuple(without_acked_update(entry_of(row)) for row in self._rows("commands")),
             cancelled={str(row[0]): int(row[1]) for row in self._rows("cancelled")},
-            processes=tuple(mark_of(row) for row in self._rows("processes")),
+            processes=tuple(process_of(row) for row in self._rows("processes")),
             documents={str(row[0]): bytes(row[1]) for row in self._rows("documents")},  # type: ignore[arg-type]  # the CRC
         )
         events = sum(1 for _ in self._rows("events"))

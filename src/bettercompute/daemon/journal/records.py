@@ -190,7 +190,7 @@ def entry_of(row: tuple[Value, ...]) -> JournalEntry:
     return JournalEntry(**values)
 
 
-def mark_of(row: tuple[Value, ...]) -> ProcessMark:
+def process_of(row: tuple[Value, ...]) -> ProcessMark:
     """Return the process group in a row of `processes`."""
     process_group, command_id, start_ticks, boot_id = row
     return ProcessMark(str(command_id), int(process_group), int(start_ticks), str(boot_id))

@@ -24,7 +24,7 @@ from bettercompute.world import Clock
 log = structlog.get_logger("bcd.session")
 
 TRUST_REFUSED = "TrustBundleRefused"
-APPROVERS_KEPT = "ApproverSetRefused"
+APPROVER_SET_REFUSED = "ApproverSetRefused"
 
 
 class RelayedState:
@@ -69,7 +69,7 @@ class RelayedState:
         if rejected:
             self._driver.submit(RelayRefused(Relayed.APPROVER_SET, change.value))
         self._conditions.set(
-            APPROVERS_KEPT,
+            APPROVER_SET_REFUSED,
             holds=rejected,
             reason=change.value,
             message="the bundle's approver set was rejected; this node still enforces its own" if rejected else "",

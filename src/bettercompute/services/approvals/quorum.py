@@ -40,7 +40,7 @@ async def approvers_for(queries: Queries, kind: CommandKind, *, unbatched: bool 
     return None
 
 
-def scoped(commands: Sequence[NewCommand]) -> tuple[list[NewCommand], bytes]:
+def hold_with_proofs(commands: Sequence[NewCommand]) -> tuple[list[NewCommand], bytes]:
     """Return the commands with their Merkle proofs, and the Merkle root.
 
     Each is held back by setting its `not_before_ms` to its expiry. They are sorted by id. The tree's leaves have this

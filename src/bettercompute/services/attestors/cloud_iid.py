@@ -19,7 +19,7 @@ from bettercompute.pki.cloud_documents import Cloud, Instance, refuse_instance
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors.challenges import Challenges
-from bettercompute.services.attestors.join_token import granted
+from bettercompute.services.attestors.join_token import grant_of
 from bettercompute.services.attestors.port import Grant, JoinContext
 from bettercompute.services.issuing import IssuedIdentity, Request, find_previous_identity
 from bettercompute.store import nodes, replay, tokens
@@ -58,7 +58,7 @@ class CloudClaim:
             raise refuse_instance(
                 f"its document is valid for only an hour (on aws, from the instance's start): {remedy}"
             )
-        return granted(redeemed)
+        return grant_of(redeemed)
 
     async def _redeem_token(self, transaction: Transaction, context: JoinContext) -> RedeemedToken:
         try:

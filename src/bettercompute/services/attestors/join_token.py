@@ -60,10 +60,10 @@ class JoinTokenClaim:
             raise refuse(Reason.TOKEN_NODE, why)
         if redeemed.again:
             return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=context.now_ms)
-        return granted(redeemed)
+        return grant_of(redeemed)
 
 
-def granted(redeemed: RedeemedToken) -> Grant:
+def grant_of(redeemed: RedeemedToken) -> Grant:
     """Return the rights of a token that was just redeemed."""
     return Grant(
         node_id=redeemed.node_id,

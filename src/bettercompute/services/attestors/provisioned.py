@@ -18,7 +18,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors import machine
 from bettercompute.services.attestors.challenges import Challenges, SealedSecret
-from bettercompute.services.attestors.join_token import granted, require_previous_identity
+from bettercompute.services.attestors.join_token import grant_of, require_previous_identity
 from bettercompute.services.attestors.port import Deferral, Grant, JoinContext
 from bettercompute.services.issuing import IssuedIdentity, Request
 from bettercompute.store import nodes, tokens
@@ -77,7 +77,7 @@ class ProvisionedClaim:
         )
         if redeemed.again:
             return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=context.now_ms)
-        return granted(redeemed)
+        return grant_of(redeemed)
 
     def _check_machine(self, node_id: str, token_claims: Mapping[str, Any], node: Node | None) -> None:
         expected = machine.identifying_claims(token_claims) or machine.identifying_claims(

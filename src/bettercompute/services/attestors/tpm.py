@@ -23,7 +23,7 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason
 from bettercompute.services.attestors.challenges import REASON_CHALLENGE, Challenges
-from bettercompute.services.attestors.join_token import granted, require_previous_identity
+from bettercompute.services.attestors.join_token import grant_of, require_previous_identity
 from bettercompute.services.attestors.port import Deferral, Grant, JoinContext
 from bettercompute.services.issuing import IssuedIdentity, Request, find_previous_identity
 from bettercompute.store import tokens
@@ -78,7 +78,7 @@ class TpmClaim:
         )
         if redeemed.again:
             return await require_previous_identity(transaction, redeemed.node_id, self.request, now_ms=context.now_ms)
-        return replace(granted(redeemed), attestation_key_sha256=self.attestation_key.sha256.hex())
+        return replace(grant_of(redeemed), attestation_key_sha256=self.attestation_key.sha256.hex())
 
     def _challenge(self, *, now_ms: int) -> Deferral:
         full_challenge = self.challenges.make(

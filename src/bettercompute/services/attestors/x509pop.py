@@ -154,7 +154,7 @@ class X509PopAttestor:
             shown=proof,
             request=csr,
             client_time_ms=evidence.client_time_ms,
-            proof_sha256=possession.prove(proof, signed, evidence.proof),
+            proof_sha256=possession.verify_proof(proof, signed, evidence.proof),
             issuer=self.issuer,
         )
 

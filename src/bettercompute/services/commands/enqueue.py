@@ -161,7 +161,8 @@ def kind_named(name: str) -> CommandKind:
     kind = KINDS.get(re.sub(r"[\s_-]", ".", name.strip().lower()))
     if kind is None:
         raise refuse(
-            Reason.BAD_REQUEST, f"kind {shown(name)} is not known; there are {payloads.known(name, sorted(KINDS))}"
+            Reason.BAD_REQUEST,
+            f"kind {shown(name)} is not known; there are {payloads.list_with_suggestion(name, sorted(KINDS))}",
         )
     return kind
 
@@ -208,7 +209,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
     batch_id = request.batch_id or context.world.ids.uuid7()
     new_commands = await _new_commands(context, transaction, request, plan, batch_id=batch_id)
     if plan.approvers is not None or request.stepwise:
-        new_commands, root = quorum.scoped(new_commands)
+        new_commands, root = quorum.hold_with_proofs(new_commands)
         await quorum.open_batch(
             transaction,
             new_commands,
@@ -249,7 +250,7 @@ async def _new_commands(
         now_ms=await controller_runs.now_ms(transaction),
         signer=await signer_of(context.signing, transaction),
     )
-    seqs = await commands.draw_seqs(transaction, count=len(plan.nodes))
+    seqs = await commands.allocate_seqs(transaction, count=len(plan.nodes))
     return [
         template.command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
         for node, seq in zip(plan.nodes, seqs, strict=True)

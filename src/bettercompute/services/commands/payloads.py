@@ -53,7 +53,8 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
     for name in value:
         if name not in descriptor.fields_by_name and name not in descriptor.fields_by_camelcase_name:
             raise _invalid_payload(
-                kind, f"there is no field {shown(name)}; its fields are: {known(name, descriptor.fields_by_name)}"
+                kind,
+                f"there is no field {shown(name)}; its fields are: {list_with_suggestion(name, descriptor.fields_by_name)}",
             )
     value = with_quantities(descriptor, value)
     if kind.payload is messages.DriverInvokePayload and isinstance(value.get("input"), dict | list):
@@ -69,7 +70,7 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
     return payload
 
 
-def known(name: str, names: Iterable[str]) -> str:
+def list_with_suggestion(name: str, names: Iterable[str]) -> str:
     """List the valid names, with the likely correction of a misspelt one."""
     allowed = list(names)
     near = nearest(name, allowed)
@@ -92,7 +93,7 @@ def _describe_invalid_field(kind: CommandKind, value: Mapping[str, Any]) -> str:
             ParseDict({name: item}, kind.payload())
         except _PARSE_ERRORS:
             field = next(entry for entry in descriptor.fields_by_name.values() if name in {entry.name, entry.json_name})
-            return f"{name} is {shown(item)}: it takes {takes(field)}"
+            return f"{name} is {shown(item)}: it takes {describe_accepted_values(field)}"
     return "two of its fields exclude each other; give one of them"
 
 
@@ -117,7 +118,7 @@ def _quantity(field: FieldDescriptor | None, value: object) -> object:
     return value
 
 
-def takes(field: FieldDescriptor) -> str:
+def describe_accepted_values(field: FieldDescriptor) -> str:
     """Describe the JSON values that a field takes."""
     if field.enum_type is not None:
         description = f"one of {', '.join(value.name for value in field.enum_type.values)}"

@@ -91,7 +91,7 @@ def evaluate_clocks(unconfirmed: Sequence[AffectedNode]) -> Finding:
 async def check_unsettled(context: DoctorContext) -> Finding:
     """Whether sessions are flapping, for example because nodes reject their gateway's time."""
     return evaluate_unsettled(
-        await doctor.unsettled(
+        await doctor.flapping(
             context.database,
             within_ms=FLAPPING_WITHIN_MS,
             ends_min=FLAPPING_DISCONNECTS_MIN,

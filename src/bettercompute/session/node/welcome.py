@@ -56,7 +56,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     state = replace(
         state,
         clock=clock.on_stored(new_clock, now_ms=now_ms),
-        last_epoch=epochs.remembered(state.last_epoch, told=welcome.epoch),
+        last_epoch=epochs.epoch_after_welcome(state.last_epoch, told=welcome.epoch),
         hello_nonce=b"",
         previous_hello_nonce=state.hello_nonce,
         backoff=Backoff(),

@@ -1,6 +1,6 @@
 -- Commands as people and the API see them. What gateways do with them is in delivery.sql.
 
--- name: commands.draw_seqs
+-- name: commands.allocate_seqs
 -- other: the sequence number is part of the signed body, so it is needed before the row exists
 SELECT nextval('commands_seq') AS seq FROM generate_series(1, :count::integer);
 

@@ -27,7 +27,7 @@ LATER_S = (1, 120)
 BURSTS = (1, 1, 1, 1, 1, 1, 4, 12)
 IN_FLIGHT = (2, 3, 4)
 # How often the operator looks for expired certificates.
-ATTEND_EVERY_S = 60
+REJOIN_CHECK_EVERY_S = 60
 # The share of specs that change only one section, and so are sent as a patch.
 PATCH_SHARE = 0.7
 
@@ -105,7 +105,7 @@ async def abandon_for_ever(context: SimulationContext) -> None:
 async def rejoin_expired_for_ever(context: SimulationContext) -> None:
     """Regularly give nodes with an expired certificate a new identity."""
     while True:
-        await asyncio.sleep(ATTEND_EVERY_S)
+        await asyncio.sleep(REJOIN_CHECK_EVERY_S)
         for node in context.nodes:
             await context.restore_identity(node, why="has expired")
 
