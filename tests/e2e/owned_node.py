@@ -13,7 +13,10 @@ from tests.e2e.test_roles import connected
 class OwnedNode:
     """Runs within a `with` block. Its reboot only makes the file `rebooted`."""
 
-    def __init__(self, stack: Stack, node_id: str, folder: Path, *, access: str = "") -> None:
+    def __init__(
+        self, stack: Stack, node_id: str, folder: Path, *, access: str = "", wrapper: tuple[str, ...] = ()
+    ) -> None:
+        self._wrapper = wrapper
         self.stack, self.node_id, self.rebooted, self._folder = stack, node_id, folder / "rebooted", folder
         folder.mkdir(exist_ok=True)
         stack.run("nodes", "provision", node_id, "--out", str(folder / "identity"))
@@ -26,7 +29,7 @@ class OwnedNode:
     def __enter__(self) -> Self:
         with (self._folder / "bcd.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [*BCD, "node", "--config", self._folder / "bcd.toml"], stdout=log, stderr=log
+                [*self._wrapper, *BCD, "node", "--config", self._folder / "bcd.toml"], stdout=log, stderr=log
             )
         try:
             connected(self.stack.client, self.node_id)

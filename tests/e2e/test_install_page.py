@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.installing import BOUND_S, ROOT, UV, install
+from tests.e2e.manual import pages
 
-SECTIONS = ("From a checkout", "A server", "A node")
 UNSHARE = ("unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
 # No service sees a home folder, and many a Python lies in one.
 PYTHONS = ("/usr/bin/python3", "/usr/local/bin/python3")
@@ -79,11 +79,7 @@ except TimeoutError:
 
 def commands(*names: str) -> str:
     """Return the shell commands of these sections of the page."""
-    page = (ROOT / "docs/install.md").read_text("utf-8")
-    sections = {part.partition("\n")[0]: part for part in page.split("\n## ")}
-    return "\n".join(
-        block for name in names for block in re.findall(r"^```sh\n(.*?)^```", sections[name], re.MULTILINE | re.DOTALL)
-    )
+    return "".join(f"{step.command}\n" for step in pages.steps("install.md") if step.heading in names)
 
 
 def python_of_services() -> str:
@@ -120,7 +116,7 @@ def test_a_server_and_a_node_are_installed_as_the_page_says(tmp_path: Path) -> N
         uv=UV,
     )
     done = subprocess.run(
-        [*UNSHARE, "sh", "-c", machine + commands(*SECTIONS)],
+        [*UNSHARE, "sh", "-c", machine + commands(*pages.FROM_A_CHECKOUT)],
         capture_output=True,
         text=True,
         timeout=BOUND_S,

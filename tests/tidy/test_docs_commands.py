@@ -1,18 +1,16 @@
-"""Every command that the documentation shows is one that the programs take."""
+"""Every command that the manual shows is one that the programs take, and is played unless a table says why not."""
 
 import re
 import shlex
-from pathlib import Path
 
 import pytest
 import typer.main
 
 from bettercompute.cli import bcd
 from bettercompute.cli.application import app
+from tests.e2e.manual import pages
+from tests.e2e.manual.test_pages import PLAYED
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
-BLOCK = re.compile(r"^( *)```(sh|console|text)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 PROGRAMS = ("better-compute", "bcd")
 # What stands before a program on its line, in the shells of the pages.
 BEFORE = re.compile(r"^(?:\$ |sudo |runuser -u \S+ -- |\S+=\S+ )+")
@@ -20,17 +18,11 @@ BEFORE = re.compile(r"^(?:\$ |sudo |runuser -u \S+ -- |\S+=\S+ )+")
 
 def commands(page):
     """Yield the command lines of both programs in a page, each as its words."""
-    for _, language, block in BLOCK.findall(page.read_text(encoding="utf-8")):
-        if "──" in block:  # a picture
-            continue
-        for line in block.replace("\\\n", " ").splitlines():
-            if language == "console" and not line.strip().startswith("$ "):
-                continue
-            plain = re.sub(r"\$\([^)]*\)", "value", line.strip())
-            for part in re.split(r" && | \| |; ", plain):
-                command = BEFORE.sub("", re.split(r"\s{2,}|\s#\s|\s[<>]\s?", part.strip())[0])
-                if command.partition(" ")[0] in PROGRAMS:
-                    yield tuple(shlex.split(command))
+    for step in pages.steps(page):
+        for part in re.split(r" && | \| |; ", re.sub(r"\$\([^)]*\)", "value", step.command)):
+            command = BEFORE.sub("", re.split(r"\s#\s|\s[<>]\s?", part.strip())[0])
+            if command.partition(" ")[0] in PROGRAMS:
+                yield tuple(shlex.split(command))
 
 
 def parse(command, words, parent=None):
@@ -41,7 +33,7 @@ def parse(command, words, parent=None):
         parse(inner, (name, *rest), context)
 
 
-SHOWN = sorted({(page.name, words) for page in PAGES for words in commands(page)})
+SHOWN = sorted({(page, words) for page in pages.PAGES for words in commands(page)})
 
 
 @pytest.mark.parametrize(("page", "words"), SHOWN, ids=[f"{page}: {' '.join(words)}" for page, words in SHOWN])
@@ -52,5 +44,22 @@ def test_a_command_of_the_pages_is_taken(page, words):
         parse(typer.main.get_command(app), words)
 
 
-def test_the_pages_show_commands():
-    assert len(SHOWN) > 50
+def test_every_command_is_played_or_is_an_exception():
+    counts = {page: len(steps) for page in pages.PAGES if (steps := pages.steps_to_play(page))}
+    assert counts == PLAYED, "play it in tests/e2e/manual/test_pages.py, or add it to EXCEPTIONS in pages.py beside it"
+
+
+def test_an_exception_names_one_command_and_a_reason():
+    for (page, part), reason in pages.EXCEPTIONS.items():
+        assert sum(step.has(part) for step in pages.steps(page)) == 1, (page, part)
+        assert reason
+
+
+def test_no_command_stands_in_a_block_that_the_player_does_not_read():
+    for page in pages.PAGES:
+        for block in pages.blocks(page):
+            if block.language == "console":
+                assert block.text.startswith("$ "), (page, block)
+            elif block.language != "sh":
+                assert block.language in {"json", "nginx", "python", "sql", "text", "toml"}, (page, block)
+                assert not re.search(r"^(\$|sudo|make|better-compute|bcd) ", block.text, re.MULTILINE), (page, block)

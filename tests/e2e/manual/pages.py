@@ -1,0 +1,77 @@
+"""The commands in the manual's code blocks, and which of them the player leaves out."""
+
+import re
+import textwrap
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+PAGES = {path.name: path for path in (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md")))}
+HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
+
+# test_install_page.py and test_build_release.py run these sections of install.md, as root on machines of their own.
+FROM_A_CHECKOUT = ("From a checkout", "A server", "A node")
+FROM_A_RELEASE = "The archive for nodes"
+
+# Each row names one command, by its page and a part of its line.
+EXCEPTIONS = {
+    ("README.md", "make test"): "runs the tests themselves",
+    ("CONTRIBUTING.md", "make test"): "runs the tests themselves",
+    ("CONTRIBUTING.md", "make check"): "runs the tests themselves",
+    ("CONTRIBUTING.md", "make setup"): "changes the environment that the tests run in",
+    ("commands.md", "--follow --grep"): "needs a running systemd journal",
+    ("install.md", "compileall"): "writes into the host's Python",
+    ("joining.md", "bcd join # on the machine"): "needs Debian 13; `make test-tpm` joins with a TPM",
+    ("performance.md", "make bench"): "needs an idle machine",
+    ("performance.md", "compare.py"): "needs two runs of `make bench`",
+    ("scripts.md", "apt-get"): "changes the host",
+    ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",
+    ("tunnels.md", "su - postgres"): "needs a user of that name",
+    ("tunnels.md", "ansible"): "needs ansible, which the locks do not have",
+}
+
+
+@dataclass(frozen=True)
+class Block:
+    heading: str
+    language: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Step:
+    """A command with its comment, and the lines that the page shows below it."""
+
+    heading: str
+    command: str
+    shown: tuple[str, ...]
+
+    def has(self, part):
+        return part in " ".join(self.command.split())
+
+
+def blocks(page):
+    heading = ""
+    for title, _, language, text in HEADING_OR_BLOCK.findall(PAGES[page].read_text("utf-8")):
+        if title:
+            heading = title
+        else:
+            yield Block(heading, language, textwrap.dedent(text))
+
+
+def steps(page):
+    """Yield every command of a page. A block that begins with `#!` is a file."""
+    for block in blocks(page):
+        text = block.text.replace("\\\n", "")
+        if block.language == "console":
+            for part in re.split(r"^\$ ", text, flags=re.MULTILINE)[1:]:
+                command, *shown = part.splitlines()
+                yield Step(block.heading, command, tuple(shown))
+        elif block.language == "sh" and not text.startswith("#!"):
+            yield from (Step(block.heading, line, ()) for line in text.splitlines() if line and line[0] != "#")
+
+
+def steps_to_play(page):
+    parts = [part for name, part in EXCEPTIONS if name == page]
+    elsewhere = (*FROM_A_CHECKOUT, FROM_A_RELEASE) if page == "install.md" else ()
+    return [step for step in steps(page) if step.heading not in elsewhere and not any(map(step.has, parts))]

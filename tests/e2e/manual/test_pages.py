@@ -1,0 +1,333 @@
+"""Each page of the manual is played. A test sets up what its page assumes, and does what the prose says."""
+
+import getpass
+import http.server
+import json
+import re
+import shutil
+import socket
+import sys
+import threading
+import time
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from bettercompute.pki.cloud_documents import Cloud
+from tests import clouds, swtpm
+from tests.e2e.conftest import WAIT_S, until
+from tests.e2e.installing import skip_unless_it_runs
+from tests.e2e.manual.output import ID
+from tests.e2e.manual.pages import ROOT
+from tests.e2e.manual.player import Player
+from tests.e2e.sshd import running_sshd
+from tests.e2e.test_drivers import running
+from tests.e2e.test_roles import connected
+from tests.e2e.test_workload_tokens import free_port
+
+HOW_MANY = "Type the number of nodes"
+PLAYED = {}
+
+
+def plays(name, *, commands, long=True):
+    """Make a test that gives the function a player, and then plays what is left of the page.
+
+    The count keeps a new command from running on this host before its test is ready for it.
+    """
+    PLAYED[name] = commands
+
+    def decorate(direct):
+        def test(tmp_path_factory):
+            with Player(name, tmp_path_factory.mktemp("page")) as page:
+                assert len(page.left) == commands
+                direct(page)
+                page.play()
+
+        return pytest.mark.long(test) if long else test
+
+    return decorate
+
+
+@plays("quickstart.md", commands=11, long=False)
+def test_quickstart(page):
+    page.start_stack()
+    page.play(before="bcd node")
+    page.begin("bcd node")
+    page.await_node("box-1")
+    page.run("bcd status", retry=True)
+    page.play(before="events")
+    page.run("events", retry=True)
+
+
+@plays("README.md", commands=5)
+def test_readme(page):
+    exported = page.begin("make demo").expect(r"export (BETTER_COMPUTE_API=.*)\n")[1]
+    page.environment.update(word.split("=", 1) for word in exported.split())
+    page.run("export PATH")
+    page.run("nodes list", retry=True)
+
+
+@plays("CONTRIBUTING.md", commands=1)
+def test_contributing(page):
+    assert "test-long" in page.run("make help")
+
+
+@plays("access.md", commands=4)
+def test_access(page):
+    page.start_stack()
+    page.play()
+
+
+@plays("approvals.md", commands=5)
+def test_approvals(page):
+    stack = page.start_stack()
+    stack.run("pki", "approvers", "keygen", "--out", f"{page.folder}/bob")
+    page.play(before="list what waits")
+    node = page.start_node("rack7-1")
+    first, second = (node.shown(node.ask("node.reboot", {}))["batch_id"] for _ in range(2))
+    assert first in page.run("approve")
+    page.instead["BATCH"] = first
+    page.run("then sign", answer=(r"\[y/N\]", "y"))
+    page.instead["BATCH"] = second
+    page.run("--refuse")
+
+
+class Bucket(http.server.BaseHTTPRequestHandler):
+    def do_PUT(self):
+        self.rfile.read(int(self.headers["content-length"]))
+        self.send_response(201 if self.headers["x-ms-blob-type"] == "BlockBlob" else 400)
+        self.end_headers()
+
+
+def reboot(node):
+    """Be the host of a node that was asked to reboot."""
+    until(node.rebooted.exists, what="the reboot")
+    node.__exit__()
+    node.rebooted.with_name("boot_id").write_text("second\n")
+    node.__enter__()
+
+
+@plays("commands.md", commands=9)
+def test_commands(page):
+    skip_unless_it_runs("journalctl", "--lines=1")
+    bucket = page.enter_context(http.server.HTTPServer(("127.0.0.1", 0), Bucket))
+    threading.Thread(target=bucket.serve_forever).start()
+    page.callback(bucket.shutdown)
+    page.instead["https://ACCOUNT.blob.core.windows.net"] = f"http://127.0.0.1:{bucket.server_port}"
+    page.write("payload.json", page.block("json"))
+    logs = page.write("var/log/app.log", "a line of the app\n").parent
+    page.start_stack()
+    page.start_node("box-1")
+    config = f'[logs]\nfolders = ["{logs}"]\nallow_http = true\nallow_networks = ["127.0.0.1/32"]'
+    node = page.start_node("rack7-u12", "rack=7", config=config)
+    page.play(before="node.reboot")
+    page.run("node.reboot", answer=(HOW_MANY, "1"), meanwhile=lambda: reboot(node))
+    page.play(before="commands list")
+    page.environment["COLUMNS"] = "100"
+    page.play(before="--file")
+    assert "a line of the app" in page.run("--file")
+
+
+@plays("desired-state.md", commands=1)
+def test_desired_state(page):
+    count = page.write("sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages", "0\n")
+    page.start_stack()
+    page.start_node("rack7-n3", config=f'[host]\nroot = "{page.folder}"')
+    page.play()
+    assert int(count.read_text()) == 512
+
+
+@plays("drivers.md", commands=1)
+def test_drivers(page):
+    program = page.write("run/pdu/pdu.py", page.block("python"))
+    page.enter_context(running(program.with_name("driver.sock"), sys.executable, program))
+    page.start_stack()
+    page.start_node("rack7-n3", config=page.block("toml"))
+    page.play()
+
+
+@plays("extending.md", commands=4)
+def test_extending(page):
+    stack = page.start_stack()
+    for name in ("proto", "docs"):
+        (page.folder / name).symlink_to(ROOT / name)
+    page.instead["https://127.0.0.1:38979"] = stack.ready["gateway"]
+
+    def refresh():
+        connected(stack.client, "rented-1")
+        stack.run("run", "inventory.refresh", "--node", "rented-1")
+
+    page.play(before="hello.py")
+    page.run("hello.py", meanwhile=refresh)
+
+
+@plays("install.md", commands=3)
+def test_install(page):
+    dsn = page.start_stack().ready["database"]
+    page.write("etc/better-compute/config.toml", f'state_dir = "{page.folder}/tmp/fleet"\n[database]\ndsn = "{dsn}"')
+    page.play()
+    assert list(page.folder.glob("gw2/*.key"))
+
+
+@swtpm.needs_swtpm
+@plays("joining.md", commands=8)
+def test_joining(page):
+    def on_machine(name, command, config=""):
+        path = page.write(f"{name}.toml", f'state_dir = "{page.folder / name}"\n{config}')
+        page.instead[command] = f"{command} --config {path}"
+
+    def create_token():
+        return re.search(r"bcj1_\S+", page.run("token create"))[0]
+
+    makers = page.write("makers.pem", swtpm.manufacturer().certificate.public_bytes(Encoding.PEM).decode())
+    aws = page.write("aws.pem", clouds.signer()[0].public_bytes(Encoding.PEM).decode())
+    page.start_stack(config=f'[tpm]\nroots = "{makers}"\n[cloud]\naws_certificates = "{aws}"')
+    page.write("etc/bcd/join-token", create_token())
+    on_machine("image", "bcd join")
+    page.run("bcd join")
+
+    page.enter_context(swtpm.running(page.folder / "dev"))
+    (page.folder / "dev/tpmrm0").symlink_to("tpm.sock")
+    on_machine("web-7", "bcd tpm show", f'[tpm]\ndevice = "{page.folder}/dev/tpmrm0"')
+    page.play(before="cloud-iid")
+
+    url = page.enter_context(clouds.metadata_service(clouds.Machine(Cloud.AWS, int(time.time() * 1000))))
+    on_machine("instance", "bcd join", f'[cloud]\nmetadata_url = "{url}"')
+    page.instead["bcj1_..."] = create_token()
+    assert f"joined as {clouds.INSTANCES[Cloud.AWS]}" in page.run("bcd join")
+
+    page.write("root/token", create_token())
+    on_machine("image", "bcd rejoin")
+    assert "rack7-u12" in page.run("bcd rejoin")
+
+
+@plays("operations.md", commands=10)
+def test_operations(page):
+    stack = page.start_stack()
+    page.start_node("box-1")
+    page.run("doctor", exits=(0, 4))  # it warns of a disk that is almost full
+    page.run("nodes lock")
+    until(lambda: stack.client.get("/v1/nodes/box-1")["state"] != "connected", what="the end of the session")
+    page.run("events", retry=True)
+    [gateway] = stack.client.get("/v1/gateways")["items"]
+    page.instead["gw-1-x7k2p9qa"] = gateway["gateway_id"]
+    page.play(before="db restore")
+    stack.process.terminate()
+    stack.process.wait(WAIT_S)
+    shutil.rmtree(page.folder / "tmp/fleet")
+    page.run("db restore")
+    assert "disk swap" in page.start_stack().run("audit", "--json").stdout
+
+
+@plays("protocol.md", commands=1)
+def test_protocol(page):
+    shutil.copytree(ROOT / "proto", page.folder / "proto", ignore=shutil.ignore_patterns("baseline.binpb"))
+    shutil.copy(ROOT / "buf.yaml", page.folder)
+    page.play()
+    assert (page.folder / "proto/baseline.binpb").stat().st_size
+
+
+@plays("rollouts.md", commands=12)
+def test_rollouts(page):
+    skip_unless_it_runs("micromamba", "--version")
+    page.start_stack()
+    canary, _ = (page.start_node(f"rack7-{number}", "rack=7", "gpu=h100") for number in (1, 2))
+    page.start_node("rack7-3", "rack=7").__exit__()
+    page.instead["01a2aa19-d"] = re.search(ID, page.run("node.reboot", answer=(HOW_MANY, "3")))[0][:10]
+    reboot(canary)
+    page.run("rollouts show", retry=True)
+    page.play(before="build-release")
+
+    page.close()
+    shutil.rmtree(page.folder / "tmp/fleet")
+    page.start_stack("--nodes", "3")
+    page.instead["packaging/build-release"] = f"{ROOT}/packaging/build-release --out dist"
+    page.play(before="upgrade 0.2.1")
+    page.run("upgrade 0.2.1", exits=(1,))
+
+
+@plays("rotation.md", commands=14)
+def test_rotation(page):
+    stack = page.start_stack()
+    page.start_node("box-1")
+    page.instead["gw.example.com"] = "127.0.0.1"
+    while not page.left[0].has("a day later"):
+        page.run("pki", retry=True)
+    stack.run("run", "inventory.refresh", "--node", "box-1")
+    # In place of the day after which no certificate of the old CA is valid.
+    stack.run("nodes", "revoke", "box-1")
+    page.run("a day later", retry=True)
+
+
+@plays("scripts.md", commands=5)
+def test_scripts(page):
+    stack = page.start_stack()
+    page.start_node("web-6")
+    page.start_node("web-7", "gpu=h100")
+    page.start_node("web-8", wrapper=("setarch", "--uname-2.6"))
+    page.start_node("web-9").__exit__()
+    until(lambda: stack.client.get("/v1/nodes/web-9")["state"] != "connected", what="the end of the session")
+    page.run("uname", exits=(1,))
+    stack.run("nodes", "forget", "web-9")
+    page.write("fix.sh", 'test "$1" = --dry-run\n')
+    page.write("motd", "welcome\n")
+    page.write("opt/long-job", f"#!/bin/sh\ntouch {page.folder}/done\n")
+    page.play(before="--root")
+    page.run("--root", answer=(HOW_MANY, "3"))
+    page.play()
+    assert (page.folder / "etc/motd").read_text() == "welcome\n"
+    until((page.folder / "done").exists, what="the long job")
+
+
+@plays("secrets.md", commands=3)
+def test_secrets(page):
+    stack = page.start_stack(config='[identity]\nissuer = "http://127.0.0.1:1"\naudiences = ["vault"]')
+    metadata = f"127.0.0.1:{free_port()}"
+    page.instead.update({"169.254.169.254": metadata, "10.0.0.5": "127.0.0.1", "curl": "curl --fail"})
+    page.start_node("gpu-1", "team=vision", config=f'[imds]\nlisten = "{metadata}"')
+    stack.run("spec", "set", "gpu-1", "--section", "instances", page.block("json"))
+    page.write("login.sh", 'test "$NGC_KEY" = made-up-key\n')
+    page.run("secrets set", answer=("value of ngc-key:", "made-up-key"))
+    page.run("login.sh")
+    assert set(json.loads(page.run("curl", retry=True))) == {"token", "expires_at"}
+
+
+@plays("security.md", commands=1)
+def test_security(page):
+    page.start_stack()
+    page.play()
+
+
+@plays("testing.md", commands=2)
+def test_testing(page):
+    page.play()
+    assert "<svg" in (page.folder / "herd.svg").read_text()
+
+
+@plays("tunnels.md", commands=9)
+def test_tunnels(page):
+    skip_unless_it_runs("rsync", "--version")
+    port, stack = free_port(), page.start_stack()
+    keys = page.enter_context(running_sshd(page.folder, port=port))
+    config = page.write("ssh_config", f"{keys}StrictHostKeyChecking no\n{stack.run('ssh', '--config').stdout}")
+    page.write("bin/ssh", f'#!/bin/sh\nexec {shutil.which("ssh")} -F {config} "$@"\n')
+    page.start_node("web-7", config=f'ssh = "127.0.0.1:{port}"')
+    # Both ends are on one host, so the forwarded port cannot keep its number.
+    local = free_port()
+    page.instead.update({"web-7 5432": f"web-7 {local}:{port}", "-l admin": f"-l {getpass.getuser()}"})
+    page.write("big.img", "an image")
+    page.write("site/index.html", "a site")
+    (page.folder / "srv").mkdir()
+    leave = (r"[#$%] $", "unset HISTFILE; exit")
+
+    page.run("exec -it", answer=leave)
+    page.play(before="forward")
+    assert (page.folder / "srv/big.img").read_text() == "an image"
+    page.begin("forward").expect(str(local))
+    page.run("ssh", answer=leave)
+    page.run("rsync")
+    assert (page.folder / "srv/site/index.html").read_text() == "a site"
+    with socket.create_connection(("127.0.0.1", local), WAIT_S) as forwarded:
+        assert forwarded.recv(4) == b"SSH-"
+        page.instead["01a2a9f6-5c1e"] = re.search(r"\b[0-9a-f]{8}-[0-9a-f]{4}", page.run("tunnels list"))[0]
+        page.play()
