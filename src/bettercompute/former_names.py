@@ -1,4 +1,4 @@
-"""Former names of modules, classes and functions: programs that import them go on working.
+"""Former names of modules, classes, functions and constants: programs that import them go on working.
 
 Commit 355928f is the first release. Only these tables list the names that have changed since. An import of a former
 module or name returns the object under its present name.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Callable
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
@@ -125,6 +126,7 @@ MODULES = {
 """Maps each former module to its current name."""
 
 NAMES = {
+    "api.api_tokens.SECRET_BYTES": "services.api_tokens.SECRET_BYTES",
     "api.approvers.verified": "services.approvals.signatures.check_signature",
     "api.bounds.Bounds": "api.bounds.RequestLimitsMiddleware",
     "api.context.Provisioned": "services.provision.ProvisionedNode",
@@ -132,15 +134,18 @@ NAMES = {
     "api.context.Rotated": "services.rotation.RotationResult",
     "api.context.TrustKeeper": "services.rotation.RotationService",
     "api.enqueue.Wanted": "services.commands.enqueue.EnqueueRequest",
+    "api.events.Wanted": "api.events.EventFilter",
     "api.examining.Checked": "services.doctor.service.CheckResult",
     "api.examining.Concerned": "store.doctor.AffectedNode",
     "api.examining.Doctor": "services.doctor.service.DoctorService",
     "api.examining.Found": "services.doctor.finding.Finding",
+    "api.invalid.SHOWN_CHARACTERS_MAX": "text.quoting.SHOWN_CHARACTERS_MAX",
     "api.payloads.takes": "services.commands.payloads.describe_accepted_values",
     "api.quorums.scoped": "services.approvals.quorum.hold_with_proofs",
     "api.standing.no_node": "services.unknown_node.no_node",
     "cli.better_compute.COMMANDS": "cli.command_list.COMMANDS",
     "cli.better_compute.app": "cli.application.app",
+    "cli.key_folder.ConfigFile": "cli.config_file.ConfigFile",
     "cli.nodes.describe_bytes": "cli.hardware.describe_bytes",
     "cli.nodes.describe_cpu": "cli.hardware.describe_cpu",
     "cli.nodes.describe_disk": "cli.hardware.describe_disk",
@@ -153,22 +158,42 @@ NAMES = {
     "controllers.attestation.judge_report": "controllers.attestation.check_report",
     "controllers.attestation.judge_update": "controllers.attestation.check_update",
     "controllers.loop.Controllers": "controllers.loop.ControllerSet",
+    "controllers.node_spec.SIGNED_ANEW": "controllers.node_spec.SIGNED_WITH_NEW_ROOT",
     "controllers.retention.Keep": "controllers.retention.RetentionRule",
+    "controllers.worker.PROBE_S": "store.database.PROBE_S",
     "daemon.apart.ApartThreads": "daemon.blocking.BlockingCalls",
+    "daemon.apart.PLACES": "daemon.blocking.THREADS_MAX",
     "daemon.apart.apart": "daemon.blocking.run_blocking",
     "daemon.config.Config": "daemon.config.DaemonConfig",
+    "daemon.control.ASKED_TIMEOUT_S": "daemon.status.control.REQUEST_TIMEOUT_S",
+    "daemon.control.FAREWELL_S": "daemon.status.control.CLOSE_TIMEOUT_S",
+    "daemon.desired.DOCUMENT": "daemon.journal.records.SPEC_DOCUMENT",
+    "daemon.desired.LOOK_AGAIN_S": "daemon.spec.reconciler.RECONCILE_S",
     "daemon.desired.SpecOwner": "daemon.spec.reconciler.SpecOwner",
+    "daemon.driver.CROWDED_INPUTS": "daemon.session.driver.BUSY_INPUTS",
     "daemon.driver.Shell": "daemon.session.driver.SessionEffects",
     "daemon.evidence.unanswerable": "daemon.identity.evidence.unsupported_challenge",
     "daemon.executor.ExecutorParts": "daemon.commands.execution.ExecutorParts",
+    "daemon.executor.PROGRESS_INTERVAL_S": "daemon.commands.progress.PROGRESS_INTERVAL_S",
+    "daemon.executor.Told": "daemon.commands.execution.CommandReport",
+    "daemon.handlers.REGISTRY": "daemon.handlers._former.REGISTRY",
+    "daemon.handlers.gpu_reset.GPUS_MAX": "daemon.inventory.gpus.MAX_GPUS",
+    "daemon.handlers.inventory_refresh.HANDLER": "daemon.handlers._former.INVENTORY_REFRESH",
+    "daemon.handlers.logs_collect.STOP_S": "daemon.handlers.logs_collect.THREAD_STOP_TIMEOUT_S",
     "daemon.identity.Identity": "daemon.identity.store.LoadedIdentity",
     "daemon.identity.Purpose": "daemon.identity.store.RequestPurpose",
     "daemon.identity_life.IdentityLife": "daemon.renewal.rotator.IdentityRotator",
+    "daemon.inventory.disks.MOUNTS": "daemon.kernel_text.MOUNTINFO",
+    "daemon.inventory.facts.KEPT_FILE": "daemon.inventory.facts.CACHE_FILE",
     "daemon.inventory.facts.keep_facts": "daemon.inventory.facts.store_facts",
     "daemon.inventory.facts.kept_facts": "daemon.inventory.facts.load_facts",
+    "daemon.inventory.findings.MAX_STATED_GAPS": "daemon.inventory.findings.MAX_REPORTED_GAPS",
+    "daemon.inventory.host.MAX_FOLDER_ENTRIES": "daemon.inventory.findings.MAX_FOLDER_ENTRIES",
     "daemon.inventory_held.HeldInventory": "daemon.inventory.held.InventoryCache",
     "daemon.join_attempt.Application": "daemon.identity.join_attempt.JoinClaims",
     "daemon.journal_files.FolderLock": "daemon.state_folder.FolderLock",
+    "daemon.journal_files.KEPT_SET_ASIDE": "daemon.journal.files.DAMAGED_JOURNALS_MAX",
+    "daemon.journal_files.NETWORK_FILE_SYSTEMS": "daemon.state_folder.NETWORK_FILE_SYSTEMS",
     "daemon.journal_files.companions": "daemon.journal.files.companion_files",
     "daemon.journal_files.file_system_of": "daemon.state_folder.file_system_of",
     "daemon.journal_files.prepare_folder": "daemon.state_folder.prepare_folder",
@@ -186,9 +211,13 @@ NAMES = {
     "daemon.renewal.Renewal": "daemon.renewal.renewal.CertificateRenewal",
     "daemon.sections.Section": "daemon.sections.SpecSection",
     "daemon.sections.require_sound": "daemon.sections.require_valid",
+    "daemon.shell.APPROVERS_KEPT": "daemon.session.relayed.APPROVER_SET_REFUSED",
+    "daemon.shell.CLOSE_TIMEOUT_S": "daemon.session.stream.CLOSE_TIMEOUT_S",
+    "daemon.shell.NEEDS_REJOIN": "daemon.session.stream.NEEDS_REJOIN",
     "daemon.shell.NodeShell": "daemon.session.effects.EffectRunner",
     "daemon.shell.Outlook": "daemon.session.stream.ConnectionStatus",
     "daemon.shell.ShellParts": "daemon.session.effects.EffectRunnerParts",
+    "daemon.shell.TRUST_REFUSED": "daemon.session.relayed.TRUST_REFUSED",
     "delivery.desired_state.Verdict": "delivery.desired_state.SpecVerdict",
     "delivery.desired_state.judge": "delivery.desired_state.spec_verdict",
     "delivery.desired_state.of_another": "delivery.desired_state.recipient_mismatch",
@@ -208,7 +237,14 @@ NAMES = {
     "foreign_logs.ForeignLogs": "logs.libraries.LibraryLogHandler",
     "foreign_logs.take_in": "logs.libraries.forward_records",
     "gateway.accept.Acceptor": "gateway.router.CallRouter",
+    "gateway.accept.CERTIFICATES_KEPT": "gateway.client_certificate.CERTIFICATE_CACHE_SIZE",
+    "gateway.accept.FIRST_FRAME_S": "gateway.session_opener.FIRST_FRAME_S",
+    "gateway.accept.IPV6_SOURCE_PREFIX": "gateway.admission.IPV6_SOURCE_PREFIX",
     "gateway.accept.Lives": "gateway.gateway.Gateway",
+    "gateway.accept.RELAY_S": "gateway.join_relay.RELAY_S",
+    "gateway.accept.ROLE_NUMBERS": "gateway.client_certificate.ROLE_NUMBERS",
+    "gateway.dispatch.LOOK_DELAY_S": "gateway.dispatch.CHECK_DELAY_S",
+    "gateway.dispatch.UNSURE_MS": "gateway.dispatch.UNKNOWN_OUTCOME_MS",
     "gateway.fence.Fence": "gateway.fence.LeaseFence",
     "gateway.fence.FenceView": "gateway.fence.LeaseFence",
     "gateway.gateway.Listener": "transport.server.Server",
@@ -221,10 +257,13 @@ NAMES = {
     "gateway.lease.draw_name": "gateway.lease.new_fencing_token",
     "gateway.lease_row.StoreLeaseConnection": "gateway.lease_row.LeaseRow",
     "gateway.life.GatewayLife": "gateway.incarnation.GatewayIncarnation",
+    "gateway.life.PACE_ENTRIES_MAX": "gateway.pending_streams.LAST_HELLOS_MAX",
+    "gateway.listen.PROBE_S": "store.database.PROBE_S",
     "gateway.neighbours.Neighbours": "gateway.peers.GatewayPeers",
     "gateway.openings.Openings": "gateway.pending_streams.PendingStreams",
     "gateway.session.SessionParts": "gateway.session.SessionHost",
     "gateway.session.Surroundings": "gateway.session.SessionHost",
+    "gateway.trust_refresh.LOOK_AGAIN_S": "gateway.trust_refresh.CHECK_AGAIN_S",
     "pki.attestation.Judged": "pki.attestation.AttestationVerdict",
     "pki.attestation.judge_report": "pki.attestation.verify_report",
     "pki.attestation.judge_update": "pki.attestation.verify_update",
@@ -233,7 +272,10 @@ NAMES = {
     "pki.discovery.Discovered": "pki.discovery.VerifiedAssertion",
     "pki.identity_file.damaged": "pki.identity_file.damaged_error",
     "pki.keyfiles.Disk": "pki.durable_files.DurableFiles",
+    "pki.keyfiles.FILE_BYTES_MAX": "pki.durable_files.FILE_BYTES_MAX",
     "pki.keyfiles.LocalDisk": "pki.durable_files.LocalFiles",
+    "pki.keyfiles.PRIVATE_FILE_MODE": "pki.durable_files.PRIVATE_FILE_MODE",
+    "pki.keyfiles.PRIVATE_FOLDER_MODE": "pki.durable_files.PRIVATE_FOLDER_MODE",
     "pki.keyfiles.remove_folder_with_files": "pki.durable_files.remove_folder_with_files",
     "pki.keyfiles.replace_link": "pki.durable_files.replace_link",
     "pki.possession.Shown": "pki.possession.PossessionProof",
@@ -244,10 +286,13 @@ NAMES = {
     "pki.quorum.judge_approval": "pki.quorum.check_approval",
     "pki.quorum.judge_set": "pki.quorum.check_set_change",
     "pki.rotation.Behind": "pki.rotation.NodesBehind",
+    "pki.rotation.NOBODY": "pki.rotation.NONE_BEHIND",
     "pki.rotation.Step": "pki.rotation.RotationStep",
     "pki.trust.TakenTrust": "pki.trust.AcceptedTrust",
     "protocol.envelopes.Purpose": "protocol.envelopes.SignaturePurpose",
     "protocol.frames.says_more": "protocol.frames.has_unknown_fields",
+    "protocol.validation.MOST_BYTES": "protocol.validation.MAX_FIELD_BYTES",
+    "protocol.validation.MOST_NUMBERS": "protocol.validation.MAX_FIELD_VALUES",
     "server.app.Role": "server.app.ServerRole",
     "server.app.Running": "server.app.RunningServer",
     "server.config.Config": "server.config.ServerConfig",
@@ -256,6 +301,7 @@ NAMES = {
     "server.keys.warn_of_needless_keys": "server.keys.warn_about_unneeded_keys",
     "services.attestors.join_token.answer_again": "services.attestors.join_token.require_previous_identity",
     "services.attestors.join_token.granted": "services.attestors.join_token.grant_of",
+    "services.attestors.machine.MAC_ADDRESSES_MAX": "services.attestors.machine.MAC_ADDRESSES_KEPT",
     "services.attestors.machine.expected_of": "services.attestors.machine.identifying_claims",
     "services.attestors.port.Claim": "services.attestors.port.VerifiedEvidence",
     "services.attestors.port.Moment": "services.attestors.port.JoinContext",
@@ -267,6 +313,8 @@ NAMES = {
     "services.doctor.dates.judge_life": "services.doctor.dates.evaluate_lifetime",
     "services.doctor.finding.Disk": "services.doctor.finding.DiskSpace",
     "services.doctor.finding.Surroundings": "services.doctor.finding.DoctorContext",
+    "services.doctor.fleet.UNSETTLED_ENDS_MIN": "services.doctor.fleet.FLAPPING_DISCONNECTS_MIN",
+    "services.doctor.fleet.UNSETTLED_WITHIN_MS": "services.doctor.fleet.FLAPPING_WITHIN_MS",
     "services.doctor.fleet.judge_certificates": "services.doctor.fleet.evaluate_certificates",
     "services.doctor.fleet.judge_clocks": "services.doctor.fleet.evaluate_clocks",
     "services.doctor.fleet.judge_disks": "services.doctor.fleet.evaluate_disks",
@@ -291,6 +339,7 @@ NAMES = {
     "session.announcements.notice_text": "session.revocation_notices.notice_text",
     "session.announcements.published": "session.gateway.hello_events.events_to_publish",
     "session.announcements.revocation_notice": "session.revocation_notices.revocation_notice",
+    "session.authority.ANYBODY": "session.node.authority.UNRESTRICTED",
     "session.authority.Authority": "session.node.authority.CommandAuthority",
     "session.authority.judge_approval": "session.node.authority.check_approval",
     "session.authority.judge_signature": "session.node.authority.check_signature",
@@ -299,6 +348,8 @@ NAMES = {
     "session.busy.settled": "session.busy.on_settled",
     "session.changes.changed": "session.fast_replace.fast_replace",
     "session.clock.Clock": "session.node.clock.NodeClock",
+    "session.clock.LOOK_EVERY_MS": "session.node.clock.READ_EVERY_MS",
+    "session.clock.UNSEEN_MAX_MS": "session.node.clock.READING_GAP_MAX_MS",
     "session.clock.joined": "session.node.clock.on_join",
     "session.clock.looked": "session.node.clock.record_reading",
     "session.clock.restored": "session.node.clock.restore",
@@ -333,6 +384,13 @@ NAMES = {
     "session.effects.TakeUpCommand": "session.node.effects.AdoptCommand",
     "session.epochs.Fence": "session.epochs.EpochFence",
     "session.epochs.remembered": "session.epochs.epoch_after_welcome",
+    "session.gateway_side.CANCELS_TOLD_MAX": "session.gateway.state_machine.CANCELS_SENT_MAX",
+    "session.handover.GIVEN_MAX": "session.gateway.handover.SHED_MAX",
+    "session.handover.GIVEN_SHARE_MAX": "session.gateway.handover.SHED_SHARE_MAX",
+    "session.handover.LOOKS_BEFORE": "session.gateway.handover.IMBALANCED_CHECKS_MIN",
+    "session.handover.LOOK_EVERY_MS": "session.gateway.handover.CHECK_EVERY_MS",
+    "session.handover.PAUSE_MAX_LOOKS": "session.gateway.handover.PAUSE_CHECKS_MAX",
+    "session.handover.RETURNED_OF_MIN": "session.gateway.handover.RETURN_SAMPLE_MIN",
     "session.handover.look": "session.gateway.handover.plan_rebalance",
     "session.hello.UPDATE_OVERHEAD_BYTES": "session.node.hello.UPDATE_OVERHEAD_BYTES",
     "session.hello.new_hello": "session.node.hello.new_hello",
@@ -369,6 +427,8 @@ NAMES = {
     "session.inputs.ZombieFound": "session.gateway.inputs.ZombieFound",
     "session.liveness.heartbeat_interval_obeyed": "session.liveness.clamp_heartbeat_interval",
     "session.liveness.watched": "session.liveness.record_pass",
+    "session.opening.HELD_LOOK_MS": "session.gateway.admission.HELD_POLL_MS",
+    "session.opening.OPENING_PER_NODE_MAX": "session.gateway.admission.PENDING_STREAMS_PER_NODE_MAX",
     "session.opening.admit_opening": "session.gateway.admission.admit_pending_stream",
     "session.reconnect.Ending": "session.node.backoff.StreamEnd",
     "session.reconnect.Wait": "session.node.backoff.RetryDelay",
@@ -378,6 +438,7 @@ NAMES = {
     "session.welcome.desired_frame": "session.gateway.welcome.desired_frame",
     "session.welcome.opening_frames": "session.gateway.welcome.opening_frames",
     "session.welcome.spec_to_offer": "session.gateway.welcome.spec_to_offer",
+    "store.approvers.STRANGERS_NAMED_MAX": "store.approvers.UNKNOWN_IDS_SHOWN_MAX",
     "store.certificates.Revocation": "store.certificates.RevokedCertificate",
     "store.certificates.put_on_record": "store.certificates.insert_missing",
     "store.commands.LiveOutput": "store.commands.OutputUpdate",
@@ -385,7 +446,10 @@ NAMES = {
     "store.commands.draw_seqs": "store.commands.allocate_seqs",
     "store.commands.poke_dispatch": "store.commands.notify_dispatch",
     "store.commands.tell_finished": "store.commands.notify_finished",
+    "store.database.CONNECT_TIMEOUT_MS": "store.connect.CONNECT_TIMEOUT_MS",
     "store.database.Locked": "store.errors.LockNotAvailable",
+    "store.database.PREPARED_STATEMENTS_MAX": "store.connect.PREPARED_STATEMENTS_MAX",
+    "store.database.SERVER_VERSION_MIN": "store.connect.SERVER_VERSION_MIN",
     "store.database.StatementFailed": "store.errors.StatementFailed",
     "store.delivery.CommandNews": "store.delivery.MergedCommand",
     "store.delivery.EventsNews": "store.delivery.MergedEvents",
@@ -396,6 +460,7 @@ NAMES = {
     "store.delivery.StatusNews": "store.delivery.MergedStatus",
     "store.delivery.look_at": "store.delivery.pending_work",
     "store.delivery.store_command_news": "store.delivery.store_command_facts",
+    "store.doctor.LOOKED_AT_MAX": "store.doctor.SCANNED_ROWS_MAX",
     "store.doctor.Named": "store.doctor.AffectedNode",
     "store.doctor.Server": "store.doctor.DatabaseHealth",
     "store.doctor.unsettled": "store.doctor.flapping",
@@ -410,6 +475,8 @@ NAMES = {
     "store.liveness.Lost": "store.liveness.LostSession",
     "store.migrations.Phase": "store.migrations.MigrationPhase",
     "store.migrations.Status": "store.migrations.SchemaStatus",
+    "store.migrations.TURN_POLL_MS": "store.migrations.LOCK_POLL_MS",
+    "store.migrations.TURN_WAIT_MS": "store.migrations.LOCK_WAIT_MS",
     "store.node_events.Place": "store.node_events.EventPosition",
     "store.nodes.Chosen": "store.nodes.SelectedNode",
     "store.sessions.Lease": "store.sessions.FencingToken",
@@ -431,18 +498,24 @@ NAMES = {
     "testing.sim.links.LinkTransaction": "testing.sim.links.SimulatedTransaction",
     "testing.sim.machine.OnwardClock": "testing.sim.machine.ProcessClock",
     "testing.sim.machine.SeededDice": "testing.sim.machine.SeededRandomSource",
+    "testing.sim.network.HANDSHAKE_LOOK_S": "testing.sim.network.HANDSHAKE_POLL_S",
     "testing.sim.network.Listening": "testing.sim.network.ListeningGateway",
     "testing.sim.network.Open": "testing.sim.network.OpenConnection",
     "testing.sim.network.Way": "testing.sim.network.Direction",
     "testing.sim.node.Node": "testing.sim.node.SimulatedNode",
     "testing.sim.node.NodeParts": "testing.sim.node.SimulatedNodeParts",
+    "testing.sim.operator_faults.AGAIN_S": "testing.sim.operator_faults.RETRY_DELAY_S",
     "testing.sim.overheard.overhearing": "testing.sim.check_logs.watch_log",
     "testing.sim.postgres.Link": "testing.sim.postgres.ClientConnection",
     "testing.sim.process.Step": "testing.sim.process.ProcessStep",
+    "testing.sim.proving.LOOK_EVERY_S": "testing.sim.final_checks.POLL_INTERVAL_S",
     "testing.sim.said.SaidRules": "testing.sim.check_frames.DurabilityRules",
+    "testing.sim.settling.LOOK_EVERY_S": "testing.sim.convergence.POLL_INTERVAL_S",
     "testing.sim.stage.Stage": "testing.sim.context.SimulationContext",
+    "testing.sim.unchanged.FICKLE": "testing.sim.query_cache.VOLATILE",
     "testing.sim.unchanged.Unchanged": "testing.sim.query_cache.QueryCache",
     "testing.sim.weather.Weather": "testing.sim.database_state.DatabaseState",
+    "testing.sim.work.ATTEND_EVERY_S": "testing.sim.work.REJOIN_CHECK_EVERY_S",
     "testing.sim.work.attend_for_ever": "testing.sim.work.rejoin_expired_for_ever",
     "testing.sim.work.desire": "testing.sim.work.set_spec",
     "transport.calls.Identity": "transport.calls.TlsIdentity",
@@ -463,6 +536,17 @@ NAMES = {
 }
 """Maps a former (module, name) to the current pair, for moves that `MODULES` does not cover."""
 
+VALUES = {
+    "api.commands.NOT_AFTER_MS": 24 * 3_600_000,
+    "api.finished.RECONNECT_S": 1.0,
+    "controllers.worker.RECONNECT_S": 2.0,
+    "daemon.inventory.host.MAX_PACKAGE_DATABASE_BYTES": 32 * 1024 * 1024,
+    "daemon.inventory.pci.MAX_NAME_LIST_BYTES": 8 * 1024 * 1024,
+    "daemon.join.LATER": frozenset[str](),
+    "gateway.lease.Connect": Callable[[], Any],
+}
+"""Former constants and type aliases that have no successor."""
+
 
 class _FormerModule:
     """The loader of a module that has moved. The module is empty and forwards each name."""
@@ -478,7 +562,7 @@ class _FormerNames:
     """Finds the modules of the tables; all others are left to Python's own finders."""
 
     def __init__(self) -> None:
-        self._affected = {*MODULES, *(name.rpartition(".")[0] for name in NAMES)}
+        self._affected = {*MODULES, *(name.rpartition(".")[0] for name in (*NAMES, *VALUES))}
 
     def find_spec(
         self, name: str, path: list[str] | None = None, target: ModuleType | None = None
@@ -505,6 +589,8 @@ def _resolve_former_names(module: ModuleType) -> None:
 
     def find(name: str) -> Any:
         if not name.startswith("__"):
+            if f"{short}.{name}" in VALUES:
+                return VALUES[f"{short}.{name}"]
             present = NAMES.get(f"{short}.{name}")
             if present is not None:
                 place, _, name = present.rpartition(".")

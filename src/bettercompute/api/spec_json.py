@@ -109,7 +109,8 @@ def _check(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> No
         child = f"{path}.{ascii(name[:40])[1:-1]}"
         if field is None:
             raise _invalid_spec(
-                f"{child}: there is no such field; the fields of {path} are: {list_with_suggestion(name, descriptor.fields_by_name)}"
+                f"{child}: there is no such field; the fields of {path} are: "
+                f"{list_with_suggestion(name, descriptor.fields_by_name)}"
             )
         if item is None:
             continue

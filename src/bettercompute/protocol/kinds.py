@@ -58,14 +58,18 @@ class CommandKind:
     # The default time limit.
     timeout_ms: int
     proof: Proof | None = None
-    # It needs an approval if the approver set covers one of these tiers.
-    destructive_tiers: frozenset[messages.DestructiveTier.ValueType] = frozenset()
+    # Shorthand for `destructive_tiers` with one tier.
+    destructive_tier: messages.DestructiveTier.ValueType = messages.DESTRUCTIVE_TIER_UNSPECIFIED
     # Whether cancelling kills the command's running subprocess. If not, the command stops before its next subprocess.
     cancel_ends_program: bool = True
     # The capability that the daemon must advertise to receive this kind.
     capability: str | None = None
+    # It needs an approval if the approver set covers one of these tiers.
+    destructive_tiers: frozenset[messages.DestructiveTier.ValueType] = frozenset()
 
     def __post_init__(self) -> None:
+        if self.destructive_tier:
+            object.__setattr__(self, "destructive_tiers", self.destructive_tiers | {self.destructive_tier})
         assert self.self_terminating == (self.proof is not None), f"{self.name}: proof and self_terminating disagree"
         assert self.destructive == bool(self.destructive_tiers), f"{self.name}: only destructive kinds have tiers"
         assert self.roles, f"{self.name}: some role must be able to run it"
@@ -125,7 +129,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 # Covers the time until bcd exits. The restart of the machine has no time limit.
                 timeout_ms=5 * MINUTE_MS,
                 proof=Proof.BOOT_ID,
-                destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_NODE}),
+                destructive_tier=messages.DESTRUCTIVE_TIER_NODE,
                 cancel_ends_program=False,
                 capability=capabilities.REBOOT,
             ),
@@ -140,7 +144,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 payload=messages.GpuResetPayload,
                 result=messages.GpuResetResult,
                 timeout_ms=5 * MINUTE_MS,
-                destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_NODE}),
+                destructive_tier=messages.DESTRUCTIVE_TIER_NODE,
                 cancel_ends_program=False,
             ),
             CommandKind(

@@ -140,7 +140,8 @@ class JoinService:
         if attestor is not None:
             return attestor
         raise refuse(
-            Reason.ATTESTOR_UNKNOWN, f"attestor {name[:MAX_NAME_CHARS]!a} is not known here: join by {self._known}"
+            Reason.ATTESTOR_UNKNOWN,
+            f"attestor {name[:MAX_NAME_CHARS]!a} is not known here: join by {self._attestor_names}",
         )
 
     async def _admit(

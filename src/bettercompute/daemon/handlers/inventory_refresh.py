@@ -36,7 +36,6 @@ from bettercompute.daemon.inventory.facts import (
     collect_facts,
     store_facts,
 )
-from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.daemon.inventory.host import PROGRAM_FAILED, TIMED_OUT, TOO_LARGE, HostRoot, Unreadable, unreadable
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
@@ -47,13 +46,12 @@ _ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin
 
 
 class InventoryRefresh:
-    """Collects from the host below `root` and updates `inventory`."""
+    """Collects from the host below `root` and updates the daemon's inventory."""
 
     kind = "inventory.refresh"
 
-    def __init__(self, *, root: Callable[[], HostRoot], inventory: InventoryCache) -> None:
+    def __init__(self, root: Callable[[], HostRoot] = HostRoot.live) -> None:
         self._root = root
-        self._inventory = inventory
 
     async def run(self, context: HandlerContext) -> bytes:
         """Collect the payload's sections, or all if it names none. Return the serialized `InventoryRefreshResult`."""
@@ -61,7 +59,7 @@ class InventoryRefresh:
         assert isinstance(payload, messages.InventoryRefreshPayload), "the kind table names the payload"
         names = _select_sections(payload.sections, has_facts=context.config.facts.facts_dir is not None)
         root = self._root()
-        previous = self._inventory.sections
+        previous = context.held_sections()
         result = messages.InventoryRefreshResult()
         collected: dict[str, CanonicalSection] = {}
         for done, name in enumerate(names):
@@ -78,13 +76,13 @@ class InventoryRefresh:
                     duration_ms=context.world.clock.monotonic_ms() - started_ms,
                 )
             )
-        await self._inventory.hold(changed_sections(previous, collected))
+        await context.send_sections(changed_sections(previous, collected))
         return encode_result(KINDS[self.kind], result)
 
 
 def create_handler(dependencies: HandlerDependencies) -> Handler:
     """Return the handler of this module's kind."""
-    return InventoryRefresh(root=dependencies.root, inventory=dependencies.inventory)
+    return InventoryRefresh(root=dependencies.root)
 
 
 def _select_sections(sections: Collection[str], *, has_facts: bool) -> list[str]:

@@ -12,11 +12,9 @@ from bettercompute.daemon.handlers import (
     Handler,
     HandlerCancelled,
     HandlerContext,
-    HandlerDependencies,
     HandlerFailed,
 )
 from bettercompute.daemon.inventory.capabilities import can_reboot
-from bettercompute.daemon.inventory.held import InventoryCache
 from bettercompute.protocol import messages
 
 SYSTEMD = ("systemctl", "--no-wall", "reboot")
@@ -32,14 +30,11 @@ class NodeReboot:
 
     kind = "node.reboot"
 
-    def __init__(self, *, inventory: InventoryCache) -> None:
-        self._inventory = inventory
-
     async def run(self, context: HandlerContext) -> bytes:
         """Request the reboot. Never returns normally."""
         payload, settings = context.payload, context.config.value.reboot
         assert isinstance(payload, messages.NodeRebootPayload), "the kind table names the payload"
-        if not can_reboot(self._inventory.sections, settings):
+        if not can_reboot(context.held_sections(), settings):
             raise HandlerFailed(
                 "reboot-not-allowed", "this node cannot reboot its host, or [reboot] in bcd's configuration forbids it"
             )
@@ -56,9 +51,7 @@ class NodeReboot:
         return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # it is never set
 
 
-def create_handler(dependencies: HandlerDependencies) -> Handler:
-    """Return the handler of this module's kind."""
-    return NodeReboot(inventory=dependencies.inventory)
+HANDLER: Handler = NodeReboot()
 
 
 def _check_not_inhibited(context: HandlerContext, *, force: bool) -> None:

@@ -54,7 +54,8 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
         if name not in descriptor.fields_by_name and name not in descriptor.fields_by_camelcase_name:
             raise _invalid_payload(
                 kind,
-                f"there is no field {shown(name)}; its fields are: {list_with_suggestion(name, descriptor.fields_by_name)}",
+                f"there is no field {shown(name)}; its fields are: "
+                f"{list_with_suggestion(name, descriptor.fields_by_name)}",
             )
     value = with_quantities(descriptor, value)
     if kind.payload is messages.DriverInvokePayload and isinstance(value.get("input"), dict | list):

@@ -103,7 +103,7 @@ def context(tmp_path: Path) -> FakeContext:
 
 async def refresh(context: FakeContext, host: HostRoot) -> messages.InventoryRefreshResult:
     checked: HandlerContext = context
-    result = await InventoryRefresh(root=lambda: host, inventory=context.inventory).run(checked)
+    result = await InventoryRefresh(root=lambda: host).run(checked)
     return messages.InventoryRefreshResult.FromString(result)
 
 
