@@ -37,7 +37,7 @@ from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, plan_run
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.secrets.rules import check_host_units, check_references
+from bettercompute.services.secrets.rules import check_host_units, check_references, check_unit_rights
 from bettercompute.services.specs import with_access_rules, with_sections
 from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts
 from bettercompute.store.api_tokens import Login
@@ -167,7 +167,7 @@ async def resume(
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
         if rollout is None:
             rollout = await _adopt(context, transaction, batch_id=rollout_id)
-        scripts.check_script_access(KINDS.get(rollout.kind), _Operator(name=asked_by, login=login))
+        await _check_may_resume(transaction, rollout, _Operator(name=asked_by, login=login))
         if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
             cure = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
             raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{cure}")
@@ -270,6 +270,14 @@ def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
             Reason.BAD_REQUEST, f"{name} {shown(text)}: write a number, such as 10, or a percentage, such as 25%"
         )
     return int(match[1]) * total // 100 if match[2] else int(match[1])
+
+
+async def _check_may_resume(queries: Queries, rollout: StoredRollout, operator: _Operator) -> None:
+    """Refuse an operator who lacks the login that it took to begin the rollout."""
+    scripts.check_script_access(KINDS.get(rollout.kind), operator)
+    if rollout.type == WorkflowType.SPEC:
+        _, spec = await rollouts.change(queries, rollout_id=rollout.rollout_id)
+        check_unit_rights(messages.NodeSpec.FromString(spec).host, held=messages.HostSection(), caller=operator)
 
 
 async def _check_running_limit(transaction: Transaction) -> None:

@@ -500,3 +500,14 @@ async def test_a_paused_one_is_cancelled_after_a_week_and_deleted_a_month_later(
     await context.database.query("UPDATE rollouts SET ended_at = ended_at - interval '31 days'")
     await RetentionController(context.database).reconcile()
     assert await states(context, rollout_id) == {}
+
+
+async def test_resuming_a_kubernetes_join_needs_root_login(context):
+    rollout_id = await begin(context, kind="", spec=messages.NodeSpec(host={}))
+    join = messages.NodeSpec(host={"k8s_join": {"token_ref": "secret://join"}})
+    await context.database.query("UPDATE rollouts SET spec = $1", join.SerializeToString())
+    await services.pause(context, rollout_id=rollout_id, asked_by="anna")
+    with pytest.raises(Refused, match="root"):
+        await services.resume(context, rollout_id=rollout_id, asked_by="ben", login=api_tokens.Login.USER)
+    await services.resume(context, rollout_id=rollout_id, asked_by="anna", login=api_tokens.Login.ROOT)
+    assert (await read(context, rollout_id)).state == "running"
