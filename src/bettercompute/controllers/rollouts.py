@@ -305,16 +305,21 @@ class RolloutController:
         """Publish the sections to these nodes. A node that already has them still fails if it reports an error."""
         _, spec = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
         wanted = messages.NodeSpec.FromString(spec)
-        started = []
+        started: list[StartedNode] = []
         for node in nodes:
-            result = await set_spec_in(
-                self._context,
-                transaction,
-                node_id=node.subject,
-                edit=lambda current: with_sections(current, dict.fromkeys(rollout.sections, wanted)),
-                issued_by=rollout.created_by,
-                why=rollout.why or f"rollout {rollout.rollout_id}",
-            )
+            try:
+                result = await set_spec_in(
+                    self._context,
+                    transaction,
+                    node_id=node.subject,
+                    edit=lambda current: with_sections(current, dict.fromkeys(rollout.sections, wanted)),
+                    issued_by=rollout.created_by,
+                    why=rollout.why or f"rollout {rollout.rollout_id}",
+                )
+            except Refused:
+                if not started:
+                    raise
+                break  # record the nodes so far; the next step begins with this node and halts
             data = {"generation": result.generation, "unchanged": not result.changed}
             started.append(StartedNode(workflow_id=node.workflow_id, data=data))
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS

@@ -16,7 +16,7 @@ from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.nodes import forget
 from bettercompute.services.rollouts import RolloutRequest
-from bettercompute.services.specs import set_spec
+from bettercompute.services.specs import set_spec, set_spec_in
 from bettercompute.store import api_tokens, nodes, rollouts
 from bettercompute.store.nodes import JoinedNode
 from bettercompute.system import system_world
@@ -511,3 +511,16 @@ async def test_resuming_a_kubernetes_join_needs_root_login(context):
         await services.resume(context, rollout_id=rollout_id, asked_by="ben", login=api_tokens.Login.USER)
     await services.resume(context, rollout_id=rollout_id, asked_by="anna", login=api_tokens.Login.ROOT)
     assert (await read(context, rollout_id)).state == "running"
+
+
+async def test_nodes_before_a_refused_spec_count_as_started(context, monkeypatch):
+    async def refuse_n2(*arguments, node_id, **options):
+        if node_id == "n2":
+            raise Refused("the spec is too large", status=400, reason="bad-request")
+        return await set_spec_in(*arguments, node_id=node_id, **options)
+
+    monkeypatch.setattr("bettercompute.controllers.rollouts.set_spec_in", refuse_n2)
+    rollout_id = await begin(context, kind="", spec=messages.NodeSpec(host={}), max_concurrency="3")
+    await step(context)
+    assert (await read(context, rollout_id)).reason == "refused"
+    assert list((await states(context, rollout_id)).values()) == ["running"] + ["waiting"] * 4
