@@ -32,6 +32,8 @@ AGE_PER_READ: Final = 20
 # Beyond that, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
 TAG_CHARACTERS_MAX: Final = 64
+# How many responses are cached. Callers choose the version, and most ask for one of the last few.
+ANSWERS_MAX: Final = 16
 # gzip levels. The whole fleet is compressed once for many callers, but a delta serves only a few.
 WHOLE_LEVEL: Final = 5
 CHANGES_LEVEL: Final = 1
@@ -79,6 +81,8 @@ class FleetCopy:
             prefix, _, version = since.rpartition(".")
             after = int(version) if prefix == self._tag_prefix and version.isascii() and version.isdigit() else None
             if after not in self._answers:
+                if len(self._answers) >= ANSWERS_MAX:
+                    del self._answers[next(iter(self._answers))]
                 self._answers[after] = await asyncio.to_thread(self._encode, after)
             return self._answers[after]
 

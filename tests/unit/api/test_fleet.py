@@ -1,5 +1,6 @@
 """The fleet in one answer, followed by its tags."""
 
+import gzip
 import json
 import random
 from pathlib import Path
@@ -136,3 +137,11 @@ async def test_an_answer_is_plain_for_who_takes_no_gzip(clients, two_nodes):
     answer = await clients["viewer"].get("/v1/fleet", headers={"accept-encoding": "identity"})
     assert "content-encoding" not in answer.headers
     assert [node[0] for node in answer.json()["nodes"]] == ["n1", "n2"]
+
+
+async def test_made_up_versions_do_not_fill_the_cache(context):
+    copy = fleet.FleetCopy(context)
+    tag = json.loads(gzip.decompress(await copy.answer("")))["tag"]
+    for number in range(40):
+        await copy.answer(f"{tag}{number}")
+    assert len(copy._answers) < 40
