@@ -577,7 +577,7 @@ async def _set_limits(
     if max_failures is not None:
         failures_max = parse_count_or_percent(max_failures, total, name="max_failures")
     # Offline nodes get the original waiting time again, but not beyond a deadline that approvers sign.
-    waits_ms = min(rollout.not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
+    waits_ms = min(rollout.first_not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
     not_after_ms = max(rollout.not_after_ms, rollout.now_ms + waits_ms)
     if (batch := await approvers.batch(transaction, batch_id=rollout.rollout_id)) is not None:
         not_after_ms = min(not_after_ms, batch.not_after_ms)

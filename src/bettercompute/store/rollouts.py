@@ -79,6 +79,8 @@ class StoredRollout(RolloutTerms):
     created_at_ms: int
     changed_at_ms: int
     ended_at_ms: int | None
+    first_not_after_ms: int
+    """The deadline that it began with. Each resume moves `not_after_ms`."""
     leader: str
     """The person who began it, or resumed or paused it last."""
     leader_revoked: bool

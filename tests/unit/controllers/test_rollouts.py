@@ -524,3 +524,14 @@ async def test_nodes_before_a_refused_spec_count_as_started(context, monkeypatch
     await step(context)
     assert (await read(context, rollout_id)).reason == "refused"
     assert list((await states(context, rollout_id)).values()) == ["running"] + ["waiting"] * 4
+
+
+async def test_every_resume_waits_equally_long_for_offline_nodes(context):
+    rollout_id = await begin(context)
+    await context.database.query(
+        "UPDATE rollouts SET created_at = created_at - interval '5 hours', not_after = created_at - interval '4 hours'"
+    )
+    for _ in range(2):
+        await services.resume(context, rollout_id=rollout_id, asked_by="anna")
+        rollout = await read(context, rollout_id)
+        assert rollout.not_after_ms - rollout.now_ms == pytest.approx(3_600_000, abs=60_000)

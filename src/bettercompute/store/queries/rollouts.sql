@@ -43,6 +43,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
        r.unbatched, r.state, r.waits_for, to_ms(r.waits_until) AS waits_until_ms, r.reason, r.message, r.why,
        r.created_by, to_ms(r.created_at) AS created_at_ms, to_ms(r.changed_at) AS changed_at_ms, l.leader,
        to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
+       to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms,
        EXISTS (SELECT FROM api_tokens t WHERE t.name = l.leader AND t.revoked_at IS NOT NULL) AS leader_revoked
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
@@ -232,7 +233,8 @@ UPDATE rollouts SET changed_at = compute_now(), revision = revision + 1 WHERE ro
 
 -- name: rollouts.set_limits
 -- other: under the rollout's lock
-UPDATE rollouts SET at_once = :at_once, failures_max = :failures_max, not_after = at_ms(:not_after_ms::bigint)
+UPDATE rollouts SET at_once = :at_once, failures_max = :failures_max, not_after = at_ms(:not_after_ms::bigint),
+       first_not_after = coalesce(first_not_after, not_after)
  WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.nodes
