@@ -108,7 +108,7 @@ class RolloutOutcome:
     commands: list[dict[str, Any]]
     """The last command of each node that was started."""
     not_asked: list[str]
-    """Nodes that are still waiting, or never got a command."""
+    """Nodes that are still waiting, or were cancelled or skipped before they got a command."""
     unable: dict[str, list[str]]
     """Nodes that failed without a command, grouped by error message."""
 
@@ -167,7 +167,7 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
         for node in nodes:
             if node["state"] == "failed" and node["command_id"] is None:
                 unable.setdefault(node["message"], []).append(node["node_id"])
-        return RolloutOutcome(rollout, commands, sorted(rest), unable)
+        return RolloutOutcome(rollout, commands, sorted(rest.difference(*unable.values())), unable)
 
     return retry_unavailable(read, until=time.monotonic() + RESTART_S)
 
