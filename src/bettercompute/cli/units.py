@@ -5,7 +5,6 @@ Both `better-compute` and `bcd` use this module, so it imports neither.
 
 from __future__ import annotations
 
-import json
 import os
 import pwd
 import re
@@ -21,6 +20,7 @@ from typing import Final
 
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
+from bettercompute.text.files import toml_string
 
 # Directives that only system units support or need.
 _SYSTEM_ONLY: Final = re.compile(
@@ -215,7 +215,7 @@ def _initial_configuration(name: str, paths: ServicePaths) -> str:
     example = read_template(f"{name}.toml")
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
     if paths.own:
-        text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {json.dumps(str(paths.state))}")
+        text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {toml_string(str(paths.state))}")
     return "# Every key with its default. Uncomment a key to change it.\n" + text.removeprefix("\n")
 
 

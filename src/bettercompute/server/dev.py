@@ -42,6 +42,7 @@ from bettercompute.server.config import (
 )
 from bettercompute.services import pki_setup
 from bettercompute.store import embedded, embedded_keeper, migrations
+from bettercompute.text.files import toml_string
 from bettercompute.world import World
 
 TEMPORARY_PREFIX = "better-compute-dev-"
@@ -258,8 +259,9 @@ def _write_node(folder: Path, node_id: str, running: RunningServer) -> DevNode:
     # The nodes run on the user's machine and must not reboot it. Programs run as that user: a bcd that is not root runs
     # them as itself, whichever user is requested.
     config_path.write_text(
-        f'state_dir = "{home / "state"}"\nvolatile_state = true\ngateway_url = ["{running.gateway_url}"]\n\n'
-        f'[update]\nrelease_keys = ["{folder / RELEASE_KEY}.pub"]\ntrial_s = {RELEASE_TRIAL_S}\n\n'
+        f"state_dir = {toml_string(str(home / 'state'))}\nvolatile_state = true\n"
+        f'gateway_url = ["{running.gateway_url}"]\n\n'
+        f"[update]\nrelease_keys = [{toml_string(f'{folder / RELEASE_KEY}.pub')}]\ntrial_s = {RELEASE_TRIAL_S}\n\n"
         '[reboot]\nallowed = false\n\n[access]\nuser = "root"\nroot = true\n',
         encoding="utf-8",
     )

@@ -84,6 +84,11 @@ def missing(path: Path) -> str:
     return MISSING
 
 
+def toml_string(text: str) -> str:
+    """Quote text as a TOML string."""
+    return '"' + re.sub(r'["\\\x00-\x1f\x7f]', lambda found: f"\\u{ord(found[0]):04x}", text) + '"'
+
+
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse a TOML text."""
     try:
