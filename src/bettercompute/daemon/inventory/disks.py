@@ -38,7 +38,7 @@ _TRANSPORTS = (
 )
 # Mounts below these paths come and go with guests, images and sessions.
 _GUEST_MOUNTS = re.compile(
-    r"(?:/run|/snap|/var/run|/var/snap|/var/lib/(?:docker|containerd|containers|snapd|lxc|lxd|incus|flatpak))/"
+    r"^(?:/run|/snap|/var/run|/var/snap|/var/lib/(?:docker|containerd|containers|snapd|lxc|lxd|incus|flatpak))/"
     r"|/kubelet/(?:pods|plugins)/|^/var/lib/kubelet/"
 )
 

@@ -346,3 +346,7 @@ def test_packages_that_have_a_version_in_their_name(tmp_path: Path, program: str
     written(tmp_path, {"var/lib/dpkg/status": status, f"usr/bin/{program}": ""})
     [found] = software.collect(host_at(tmp_path)).programs
     assert (found.name, found.version) == (program, "1.2-3")
+
+
+def test_a_folder_named_run_hides_no_disk(tmp_path):
+    assert mounted(tmp_path, "23 22 8:1 / /data/run/x rw - ext4 /dev/sda rw") == {"/data/run/x": "/dev/sda"}
