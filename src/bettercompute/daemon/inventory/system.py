@@ -100,6 +100,8 @@ def virtualization(findings: Findings, *, vendor: str, product: str) -> str:
     if findings.optional("sys/hypervisor/type") == "xen":
         return "xen"
     dmi_text = f"{vendor} {product}".lower()
+    if "amazon ec2" in dmi_text and ".metal" in dmi_text:
+        return ""
     for marker, name in _HYPERVISORS_BY_DMI:
         if marker in dmi_text:
             return name

@@ -132,6 +132,7 @@ def test_a_disk_made_from_an_image_is_no_container(tmp_path: Path) -> None:
         ("Microsoft Corporation", "Virtual Machine", "hyperv"),
         ("Microsoft Corporation", "Surface Laptop", ""),
         ("Amazon EC2", "m7i.large", "amazon"),
+        ("Amazon EC2", "m7i.metal-24xl", ""),
     ],
 )
 def test_hypervisors_by_what_the_firmware_says(tmp_path: Path, vendor: str, product: str, technology: str) -> None:
