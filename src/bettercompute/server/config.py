@@ -49,16 +49,23 @@ def _internal_url(url: str) -> str:
     return url
 
 
+def _check_port(url: str) -> str:
+    port = url.rpartition(":")[2]
+    if port.isdigit() and int(port) > PORT_MAX:
+        raise ValueError(f"write a port of at most {PORT_MAX}")
+    return url
+
+
 def _websocket_url(url: str) -> str:
     if url and not (url.startswith("wss://") and _ORIGIN.fullmatch(f"https{url[3:]}")):
         raise ValueError("write wss://HOST:PORT, nothing after it")
-    return url
+    return _check_port(url)
 
 
 def _services_url(url: str) -> str:
     if url and not _ORIGIN.fullmatch(url):
         raise ValueError("write https://HOST:PORT, nothing after it")
-    return url
+    return _check_port(url)
 
 
 def _web_address(url: str) -> str:

@@ -33,6 +33,8 @@ def test_the_example_is_complete_and_equals_the_defaults() -> None:
             {"gateway": {"services_url": "http://api:1"}},
             "gateway.services_url = 'http://api:1': value error, write https://host",
         ),
+        ({"gateway": {"services_url": "https://api:65536"}}, "at most 65535"),
+        ({"websocket": {"url": "wss://[::1]:65536"}}, "at most 65535"),
         ({"gateway": {"services_url": "https://api:1/v1"}}, "nothing after it"),
         ({"gateway": {"internal_url": "https://gw1.internal"}}, "write https://host:port, nothing after it"),
         ({"gateway": {"internal_url": "https://gw1.internal:99999"}}, "listens on that port"),
