@@ -326,7 +326,7 @@ def test_a_request_that_is_none_is_refused_in_words(asked: bytes) -> None:
         control.parse_request(asked)
 
 
-async def test_what_asks_for_nothing_costs_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_asks_for_nothing_costs_nothing(tmp_path, monkeypatch, caplog):
     async def rejoin(_: RejoinRequest) -> Rejoined:
         raise AssertionError("nobody asked")
 
@@ -343,6 +343,7 @@ async def test_what_asks_for_nothing_costs_nothing(tmp_path: Path, monkeypatch: 
             assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
         writer.close()
     await server.close()
+    assert "LimitOverrunError" not in caplog.text
 
 
 def answering(tmp_path: Path, answer: bytes) -> Any:

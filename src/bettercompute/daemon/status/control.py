@@ -87,7 +87,7 @@ class ControlServer:
         assert task is not None, "a connection is served in a task of its own"
         self._client_tasks.add(task)
         try:
-            with contextlib.suppress(ConnectionError, TimeoutError, ValueError):
+            with contextlib.suppress(ConnectionError, TimeoutError, ValueError, asyncio.LimitOverrunError):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     line = await reader.readuntil()
                 writer.write(json.dumps(await self._handle_request(line, reader)).encode() + b"\n")
