@@ -313,6 +313,9 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
     """Return the first administrator's token, which is stored in `state_dir/operator-token`.
 
     It is created if the installation has no API token yet. None: API tokens exist, but the file does not.
+
+    A revoked or unknown token in the file is replaced, so revoking it and restarting rotates it. To retire it for good,
+    delete the file as well.
     """
     path = state_dir / OPERATOR_TOKEN_FILE
     disk = LocalFiles()
