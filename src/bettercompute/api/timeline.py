@@ -106,8 +106,13 @@ async def list_timeline(
             limit,
         )
     )
+    more_commands = commands.may_have_next(node_commands, page_size=limit)
+    places = [item.place for item in found]
+    if more_commands and node_commands[-1].command_id in places:
+        # Large results cut the page of commands short. The unread ones may be newer than the entries that follow.
+        del found[places.index(node_commands[-1].command_id) + 1 :]
     last = {item.source: item.place for item in found}
-    more = len(found) == limit or commands.may_have_next(node_commands, page_size=limit)
+    more = len(found) == limit or more_commands
     return Page(
         items=[item.entry for item in found if not (item.source == "audit" and item.entry.type in COVERED_BY_EVENTS)],
         next=_format(cursor._replace(**last)) if found and more else None,

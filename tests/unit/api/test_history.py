@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from bettercompute.store import outbox
+from bettercompute.store import commands, outbox
 
 
 async def test_a_timeline_has_everything_once_in_pages(clients, context, two_nodes):
@@ -81,3 +81,17 @@ async def test_kinds_say_what_they_take(clients):
     assert kinds["node.reboot"]["destructive"]
     assert kinds["script.run"]["login"] == "user"
     assert {field["name"]: field["choices"] for field in kinds["node.reboot"]["fields"]}["force"] == ["false", "true"]
+
+
+async def test_large_results_keep_a_timeline_in_order(clients, context, two_nodes, monkeypatch):
+    await clients["admin"].patch("/v1/nodes/n1/labels", json={"set": {"rack": "7"}})
+    for _ in range(3):
+        await clients["operator"].post("/v1/commands", json={"kind": "inventory.refresh", "nodes": ["n1"]})
+    await context.database.query("UPDATE commands SET state = 5, finished_at = compute_now(), result = 'large'")
+    whole = (await clients["viewer"].get("/v1/nodes/n1/timeline")).json()
+    monkeypatch.setattr(commands, "PAGE_BYTES_MAX", 1)
+    pages = [(await clients["viewer"].get("/v1/nodes/n1/timeline")).json()]
+    while after := pages[-1]["next"]:
+        pages.append((await clients["viewer"].get("/v1/nodes/n1/timeline", params={"after": after})).json())
+    assert len(pages) > 1
+    assert [entry for page in pages for entry in page["items"]] == whole["items"]
