@@ -20,6 +20,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
+from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import OPEN, RolloutState
@@ -33,7 +34,9 @@ from bettercompute.rollouts.workflows import (
     section_snapshot,
 )
 from bettercompute.services import releases, scripts
+from bettercompute.services.access import check_login
 from bettercompute.services.commands import cancel as cancelling
+from bettercompute.services.commands import payloads
 from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, plan_run
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
@@ -274,9 +277,12 @@ def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
 
 async def _check_may_resume(queries: Queries, rollout: StoredRollout, operator: _Operator) -> None:
     """Refuse an operator who lacks the login that it took to begin the rollout."""
-    scripts.check_script_access(KINDS.get(rollout.kind), operator)
+    kind = KINDS.get(rollout.kind)
+    scripts.check_script_access(kind, operator)
+    payload, spec = await rollouts.change(queries, rollout_id=rollout.rollout_id)
+    if kind is not None and payload and references_in(payloads.read(kind, payload)):
+        check_login(operator, root=False)
     if rollout.type == WorkflowType.SPEC:
-        _, spec = await rollouts.change(queries, rollout_id=rollout.rollout_id)
         check_unit_rights(messages.NodeSpec.FromString(spec).host, held=messages.HostSection(), caller=operator)
 
 

@@ -1,6 +1,7 @@
 """The rollouts controller over a real database: who is asked when, and what it makes of how nodes answer."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -535,3 +536,12 @@ async def test_every_resume_waits_equally_long_for_offline_nodes(context):
         await services.resume(context, rollout_id=rollout_id, asked_by="anna")
         rollout = await read(context, rollout_id)
         assert rollout.not_after_ms - rollout.now_ms == pytest.approx(3_600_000, abs=60_000)
+
+
+async def test_resuming_commands_with_a_secret_needs_a_login(context):
+    rollout_id = await begin(context)
+    payload = {"upload_url": "https://logs.test/a", "upload_headers": [{"name": "x-key", "value_ref": "secret://key"}]}
+    await context.database.query("UPDATE rollouts SET kind = 'logs.collect', payload = $1", json.dumps(payload))
+    with pytest.raises(Refused, match="login"):
+        await services.resume(context, rollout_id=rollout_id, asked_by="ben")
+    await services.resume(context, rollout_id=rollout_id, asked_by="anna", login=api_tokens.Login.USER)
