@@ -23,6 +23,7 @@ from bettercompute.protocol import messages
 from bettercompute.system import system_world
 from bettercompute.transport.streams import ServerSecrets, serve, server_context
 from tests.e2e.conftest import WAIT_S
+from tests.pidfds import pidfd_open
 from tests.unit.daemon.fake_gateway import FakeGateway, control_plane, join
 
 SUCCEEDED = messages.COMMAND_STATE_SUCCEEDED
@@ -135,7 +136,7 @@ async def test_kill_9_in_the_middle_of_a_command_ends_its_program_and_the_comman
     session = await bcd.gateway.session()
     session.welcome()
     session.command("c1", payload=messages.InventoryRefreshPayload(sections=["facts"]))
-    program = os.pidfd_open(int(await line_of(pipe)))
+    program = pidfd_open(int(await line_of(pipe)))
     daemon.kill()
     await daemon.wait()
     bcd.hold_with('echo \'{"rack": "r1"}\'')

@@ -19,6 +19,7 @@ from bettercompute.daemon.commands.programs import Programs, stop_leftover_progr
 from bettercompute.daemon.handlers import HandlerCancelled
 from bettercompute.daemon.journal.records import DropProcess, NoteProcess, ProcessMark, Write
 from bettercompute.errors import Unavailable
+from tests.pidfds import pidfd_open
 
 ENVIRONMENT = {"PATH": os.defpath, "GREETING": "hello"}
 
@@ -257,7 +258,7 @@ async def killed_daemon(line: Line, where: str) -> tuple[ProcessMark, int]:
     daemon = await asyncio.create_subprocess_exec(sys.executable, "-c", CHILD, str(line.path), where)
     try:
         group, ticks = (await line.read()).split()
-        leader = os.pidfd_open(int(group))
+        leader = pidfd_open(int(group))
     finally:
         daemon.kill()
         await daemon.wait()
@@ -367,3 +368,10 @@ async def test_a_script_without_an_interpreter_is_refused_with_the_cause(
     with pytest.raises(OSError, match=re.escape(why)):
         await run(programs(marks), str(program))
     assert not session_is_alive(group_of(marks))
+
+
+async def test_a_session_is_ended_on_a_python_without_pidfds(monkeypatch):
+    monkeypatch.delattr("os.pidfd_open", raising=False)
+    process = await asyncio.create_subprocess_exec("sleep", "60", start_new_session=True)
+    await end_session(process.pid)
+    assert await process.wait() == -signal.SIGTERM

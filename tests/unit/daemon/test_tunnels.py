@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
 import pytest
@@ -37,7 +37,7 @@ async def bench(tmp_path):
 async def listening(serve: Serve) -> AsyncIterator[int]:
     """Run a server on this machine, and return its port."""
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    async with server:
+    with closing(server):  # since Python 3.12, `async with` would wait for the tunnels that are still open
         yield server.sockets[0].getsockname()[1]
 
 
@@ -49,10 +49,10 @@ async def upper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    while data := await reader.read(65536):
-        writer.write(data)
-        await writer.drain()
-    writer.close()
+    with closing(writer):
+        while data := await reader.read(65536):
+            writer.write(data)
+            await writer.drain()
 
 
 async def test_each_half_of_a_connection_ends_for_itself(bench):

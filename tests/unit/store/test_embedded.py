@@ -22,6 +22,7 @@ from bettercompute.store.database import Database
 from bettercompute.system import system_world
 from bettercompute.testing.postgres import CHEAP_SETTINGS
 from bettercompute.testing.thread_connection import ThreadConnection
+from tests.pidfds import pidfd_open
 
 INITDB = ("--no-sync",)
 
@@ -49,7 +50,7 @@ def is_alive(process_id: int) -> bool:
 
 
 def wait_for_the_end_of(process_id: int) -> None:
-    handle = os.pidfd_open(process_id)
+    handle = pidfd_open(process_id)
     try:
         poll = select.poll()
         poll.register(handle, select.POLLIN)

@@ -344,7 +344,7 @@ async def test_a_context_that_cannot_be_had_costs_one_connection():
 
 
 async def test_the_identity_passes_through_a_file_where_there_is_no_memory_file(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.delattr("os.memfd_create")
+    monkeypatch.delattr("os.memfd_create", raising=False)
     tls.dialer_context(serving_ca_pem=PKI.serving_ca.pem, identity=PKI.node)
 
 

@@ -23,7 +23,7 @@ from bettercompute.daemon import kernel_text
 # How long a program may take to end after TERM before it is killed.
 TERM_GRACE_S = 10.0
 
-# How often a session is polled on a kernel without pidfds (before Linux 5.3).
+# How often a session is polled without pidfds: before Linux 5.3, or on a Python that was built for such kernels.
 _POLL_S = 0.1
 
 # The delay before reaping a zombie, in case other code in this process waits for it. asyncio reaps its own at once.
@@ -130,13 +130,13 @@ class _Member:
 
 
 async def _wait_for_exit(session_id: int, members: Sequence[_Member]) -> None:
-    """Wait until all of these members have exited. On a kernel without pidfds, wait for one poll interval."""
+    """Wait until all of these members have exited. Without pidfds, wait for one poll interval."""
     for member in members:
         try:
             descriptor = os.pidfd_open(member.process_id)
         except ProcessLookupError:
             continue
-        except OSError:
+        except (OSError, AttributeError):  # conda-forge's Python has no `pidfd_open`
             await asyncio.sleep(_POLL_S)
             return
         try:
