@@ -57,7 +57,7 @@ async def test_a_destructive_command_runs_once_enough_people_have_signed_it(
         assert says in told
         for shown in (
             "gpu.reset: commands that interrupt a node",
-            "on 1 nodes of bc.local",
+            "on 1 node of bc.local",
             "node-1",
             "asked by   operator",
         ):

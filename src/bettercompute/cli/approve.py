@@ -144,7 +144,8 @@ def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) 
     output.note(f"You are asked to approve batch {printable(approval.batch_id)}.")
     output.note(f"  kind       {review.kind.name}: {tier_names(sorted(review.kind.destructive_tiers))}")
     output.note(
-        f"  commands   {approval.scope_size}, on {len(review.node_ids)} nodes of {printable(review.trust_domain)}"
+        f"  commands   {approval.scope_size}, on {output.pluralize(len(review.node_ids), 'node')} "
+        f"of {printable(review.trust_domain)}"
     )
     output.note(f"  nodes      {names}" + (f" and {more} more: --all names them" if more > 0 else ""))
     for payload, count in review.payloads[:payloads_shown]:

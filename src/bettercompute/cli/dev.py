@@ -65,7 +65,12 @@ async def _run(home: Path, dsn: str, *, given: ServerConfig, nodes: int, once: b
     from bettercompute.system import system_world
 
     stop = stop_event()
-    _say(f"starting the control plane and joining {nodes} nodes" if nodes else "starting the control plane", quiet=json)
+    _say(
+        f"starting the control plane and joining {output.pluralize(nodes, 'node')}"
+        if nodes
+        else "starting the control plane",
+        quiet=json,
+    )
     async with dev_stack(home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=given) as stack:
         running = stack.running
         client = ApiClient(address=running.api_url or "", token=running.operator_token or "")

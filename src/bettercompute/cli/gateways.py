@@ -76,7 +76,8 @@ def drain(
         nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
         if nodes:
             confirmation.confirm_nodes(
-                f"{_NO_OTHER_GATEWAY}: its {nodes} nodes stay offline until another starts", nodes
+                f"{_NO_OTHER_GATEWAY}: its {output.pluralize(nodes, 'node')} will stay offline until another starts",
+                nodes,
             )
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
     if alone:

@@ -194,7 +194,7 @@ def begin(
         if preview.get("destructive") and not preview["approvals_required"]:
             nodes = [item["node_id"] for item in preview["nodes"]]
             confirmation.confirm_nodes(
-                f"{preview['kind']} interrupts {len(nodes)} nodes: {_name_list(nodes)}", len(nodes)
+                f"{preview['kind']} interrupts {output.pluralize(len(nodes), 'node')}: {_name_list(nodes)}", len(nodes)
             )
             # Run on the nodes that were shown, even if more match by now.
             body = _without(body, "all", "selector") | {"nodes": nodes}

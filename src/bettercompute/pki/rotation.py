@@ -7,6 +7,7 @@ name of a file: a process with the files of two keys uses the current one. See d
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -229,7 +230,7 @@ def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependen
         raise refuse(
             Reason.CONFLICT,
             f"the {purpose} was switched less than {SETTLE_MS // 1000} s ago, and older requests may still be "
-            f"signed with the previous one: try again in {settled_ms - dependents.now_ms} ms",
+            f"signed with the previous one: try again in {math.ceil((settled_ms - dependents.now_ms) / 1000)} s",
         )
     if dependents.open_commands or dependents.specs:
         raise refuse(

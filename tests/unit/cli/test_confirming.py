@@ -75,7 +75,7 @@ def test_anything_else_does_nothing(monkeypatch, typed):
 def test_the_only_gateway_is_drained_after_a_question(monkeypatch):
     api = Api()
     done = invoke(monkeypatch, api, "gateway", "drain", "gw", typed="3\n")
-    assert "no other gateway takes sessions: its 3 nodes stay offline" in done.stderr
+    assert "no other gateway takes sessions: its 3 nodes will stay offline" in done.stderr
     assert (done.exit_code, api.done) == (0, [{}])
 
 

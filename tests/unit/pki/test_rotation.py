@@ -92,7 +92,7 @@ def test_a_switch_waits_for_nodes_and_names_them() -> None:
 @pytest.mark.parametrize(
     ("dependents", "says"),
     [
-        (Dependents(now_ms=rotation.SETTLE_MS - 1), "try again in 1 ms"),
+        (Dependents(now_ms=rotation.SETTLE_MS - 1), "try again in 1 s"),
         (replace(LATER, open_commands=2), "2 unfinished commands"),
         (replace(LATER, specs=5), "specs of 5 nodes"),
         (replace(LATER, behind=NodesBehind(count=1, names=("n9",))), "1 nodes still depend .*: n9.*--except NODE"),

@@ -79,11 +79,11 @@ def test_signing_is_switched_by_a_word_or_a_truth_value(written: object, meant: 
 
 
 def test_a_tilde_is_the_home_folder_unless_a_folder_of_that_name_is_in_use(monkeypatch, tmp_path):
-    monkeypatch.setenv("HOME", "/home/operator")
+    monkeypatch.setenv("HOME", "/srv/operator")
     monkeypatch.chdir(tmp_path)
     values = {"state_dir": "~/st", "tunnels": {"recordings": "~/casts"}}
     config = validate(values, where="test")
-    assert (config.state_dir, config.tunnels.recordings) == ("/home/operator/st", "/home/operator/casts")
+    assert (config.state_dir, config.tunnels.recordings) == ("/srv/operator/st", "/srv/operator/casts")
     (tmp_path / "~/st/pki").mkdir(parents=True)
     assert validate(values, where="test").pki_path.samefile(tmp_path / "~/st/pki")
     with pytest.raises(Refused, match="no such home folder"):
