@@ -93,6 +93,13 @@ def open_journal(folder: Path, kind: type[JournalDatabase] = JournalDatabase, li
     return database, contents
 
 
+def read_journal(folder: Path):
+    """Open a journal, close it, and return its contents."""
+    database, contents = open_journal(folder)
+    database.close()
+    return contents
+
+
 class MortalJournal(JournalDatabase):
     """Ends the whole process, without any goodbye, at the n-th boundary between two steps of a write."""
 

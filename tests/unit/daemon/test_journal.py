@@ -48,7 +48,17 @@ from bettercompute.session.node.effects import (
     StoreTime,
 )
 from tests.forks import FORKS
-from tests.unit.daemon.journal_samples import PROMISED, SMALL, accept, entry, event, open_journal, story, write_story
+from tests.unit.daemon.journal_samples import (
+    PROMISED,
+    SMALL,
+    accept,
+    entry,
+    event,
+    open_journal,
+    read_journal,
+    story,
+    write_story,
+)
 
 
 @pytest.fixture
@@ -97,7 +107,7 @@ def test_a_command_is_kept_through_its_life(tmp_path: Path) -> None:
     database.apply([ForgetCommands(("a", "unknown"))])
     assert database.meta.commands == 0
     database.close()
-    assert open_journal(tmp_path)[1].commands == ()
+    assert read_journal(tmp_path).commands == ()
 
 
 def test_cursors_documents_processes_and_cancelled_ids_are_kept(tmp_path: Path) -> None:
@@ -130,7 +140,7 @@ def test_events_are_given_out_in_order_within_both_limits(tmp_path: Path) -> Non
     database.apply([AckEvents(8), AckEvents(2)])
     assert (database.meta.acked_event_seq, database.meta.last_event_seq, database.meta.events) == (8, 10, 2)
     database.close()
-    assert open_journal(tmp_path)[0].meta.last_event_seq == 10
+    assert read_journal(tmp_path).meta.last_event_seq == 10
 
 
 def test_a_new_journal_id_keeps_entries_and_marks_events_recovered(tmp_path: Path) -> None:
@@ -163,7 +173,7 @@ def test_a_group_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     assert database.meta.commands == 0
     database.apply([accept("b")])
     database.close()
-    assert [command.command_id for command in open_journal(tmp_path)[1].commands] == ["b"]
+    assert [command.command_id for command in read_journal(tmp_path).commands] == ["b"]
 
 
 def boundaries() -> int:
@@ -412,7 +422,7 @@ def test_a_row_moved_between_tables_or_vanished_is_noticed(tmp_path: Path) -> No
     connection.execute("DELETE FROM commands WHERE command_id = 'b'")
     connection.commit()
     connection.close()
-    _, contents = open_journal(tmp_path)
+    contents = read_journal(tmp_path)
     assert "rows are missing: commands 1 of 2" in contents.set_aside
 
 
@@ -433,7 +443,7 @@ def test_a_flipped_bit_in_the_format_is_damage(tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "journal.db")
     connection.execute("PRAGMA user_version = 2")
     connection.close()
-    assert "it has format 2, but this bcd reads 1" in open_journal(tmp_path)[1].set_aside
+    assert "it has format 2, but this bcd reads 1" in read_journal(tmp_path).set_aside
 
 
 def test_set_aside_journals_do_not_fill_the_disk(tmp_path: Path) -> None:
@@ -459,7 +469,7 @@ def test_the_bound_is_kept_and_leaves_room_for_results(tmp_path: Path) -> None:
     database.apply([ForgetCommands(tuple(f"c{number}" for number in range(accepted)))])
     assert database.room_bytes() > 1_000_000
     database.close()
-    assert open_journal(tmp_path)[1].set_aside == ""
+    assert read_journal(tmp_path).set_aside == ""
 
 
 def test_a_full_disk_is_told_apart_and_rolled_back(tmp_path: Path) -> None:
@@ -479,7 +489,7 @@ def test_a_full_disk_is_told_apart_and_rolled_back(tmp_path: Path) -> None:
     assert database.meta.commands == 1
     database.apply([accept("c")])
     database.close()
-    assert [command.command_id for command in open_journal(tmp_path)[1].commands] == ["a", "c"]
+    assert [command.command_id for command in read_journal(tmp_path).commands] == ["a", "c"]
 
 
 def test_damage_found_while_in_use_is_an_error_of_its_own(tmp_path: Path) -> None:
@@ -489,7 +499,7 @@ def test_damage_found_while_in_use_is_an_error_of_its_own(tmp_path: Path) -> Non
     with pytest.raises(JournalDamagedError, match="a row of events does not match its checksum: key 1"):
         database.events_after(0, limit=1, limit_bytes=1)
     assert database.set_aside("now").startswith("set aside as journal.db.damaged-now")
-    assert open_journal(tmp_path)[1].set_aside == ""
+    assert read_journal(tmp_path).set_aside == ""
 
 
 def test_a_journal_in_use_elsewhere_is_not_taken_for_damaged(tmp_path: Path) -> None:
@@ -498,7 +508,7 @@ def test_a_journal_in_use_elsewhere_is_not_taken_for_damaged(tmp_path: Path) -> 
     with pytest.raises(Unavailable, match="database is locked"):
         open_journal(tmp_path)
     database.close()
-    assert len(open_journal(tmp_path)[1].commands) == 1
+    assert len(read_journal(tmp_path).commands) == 1
 
 
 def test_the_checksum_tells_types_lengths_and_tables_apart() -> None:

@@ -27,7 +27,15 @@ from bettercompute.errors import Refused, Unavailable
 from bettercompute.system import system_world
 from tests.forks import FORKS
 from tests.unit.daemon.fake_gateway import join
-from tests.unit.daemon.journal_samples import accept, check_as, node_as, open_as, open_journal, write_and_die
+from tests.unit.daemon.journal_samples import (
+    accept,
+    check_as,
+    node_as,
+    open_as,
+    open_journal,
+    read_journal,
+    write_and_die,
+)
 from tests.unit.daemon.test_journal import state_of
 
 # Every result code that this Python knows, by name; the others named so are actions and limits.
@@ -42,14 +50,15 @@ CODES = {
         *("IOERR", "LOCKED", "MISUSE", "NOLFS", "NOMEM", "NOTADB", "PERM", "PROTOCOL", "READONLY", "TOOBIG"),
     }
 }
-DAMAGE = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_ERROR", "SQLITE_TOOBIG")
+DAMAGE = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_IOERR_SHORT_READ", "SQLITE_ERROR", "SQLITE_TOOBIG")
 
 
 @pytest.mark.parametrize("name", sorted(CODES))
 def test_every_code_is_damage_or_a_refusal_with_a_cure(name: str) -> None:
     damage = name.startswith(DAMAGE)
     assert faults.is_damage_at_open(CODES[name]) == damage
-    assert faults.is_damage_in_use(CODES[name]) == name.startswith(DAMAGE[:2])
+    assert faults.is_damage_in_use(CODES[name]) == name.startswith(DAMAGE[:3])
+    assert not (damage and faults.is_unwritable(CODES[name]))
     assert faults.cure_of(CODES[name])
     if name.startswith(("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM", "SQLITE_AUTH")):
         assert "writable" in faults.cure_of(CODES[name])
@@ -94,7 +103,7 @@ def test_what_the_host_cannot_do_now_leaves_the_journal_alone(
         with pytest.raises(Unavailable, match="cannot be opened"):
             open_journal(tmp_path)
     assert contents_of(tmp_path) == before
-    assert len(open_journal(tmp_path)[1].commands) == 1
+    assert len(read_journal(tmp_path).commands) == 1
 
 
 def test_a_disk_that_fails_reads_as_well_is_no_fault_of_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -274,7 +283,7 @@ def test_a_damaged_journal_is_set_aside_as_it_was(killed: Path, lost: str) -> No
     assert contents.set_aside
     assert kept(killed) == before
     assert all(path.stat().st_mode & 0o777 == 0o600 for path in killed.glob("*.damaged-*"))
-    assert [command.command_id for command in open_journal(killed)[1].commands] == ["new"]
+    assert [command.command_id for command in read_journal(killed).commands] == ["new"]
 
 
 def test_an_emptied_database_keeps_its_log(killed: Path) -> None:
@@ -346,4 +355,4 @@ def test_a_schema_that_is_another_is_damage(tmp_path: Path) -> None:
     with pytest.raises(JournalDamagedError, match="do not match the schema"):
         again.check()
     again.close()
-    assert "do not match the schema" in open_journal(tmp_path)[1].set_aside
+    assert "do not match the schema" in read_journal(tmp_path).set_aside

@@ -14,6 +14,8 @@ from types import MappingProxyType
 _PRIMARY = 0xFF
 _ERROR, _PERM, _BUSY, _LOCKED, _NOMEM, _READONLY, _IOERR, _CORRUPT = 1, 3, 5, 6, 7, 8, 10, 11
 _FULL, _CANTOPEN, _TOOBIG, _AUTH, _NOTADB = 13, 14, 18, 23, 26
+# The file ends inside a page. Newer versions of SQLite report that; older ones read zeros, which fail the checks.
+_IOERR_SHORT_READ = 522
 
 # ERROR: a table or column is missing. TOOBIG: a stored length is corrupt.
 _DAMAGE_AT_OPEN = frozenset({_CORRUPT, _NOTADB, _ERROR, _TOOBIG})
@@ -64,17 +66,17 @@ def code_of(error: Exception) -> int | None:
 
 def is_damage_at_open(code: int | None) -> bool:
     """Return whether an error while a journal is opened means damage."""
-    return code is None or code & _PRIMARY in _DAMAGE_AT_OPEN
+    return code is None or code == _IOERR_SHORT_READ or code & _PRIMARY in _DAMAGE_AT_OPEN
 
 
 def is_damage_in_use(code: int | None) -> bool:
     """Return whether an error of an open journal means damage."""
-    return code is not None and code & _PRIMARY in _DAMAGE_IN_USE
+    return code is not None and (code == _IOERR_SHORT_READ or code & _PRIMARY in _DAMAGE_IN_USE)
 
 
 def is_unwritable(code: int | None) -> bool:
     """Return whether a write failed because of the disk, the folder or the host, and can succeed later."""
-    return code is not None and code & _PRIMARY in _UNWRITABLE
+    return code is not None and code != _IOERR_SHORT_READ and code & _PRIMARY in _UNWRITABLE
 
 
 def is_full(code: int | None) -> bool:
