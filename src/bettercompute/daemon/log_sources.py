@@ -8,10 +8,10 @@ write below an allowed folder could direct the daemon, which may run as root, to
 from __future__ import annotations
 
 import errno
-import gzip
 import hashlib
 import os
 import stat
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -30,6 +30,7 @@ LINE_MAX_BYTES = 1 << 20
 # How many times files are opened again if a rotation happens at the same moment.
 ROTATIONS_MAX = 5
 
+_GZIP_WBITS = 16 + zlib.MAX_WBITS
 _IS_FOLDER = "a folder: name the files in it"
 
 
@@ -61,16 +62,14 @@ class LogSpool:
     truncated: bool = False
     stopped: bool = False
     """Set by another thread to stop the reading."""
-    _sink: BinaryIO = field(init=False)
+    _compressor: zlib._Compress | None = field(init=False)
     _missing_newline: bool = False
     """Whether the last line had no newline."""
 
     def __post_init__(self) -> None:
-        self._sink = self.target
-        if self.compress:
-            # Omit the name and timestamp, so that the same lines give the same upload.
-            packed = gzip.GzipFile(filename="", mode="wb", fileobj=self.target, mtime=0)
-            self._sink = packed  # type: ignore[assignment]  # only `write` and `close` are used
+        # Unlike a GzipFile, it need not be closed when the collection fails. Its header has no name and no timestamp,
+        # so the same lines give the same upload.
+        self._compressor = zlib.compressobj(zlib.Z_BEST_COMPRESSION, wbits=_GZIP_WBITS) if self.compress else None
 
     def add(self, source: BinaryIO) -> None:
         """Add the matching lines of a file, up to the size limit. The file may never stop growing."""
@@ -104,18 +103,21 @@ class LogSpool:
         if self.read_bytes + len(separator) + size > self.limit_bytes:
             self.truncated = True
             return
-        self._sink.write(separator)
+        self._write(separator)
         piece = b""
         for piece in pieces:
-            self._sink.write(piece)
+            self._write(piece)
         self._missing_newline = not piece.endswith(b"\n")
         self.read_bytes += len(separator) + size
         self.lines += 1
 
+    def _write(self, data: bytes) -> None:
+        self.target.write(data if self._compressor is None else self._compressor.compress(data))
+
     def finish(self) -> int:
         """End the stream and return the size of what `target` holds."""
-        if self._sink is not self.target:
-            self._sink.close()
+        if self._compressor is not None:
+            self.target.write(self._compressor.flush())
         self.target.flush()
         return self.target.seek(0, os.SEEK_END)
 

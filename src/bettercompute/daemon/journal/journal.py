@@ -189,12 +189,13 @@ class Journal:
     async def _run_on_loop(self) -> None:
         """Do the work of the thread on the event loop."""
         running = self._begin()
-        while running:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if self._accepting else RECOVERY_INTERVAL_S):
-                    await self._wakeup.wait()
-            self._wakeup.clear()
-            running = await asyncio.to_thread(self._turn, block=False)
+        with contextlib.closing(self._database):  # unlike the thread, this task can be cancelled
+            while running:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None if self._accepting else RECOVERY_INTERVAL_S):
+                        await self._wakeup.wait()
+                self._wakeup.clear()
+                running = await asyncio.to_thread(self._turn, block=False)
 
     def _closed_error(self) -> Exception:
         if self.damage and self.failure is None:
