@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 import structlog
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, find, settings, strategies
 
 from bettercompute.logs.libraries import LibraryLogHandler
 from bettercompute.store.database import Database
@@ -35,6 +35,8 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Keep the garbage collector off the modules and tests: they live to the end, and a pass over them takes 1 s."""
+    # At its first use Hypothesis asks the collector what refers to its random generator, and misses frozen objects.
+    find(strategies.booleans(), bool)
     gc.disable()
     try:
         return (yield)

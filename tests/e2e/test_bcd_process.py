@@ -230,7 +230,8 @@ async def test_an_idle_daemon_is_light(bcd: Bcd) -> None:
     resident_mb = resident_bytes(daemon.pid) / 2**20
     # Ten times the usual heartbeat rate, so ten times the share that an idle daemon may take.
     assert share <= 0.03, f"{share:.2%} of a core"
-    assert resident_mb <= 60, f"{resident_mb:.1f} MB"
+    # The same modules take more memory on newer Pythons.
+    assert resident_mb <= (60 if sys.version_info < (3, 12) else 65), f"{resident_mb:.1f} MB"
 
 
 def cpu_ticks(process_id: int) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from dataclasses import replace
 
 import pytest
 
@@ -449,11 +450,15 @@ async def test_a_renewal_says_how_the_gateway_is(rig):
 
 
 async def test_a_session_ends_when_its_certificate_does(rig):
-    node = rig.make_node("node-a", lifetime_ms=1_000)
+    lifetime_ms = 600_000
+    node = rig.make_node("node-a", lifetime_ms=lifetime_ms)
     await seed.add_node(rig.database, "node-a", serial=node.serial)
     daemon = await rig.connect(node)
     life = rig.gateway.incarnation
     assert life is not None
+    for session in life.registry:
+        ends_at_ms = session.state.certificate_ends_at_ms - lifetime_ms  # as if that time had passed
+        session.state = replace(session.state, certificate_ends_at_ms=ends_at_ms)
 
     def ended() -> bool:
         for session in life.registry:

@@ -158,7 +158,7 @@ async def test_a_missing_folder_says_so(tmp_path: Path) -> None:
         ("=1", "malformed: fact name '' does not match"),
         ("n" * 65 + "=1", "malformed: fact name 'nnn"),
         ("{", "malformed: it is not valid JSON: line 1, character 2: names need double quotes"),
-        ('{"a": 1,\n}', "malformed: it is not valid JSON: line 2, character 1: there is a comma before the closing }"),
+        ('{"a": 1,\n# b\n}', "malformed: it is not valid JSON: line 2, character 1: JSON has no comments"),
         (
             '{\n# rack\n"a": 1}',
             "malformed: it is not valid JSON: line 2, character 1: JSON has no comments: remove it",
