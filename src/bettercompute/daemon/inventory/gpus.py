@@ -1,7 +1,7 @@
 """The `gpus` section: NVIDIA's GPUs from NVML, and GPUs without a driver from the PCI bus.
 
-Without a driver NVML is reported as `no-driver`, and a GPU is listed by its PCI address alone: a GPU that is passed
-through to a guest has no driver on the host either. Temperatures, clocks and used memory are part of the load.
+If the driver is missing, NVML is reported as `no-driver`, and GPUs are listed from the PCI bus. A GPU that is passed
+through to a guest is listed the same way. Temperatures, clocks and used memory keep changing, so they are left out.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ MAX_MIG_DEVICES = 64
 NVML = "nvml"
 NVIDIA = 0x10DE
 _VENDORS = {NVIDIA: "nvidia", 0x1002: "amd", 0x8086: "intel"}
+_NVIDIA_DRIVER = "nvidia"
 _AMD_DRIVER = "amdgpu"
 _CLASS_DISPLAY = 0x03
 _HEADLESS_CLASSES = (0x0302, 0x0380, 0x1200)  # 3D controller, other display controller, processing accelerator
@@ -40,7 +41,15 @@ def collect(root: HostRoot) -> messages.GpusInventory:
     else:
         _from_nvml(findings, section, nvml)
     known = {gpu.pci_address for gpu in section.gpus}
-    section.gpus.extend(gpu for gpu in _pci_gpus(findings) if gpu.pci_address not in known)
+    # NVML gives no address for a GPU that has fallen off the bus, but sysfs may still list it.
+    lost = [gpu for gpu in section.gpus if not gpu.pci_address]
+    for gpu in _pci_gpus(findings):
+        if gpu.pci_address in known:
+            continue
+        if lost and findings.root.link_name(f"{PCI}/{gpu.pci_address}/driver") == _NVIDIA_DRIVER:
+            lost.pop(0).pci_address = gpu.pci_address  # NVML numbers GPUs in the order of their addresses
+        else:
+            section.gpus.append(gpu)
     for gpu in section.gpus:
         node = findings.number(f"{PCI}/{gpu.pci_address}/numa_node")
         if node is not None:
@@ -76,7 +85,7 @@ def _pci_gpus(findings: Findings) -> list[messages.Gpu]:
 
 
 def _from_amdgpu(findings: Findings, gpu: messages.Gpu) -> None:
-    """Fill in what AMD's driver writes beside the PCI function; consumer boards leave some of it empty."""
+    """Fill in the sysfs attributes that AMD's driver provides. Consumer boards leave some of them empty."""
     folder = f"{PCI}/{gpu.pci_address}"
     gpu.name = findings.optional(f"{folder}/product_name")
     gpu.part_number = findings.optional(f"{folder}/product_number")
@@ -120,7 +129,7 @@ def _fabric_manager_version(findings: Findings) -> str:
 
 
 class _GpuReader:
-    """Queries NVML for one GPU. A failed query is a gap and does not stop the others; unsupported ones are skipped."""
+    """Queries NVML for one GPU. Records failed queries as unreadable and continues. Skips unsupported ones."""
 
     def __init__(self, nvml: Any, index: int) -> None:
         self._nvml = nvml

@@ -154,3 +154,14 @@ def test_screens_of_management_controllers_are_no_gpus(tmp_path: Path) -> None:
         (folder / "class").write_text(class_code)
     section = gpus.collect(host_at(tmp_path))
     assert [(gpu.pci_address, gpu.vendor) for gpu in section.gpus] == [("0000:43:00.0", "amd")]
+
+
+def test_a_lost_gpu_that_sysfs_still_lists_is_counted_once(tmp_path: Path) -> None:
+    device = tmp_path / "sys/bus/pci/devices/0000:18:00.0"
+    device.mkdir(parents=True)
+    for name, value in {"vendor": "0x10de", "class": "0x030200", "device": "0x2330"}.items():
+        (device / name).write_text(value)
+    (device / "driver").symlink_to("../../drivers/nvidia")
+    lost = RecordedGpu(failing={"nvmlDeviceGetHandleByIndex": pynvml.NVML_ERROR_GPU_IS_LOST})
+    [gpu] = gpus.collect(host_at(tmp_path, nvml=RecordedNvml(lost))).gpus
+    assert (gpu.pci_address, gpu.unreadable[0].what) == ("0000:18:00.0", "nvml index 0")
