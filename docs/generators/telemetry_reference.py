@@ -5,7 +5,7 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry
 
 from bettercompute import telemetry
-from bettercompute.controllers.attestation import count_verdicts
+from bettercompute.controllers.attestation import verdict_counter
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.protocol.statuses import STATUS_OF, Reason
 from docs.generators.markdown import code, generated, table
@@ -116,7 +116,7 @@ def reasons() -> str:
 def metrics_and_events() -> str:
     """Return docs/reference/metrics.md."""
     worker = CollectorRegistry()
-    count_verdicts(worker)
+    verdict_counter(worker)
     rows = []
     for role, registry in (("gateway", GatewayMetrics().registry), ("worker", worker)):
         for family in registry.collect():

@@ -84,7 +84,7 @@ class ProposeRequest(Body):
 
 
 class SignRequest(Body):
-    """A serialized Signature over the set, purpose `approver-set`, in base64."""
+    """An approver's signature of the set: a serialized Signature, made for the purpose `approver-set`, in base64."""
 
     epoch: Annotated[int, Field(ge=1)]
     signature: Base64

@@ -33,6 +33,7 @@ def install_units(
 
 
 def _install(config: Path | None, roles: list[str], *, own: bool) -> None:
+    """Write the units and print the next steps. `own` installs a user service instead of a system service."""
     from bettercompute.cli import units
     from bettercompute.system import environment
 

@@ -8,8 +8,9 @@ See docs/security.md, "Attested results".
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import structlog
@@ -40,7 +41,7 @@ INTERVAL_MS = 5_000
 BATCH = 200
 
 
-def count_verdicts(registry: CollectorRegistry | None) -> Counter:
+def verdict_counter(registry: CollectorRegistry | None) -> Counter:
     """Return the counter of signed results and reports."""
     return Counter(
         telemetry.METRIC_ATTESTATIONS,
@@ -68,7 +69,7 @@ class AttestationController:
         self._database = database
         self._world = world
         self._trust_domain = trust_domain
-        self._verdicts = count_verdicts(registry)
+        self._verdicts = verdict_counter(registry)
 
     async def reconcile(self) -> bool:
         """Verify the results and reports that have no verdict. Return whether there may be more."""
@@ -127,58 +128,56 @@ class AttestationController:
             return False
 
     async def _verify_updates(self, due: list[DueUpdate]) -> None:
-        verdicts = [(item, check_update(item)) for item in due]
-
-        async def work(transaction: Transaction) -> frozenset[str]:
-            return await attestation.record_updates(
-                transaction, [(item.command_id, verdict) for item, verdict in verdicts]
+        verdicts = {item.command_id: check_update(item) for item in due}
+        alerts = {
+            item.command_id: self._alert(
+                telemetry.EVENT_RESULT_NOT_ATTESTED,
+                item.node_id,
+                {"commandId": item.command_id, "kind": item.kind, **_verdict_fields(verdicts[item.command_id])},
             )
-
-        recorded = await self._database.retrying(work)
-        findings = []
-        for item, verdict in verdicts:
-            if item.command_id not in recorded:
-                continue
-            self._verdicts.labels("command-update", verdict.attestation.value).inc()
-            if is_suspicious(verdict.attestation, state=item.state):
-                findings.append(
-                    (item.node_id, {"commandId": item.command_id, "kind": item.kind, **_verdict_fields(verdict)})
-                )
-        await self._publish(telemetry.EVENT_RESULT_NOT_ATTESTED, findings)
+            for item in due
+            if is_suspicious(verdicts[item.command_id].attestation, state=item.state)
+        }
+        record = partial(attestation.record_updates, verdicts=list(verdicts.items()))
+        for command_id in await self._commit(record, alerts):
+            self._verdicts.labels("command-update", verdicts[command_id].attestation.value).inc()
 
     async def _verify_reports(self, due: list[DueReport]) -> None:
-        verdicts = [check_report(item) for item in due]
+        reports = {item.node_id: check_report(item) for item in due}
+        # Publish only the change to FORGED. Unsigned reports are normal: older daemons sign none.
+        alerts = {
+            node_id: self._alert(telemetry.EVENT_REPORT_NOT_ATTESTED, node_id, _verdict_fields(report.judged))
+            for node_id, report in reports.items()
+            if report.judged.attestation is Attestation.FORGED and report.due.attestation != Attestation.FORGED
+        }
+        record = partial(attestation.record_reports, verdicts=list(reports.values()))
+        for node_id in await self._commit(record, alerts):
+            self._verdicts.labels("attested-report", reports[node_id].judged.attestation.value).inc()
 
-        async def work(transaction: Transaction) -> frozenset[str]:
-            return await attestation.record_reports(transaction, verdicts)
+    def _alert(self, event_type: str, node_id: str, details: Mapping[str, Any]) -> outbox.NewEvent:
+        return outbox.NewEvent(
+            id=self._world.ids.uuid7(), type=event_type, node_id=node_id, payload={"nodeId": node_id, **details}
+        )
 
-        recorded = await self._database.retrying(work)
-        findings = []
-        for item in verdicts:
-            if item.due.node_id not in recorded:
-                continue
-            self._verdicts.labels("attested-report", item.judged.attestation.value).inc()
-            # Publish only the change to FORGED. Unsigned reports are normal: older daemons sign none.
-            if item.judged.attestation is Attestation.FORGED and item.due.attestation != Attestation.FORGED:
-                findings.append((item.due.node_id, _verdict_fields(item.judged)))
-        await self._publish(telemetry.EVENT_REPORT_NOT_ATTESTED, findings)
+    async def _commit(
+        self, record: Callable[[Transaction], Awaitable[frozenset[str]]], alerts: Mapping[str, outbox.NewEvent]
+    ) -> frozenset[str]:
+        """Record verdicts and publish their alerts in one transaction, so that a crash loses no alert.
 
-    async def _publish(self, event_type: str, findings: Iterable[tuple[str, dict[str, Any]]]) -> None:
-        events = [
-            outbox.NewEvent(
-                id=self._world.ids.uuid7(), type=event_type, node_id=node_id, payload={"nodeId": node_id, **payload}
-            )
-            for node_id, payload in findings
-        ]
-        if not events:
-            return
+        Return the ids that `record` has stored. `alerts` is keyed by the same ids.
+        """
 
-        async def work(transaction: Transaction) -> None:
-            await outbox.publish(transaction, events)
+        async def work(transaction: Transaction) -> tuple[frozenset[str], list[outbox.NewEvent]]:
+            recorded = await record(transaction)
+            events = [event for key, event in alerts.items() if key in recorded]
+            if events:
+                await outbox.publish(transaction, events)
+            return recorded, events
 
-        await self._database.retrying(work)
+        recorded, events = await self._database.retrying(work)
         for event in events:
-            log.warning("a signature of a node is missing or forged", type=event_type, **event.payload)
+            log.warning("a signature of a node is missing or forged", type=event.type, **event.payload)
+        return recorded
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,6 +187,7 @@ class UnknownSigner:
     node_id: str
     signature: messages.Signature
     covered: bytes
+    """The bytes that were signed."""
 
 
 def unknown_in_updates(due: Iterable[DueUpdate]) -> list[UnknownSigner]:

@@ -26,12 +26,12 @@ from bettercompute.rollouts.pace import (
     FinishRollout,
     Halt,
     Pace,
-    Pause,
     Progress,
     ReplaceCanaries,
     RolloutState,
     StartNodes,
     WaitsFor,
+    WaitToStart,
 )
 from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
@@ -187,7 +187,7 @@ class RolloutController:
             case ReplaceCanaries():
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
-            case Pause(waits_for, until_ms):
+            case WaitToStart(waits_for, until_ms):
                 if waits_for in _NODES_AWAITED and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True

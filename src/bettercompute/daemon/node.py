@@ -549,7 +549,7 @@ class Node:
     def _handshake_time_ms(self, refusal_server_time_ms: int | None) -> int:
         """Return the timestamp for this node's proof of possession in a WebSocket handshake."""
         clock = self._parts.world.clock
-        return session_clock.entry_time(
+        return session_clock.pre_session_proof_time(
             self.driver.state.clock,
             refusal_server_time_ms=refusal_server_time_ms,
             wall_ms=clock.now_ms(),

@@ -1,7 +1,7 @@
 """Inventory sections are compared by their hashes, and only changed ones are sent.
 
-Hello and some heartbeats carry one hash per section. The gateway requests sections that it does not have with this
-hash. The inventory is current once every stored section has the reported hash. See docs/delivery.md, "Inventory and
+Hello and some heartbeats carry one hash per section. The gateway requests sections that are missing or have
+changed. The inventory is current once every stored section has the reported hash. See docs/delivery.md, "Inventory and
 desired state".
 """
 
@@ -20,7 +20,7 @@ def sections_to_request(*, stored: Mapping[str, bytes], reported: Mapping[str, b
 
 
 def changed_sections(*, before: Mapping[str, bytes], after: Mapping[str, bytes]) -> tuple[str, ...]:
-    """Return the new and the changed sections of a collection, sorted."""
+    """Return the sections that are new or changed in `after`, sorted."""
     return sections_to_request(stored=before, reported=after)
 
 

@@ -120,7 +120,7 @@ Rule = Callable[[WaitingFacts], str | None]
 def decide(facts: WaitingFacts) -> tuple[PendingReason, ...]:
     """Return the reasons why a command waits, the most important one first; never empty."""
     if facts.state in TERMINAL:
-        return (PendingReason(WaitingFor.NOTHING, f"it has {facts.state.name.lower()}"),)
+        return (PendingReason(WaitingFor.NOTHING, f"it has ended: {facts.state.name.lower()}"),)
     rules = _IN_FLIGHT if facts.state in IN_FLIGHT else _PENDING
     reasons = [PendingReason(wait, sentence) for wait, rule in rules if (sentence := rule(facts)) is not None]
     if reasons:
@@ -173,7 +173,7 @@ def _busy(facts: WaitingFacts) -> str | None:
     if left_ms <= 0 or not facts.busy_count:
         return None
     return (
-        f"{facts.node_id} refused it BUSY {facts.busy_count} times; it will be retried in {left_ms} ms. "
+        f"{facts.node_id} refused it as busy {facts.busy_count} times; it will be retried in {left_ms} ms. "
         f"`better-compute nodes show {facts.node_id}` shows whether its disk is full"
     )
 
@@ -253,7 +253,7 @@ def _held_back(facts: WaitingFacts) -> str | None:
         return None
     if facts.busy_count:
         return (
-            f"it is in flight, and {facts.node_id} has refused it BUSY {facts.busy_count} times when it was sent "
+            f"it is in flight, and {facts.node_id} has refused it as busy {facts.busy_count} times when it was sent "
             "again: it is held back until its back-off is over, then sent before anything that is pending"
         )
     return "it was sent in an earlier session and is held back: it will be resent before any pending command"

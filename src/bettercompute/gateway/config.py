@@ -33,6 +33,7 @@ class GatewayConfig:
     capabilities: tuple[str, ...] = GATEWAY_CAPABILITIES
     """Listed in Welcome."""
     duplicate_hellos_max: int = 3
+    """How many Hellos that suggest a cloned identity are tolerated within `duplicate_window_ms`."""
     duplicate_window_ms: int = 600_000
     rebalance_every_ms: int = CHECK_EVERY_MS
     """How often it checks whether it holds more than its share of sessions."""

@@ -1,4 +1,4 @@
-"""The gateway's counters, under the names of `telemetry`."""
+"""The gateway's metrics. Their names are defined in `telemetry`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class GatewayMetrics:
         self.tunnels = Gauge(telemetry.METRIC_GATEWAY_TUNNELS, "Open tunnels", registry=registry)
         self.lease_left = Gauge(
             telemetry.METRIC_GATEWAY_LEASE_LEFT,
-            "How long the lease is trusted. Below 5, renewals fail",
+            "How long the lease is trusted. Below 5 means that renewals are failing",
             registry=registry,
         )
         self.loop_lag = Gauge(

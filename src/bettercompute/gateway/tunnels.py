@@ -84,7 +84,7 @@ class NodeTunnel:
         self._call.send(message)
 
     def half_close(self) -> None:
-        """Do nothing. The end of input is a frame, and a gateway cannot end its half of a node's call alone."""
+        """Do nothing: a gRPC server cannot half-close a call. A tunnel frame signals the end of input instead."""
 
     def cancel(self) -> None:
         """Abort the node's side of the tunnel."""
@@ -99,7 +99,7 @@ class NodeTunnel:
         await self._call.wait_closed()
 
     def end(self, error: BetterComputeError) -> None:
-        """End the tunnel for both sides, which read the reason."""
+        """End the tunnel, and report `error` to both the API and the node."""
         if self.status is None:
             self.status, self.status_message, self.trailers = error.status, error.message, refusal_trailers(error)
         self._call.abort(error)
@@ -145,7 +145,7 @@ class GatewayTunnels:
         return await self._request_tunnel(session, opening)
 
     async def _check_ticket(self, node_id: str, opening: messages.OpenTunnel) -> None:
-        """Refuse a ticket that the node would refuse, by the keys in the node's own spec."""
+        """Refuse a ticket that the node would refuse. Verify it with the keys in the node's spec."""
         spec = (await sessions.newer_specs(self._database, generations={node_id: 0})).get(node_id)
         access = messages.AccessSection()
         if spec is not None:

@@ -13,7 +13,7 @@ SUFFIX = "_ref"
 
 # The fields of the spec's section `host` that use a secret, each with the `workflow_id` and `step_id` of its
 # SecretRequest.
-HOST_UNITS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("host:telemetry", "headersRef")}
+HOST_SECRET_FIELDS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("host:telemetry", "headersRef")}
 
 
 def references_in(message: Message) -> frozenset[str]:

@@ -20,7 +20,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 REQUEST_BYTES_MAX: Final = 32 * KIB
 WHY_CHARS_MAX: Final = 1_000
 # The most rows or columns of a terminal: the largest value that TIOCSWINSZ accepts.
-SIZE_MAX: Final = 65_535
+TERMINAL_SIZE_MAX: Final = 65_535
 PORT_MAX: Final = 65_535
 PATH_BYTES_MAX: Final = 4_095
 ENVIRONMENT_MAX: Final = 64
@@ -185,11 +185,11 @@ class _Reader:
         return variables
 
     def terminal(self, name: str) -> TerminalSize | None:
-        requirement = f'must be a size from 0 to {SIZE_MAX}, as in {{"rows": 40, "columns": 120}}'
+        requirement = f'must be a size from 0 to {TERMINAL_SIZE_MAX}, as in {{"rows": 40, "columns": 120}}'
         empty: dict[str, int] = {}
 
         def is_valid(found: dict[str, object]) -> bool:
-            numbers = [value for value in found.values() if type(value) is int and 0 <= value <= SIZE_MAX]
+            numbers = [value for value in found.values() if type(value) is int and 0 <= value <= TERMINAL_SIZE_MAX]
             return found.keys() == {"rows", "columns"} and len(numbers) == 2
 
         if self._unread.get(name) is None:

@@ -70,7 +70,7 @@ class Progress:
     ready: int = 0
     """Waiting nodes that can start now."""
     waiting: int = 0
-    """Nodes that wait, ready or not. The store stops counting once it has found some."""
+    """Nonzero if any node is waiting, ready or not. This is not an exact count."""
     running: int = 0
     failed: int = 0
     ever_failed: int = 0
@@ -89,7 +89,7 @@ class Progress:
     canaries_lost: int = 0
     """Those of `canaries_good` that are disconnected now."""
     last_canary_ended_at_ms: int = 0
-    others_asked: bool = False
+    past_canaries: bool = False
     """The canaries have passed, and other nodes have followed."""
     unapproved: bool = False
 
@@ -108,7 +108,7 @@ class ReplaceCanaries:
 
 
 @dataclass(frozen=True, slots=True)
-class Pause:
+class WaitToStart:
     """Start no node now. `until_ms` is when the wait ends by itself."""
 
     waits_for: WaitsFor
@@ -130,7 +130,7 @@ class FinishRollout:
     state: RolloutState
 
 
-Decision: TypeAlias = StartNodes | ReplaceCanaries | Pause | Halt | FinishRollout
+Decision: TypeAlias = StartNodes | ReplaceCanaries | WaitToStart | Halt | FinishRollout
 
 
 def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
@@ -144,13 +144,13 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
             "failures", f"{_count_noun(progress.failed, 'node', 'nodes')} failed, the limit is {pace.failures_max}"
         )
     if progress.unapproved:
-        return Pause(WaitsFor.APPROVAL)
+        return WaitToStart(WaitsFor.APPROVAL)
     if now_ms < pace.not_before_ms:
-        return Pause(WaitsFor.NOT_BEFORE, pace.not_before_ms)
+        return WaitToStart(WaitsFor.NOT_BEFORE, pace.not_before_ms)
     if pace.window is not None:
         start_ms = windows.starts_at(pace.window, now_ms, for_ms=pace.timeout_ms)
         if start_ms != now_ms:
-            return Pause(WaitsFor.WINDOW, start_ms)
+            return WaitToStart(WaitsFor.WINDOW, start_ms)
     free_slots = pace.at_once - progress.running
     if (
         pace.canaries
@@ -158,8 +158,8 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
     ):
         return canary_step
     if free_slots <= 0:
-        return Pause(WaitsFor.ROOM)
-    return StartNodes(min(free_slots, progress.ready)) if progress.ready else Pause(WaitsFor.NODES)
+        return WaitToStart(WaitsFor.ROOM)
+    return StartNodes(min(free_slots, progress.ready)) if progress.ready else WaitToStart(WaitsFor.NODES)
 
 
 def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now_ms: int) -> Decision | None:
@@ -167,22 +167,23 @@ def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now
     if progress.canaries_ready and free_slots > 0:
         return StartNodes(min(free_slots, progress.canaries_ready), canaries_only=True)
     if progress.canaries_ready or progress.canaries_running:
-        return Pause(WaitsFor.CANARIES)
+        return WaitToStart(WaitsFor.CANARIES)
     if progress.canaries_forgiven:
         return None  # an operator has seen their results
     if not progress.canaries_good:
         if progress.canaries_waiting:
-            return Pause(WaitsFor.CANARIES)
+            return WaitToStart(WaitsFor.CANARIES)
         if progress.canaries_declined and not pace.canaries_named:
             return ReplaceCanaries()
         return Halt("no-canary", "no canary has applied the change")
     soak_ends_ms = progress.last_canary_ended_at_ms + pace.soak_ms
-    if pace.soak_ms and now_ms < soak_ends_ms:  # a canary that ends in this step ends after `now_ms`
-        return Pause(WaitsFor.SOAK, soak_ends_ms)
-    if not progress.canaries_lost or progress.others_asked:
+    # Never wait without a soak time: the end time of a canary that has just finished can be later than `now_ms`.
+    if pace.soak_ms and now_ms < soak_ends_ms:
+        return WaitToStart(WaitsFor.SOAK, soak_ends_ms)
+    if not progress.canaries_lost or progress.past_canaries:
         return None
     if now_ms < soak_ends_ms + CANARY_RETURN_MS:
-        return Pause(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
+        return WaitToStart(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
     lost = _count_noun(progress.canaries_lost, "canary has", "canaries have")
     return Halt("canary-lost", f"{lost} lost the session after the change")
 

@@ -140,7 +140,7 @@ def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, 
 
 
 def silent_ms(*, timeout_ms: int, held: bool) -> int:
-    """Return how long a command may stay unfinished before its workflow needs a step."""
+    """Return how long a command may stay unfinished before the controller checks it. `held`: it is pre-approved."""
     return SENT_WITHIN_MS if held else SENT_WITHIN_MS + timeout_ms + ANSWER_GRACE_MS
 
 

@@ -401,7 +401,7 @@ async def _start_gateway(
         stack.push_async_callback(listener.stop)
     await gateway.start()
     stack.push_async_callback(gateway.stop)
-    # Continue without readiness: if the database is slow now, the gateway can still serve later.
+    # Continue even if the gateway is not ready in time: the database may only be slow for now.
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(GATEWAY_READY_S):
             await gateway.until_ready()

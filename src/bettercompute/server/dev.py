@@ -240,7 +240,7 @@ async def _keep_running(node: DevNode, *, say: Say) -> None:
                 f"{node.node_id} {how}, {exits} times in a row: retrying at least every "
                 f"{RESTART_PAUSE_MAX_S:.0f} s. Last line of {node.log_path}: {_last_line(node.log_path)}"
             )
-        await asyncio.sleep(0 if exits == 1 else min(2.0 ** (exits - 2), RESTART_PAUSE_MAX_S))
+        await asyncio.sleep(0 if exits == 1 else min(2 ** (exits - 2), RESTART_PAUSE_MAX_S))
         node.process = await _start(node, "node")
 
 

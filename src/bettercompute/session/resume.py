@@ -2,8 +2,8 @@
 
 The gateway applies its rules inside the Hello transaction, to each command that is dispatched, acked or running. The
 first rule that matches wins. A reported result comes first. A command that may have run and is not safe to run twice
-fails with a reason. The daemon has two tables: one for commands that an earlier process left unfinished, and one for a
-delivery that may be a repeated one. See docs/sessions.md, "Resume rules".
+fails with a reason. The daemon has two sets of rules: one for commands that an earlier process left unfinished, and one
+for a delivery that may be a duplicate. See docs/sessions.md, "Resume rules".
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Reconnect:
     doubtful: bool
     """The Hello may come from a clone (a duplicate or fork), so it proves nothing about the original machine."""
     proven: bool
-    """False for a Hello that a proxy could have written: rules 5 and 6 are skipped."""
+    """False for a Hello that a proxy could have forged. The rules SELF_TERMINATING and JOURNAL_LOST are skipped."""
     running: frozenset[str]
     results: frozenset[str]
     """Ids in done_results or done_ids."""

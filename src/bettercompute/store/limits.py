@@ -17,8 +17,8 @@ class RoleLimits:
     transaction_timeout_ms: int | None = None
     """Ends a transaction even if the client stops between preparing a statement and running it.
 
-    The driver prepares with a Flush. Until the statement runs, the server counts as busy with the client's message, so
-    neither of the two other timeouts applies. Available since PostgreSQL 17.
+    The driver ends a prepare with the protocol message Flush, not Sync. The connection is then neither idle nor running
+    a statement, so neither of the two other timeouts applies. Available since PostgreSQL 17.
     """
     generic_plans: bool = False
     """Use a generic plan from the start, instead of custom plans for a statement's first five runs.

@@ -8,7 +8,7 @@ from typing import Any
 
 # The longest quotation from a text.
 SHOWN_CHARACTERS_MAX = 60
-# How many fields are shown of an object that has no description of its own.
+# The most fields that `describe_fields` shows.
 FIELDS_MAX = 6
 
 

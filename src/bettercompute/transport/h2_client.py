@@ -50,7 +50,7 @@ class H2Client(H2Core):
         return stream_id
 
     def half_close(self, stream_id: int) -> None:
-        """End the request of a call."""
+        """Tell the server that no more messages will be sent on this call."""
         call = self._calls.get(stream_id)
         if call is not None and call.ending is None:
             call.ending = []

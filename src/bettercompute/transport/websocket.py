@@ -73,7 +73,7 @@ class _HttpCall:
         return self._last_heard_ms
 
     def never_bill(self, path: str) -> None:
-        """Do nothing: such a connection carries one call."""
+        """Do nothing: this connection carries only one call, so it needs no exemption from the abuse limit."""
 
     async def _next(self) -> Message:
         event = await self._receive()
@@ -209,7 +209,7 @@ class WebSocketCall(_HttpCall):
         return self._end is not None or self._lost.is_set()
 
     async def serve(self, handler: Handler) -> None:
-        """Run the handler, and send what it has queued with its status."""
+        """Run the handler, then wait until its queued messages and its final status are sent."""
         try:
             await run_handler(handler, self)
         finally:

@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from bettercompute import telemetry
 from bettercompute.controllers.attestation import AttestationController
+from bettercompute.errors import Unavailable
 from bettercompute.pki import certificates, signatures
 from bettercompute.pki.identity import NodeIdentity
 from bettercompute.protocol import messages
@@ -244,3 +245,16 @@ async def test_what_is_signed_by_a_certificate_that_a_restore_has_forgotten_puts
     assert await bench.status() == ("verified", "")
     [row] = await bench.database.query("SELECT count(*) AS n FROM node_certs WHERE node_id = 'node-b'")
     assert row["n"] == 0, "another's certificate vouches for nobody here"
+
+
+async def test_a_verdict_is_not_stored_without_its_alert(bench, monkeypatch) -> None:
+    async def fail(*_):
+        raise Unavailable("the database is away")
+
+    await bench.ended("a", signature=None)
+    with monkeypatch.context() as patch:
+        patch.setattr("bettercompute.store.outbox.publish", fail)
+        with pytest.raises(Unavailable):
+            await bench.controller.reconcile()
+    await bench.controller.reconcile()
+    assert await bench.told() == [(telemetry.EVENT_RESULT_NOT_ATTESTED, "a")]

@@ -72,7 +72,7 @@ AWAY = {
             WaitingFor.NOT_BEFORE,
             "a rolling run driven by ops; and it will not be sent for another 1 s",
         ),
-        ({"not_before_ms": 3_000, "busy_count": 2}, WaitingFor.BUSY, "BUSY 2 times"),
+        ({"not_before_ms": 3_000, "busy_count": 2}, WaitingFor.BUSY, "as busy 2 times"),
         (AWAY, WaitingFor.NO_SESSION, "disconnected (stale)"),
         ({"gateway_live": False}, WaitingFor.NO_SESSION, "gw-1"),
         ({**AWAY, "node_state": "joined"}, WaitingFor.NO_SESSION, "never connected"),
@@ -94,7 +94,7 @@ AWAY = {
         (
             {"state": CommandState.ACKED, "held_back": True, "busy_count": 3},
             WaitingFor.HELD_BACK,
-            "n1 has refused it BUSY 3",
+            "n1 has refused it as busy 3",
         ),
     ],
 )

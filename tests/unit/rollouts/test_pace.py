@@ -7,11 +7,11 @@ from bettercompute.rollouts.pace import (
     FinishRollout,
     Halt,
     Pace,
-    Pause,
     Progress,
     RolloutState,
     StartNodes,
     WaitsFor,
+    WaitToStart,
     decide,
 )
 from bettercompute.rollouts.windows import parse_window
@@ -29,11 +29,11 @@ def test_it_asks_as_many_as_there_is_room_for():
     assert step(ready=9, waiting=9) == StartNodes(3)
     assert step(ready=9, waiting=9, running=2) == StartNodes(1)
     assert step(ready=1, waiting=9, running=1) == StartNodes(1)
-    assert step(ready=9, waiting=9, running=3) == Pause(WaitsFor.ROOM)
+    assert step(ready=9, waiting=9, running=3) == WaitToStart(WaitsFor.ROOM)
 
 
 def test_nodes_that_are_away_take_no_place():
-    assert step(ready=0, waiting=4) == Pause(WaitsFor.NODES)
+    assert step(ready=0, waiting=4) == WaitToStart(WaitsFor.NODES)
 
 
 def test_it_halts_at_one_failure_more_than_allowed():
@@ -50,20 +50,20 @@ def test_it_ends_when_nothing_waits_or_runs():
 
 def test_canaries_go_first_and_one_failure_halts():
     assert step(CANARY, ready=9, waiting=9, canaries_ready=2) == StartNodes(2, canaries_only=True)
-    assert step(CANARY, ready=7, waiting=7, canaries_running=2, running=2) == Pause(WaitsFor.CANARIES)
+    assert step(CANARY, ready=7, waiting=7, canaries_running=2, running=2) == WaitToStart(WaitsFor.CANARIES)
     assert step(CANARY, ready=7, waiting=7, canaries_good=1, canaries_failed=1, failed=1) == Halt(
         "canary-failed", "1 canary failed"
     )
 
 
 def test_canaries_that_are_all_away_do_not_let_the_others_begin():
-    assert step(CANARY, ready=7, waiting=9, canaries_waiting=2) == Pause(WaitsFor.CANARIES)
+    assert step(CANARY, ready=7, waiting=9, canaries_waiting=2) == WaitToStart(WaitsFor.CANARIES)
     assert step(CANARY, ready=7, waiting=7) == Halt("no-canary", "no canary has applied the change")
 
 
 def test_the_others_follow_after_the_soak_time_if_the_canaries_are_still_there():
     ended = {"ready": 7, "waiting": 7, "canaries_good": 2, "last_canary_ended_at_ms": NOW_MS}
-    assert step(CANARY, **ended) == Pause(WaitsFor.SOAK, NOW_MS + 60_000)
+    assert step(CANARY, **ended) == WaitToStart(WaitsFor.SOAK, NOW_MS + 60_000)
     assert step(CANARY, now_ms=NOW_MS + 60_000, **ended) == StartNodes(3)
     lost = {**ended, "canaries_lost": 1}
     assert step(CANARY, now_ms=NOW_MS + 60_000, **lost).waits_for is WaitsFor.CANARIES
@@ -77,10 +77,10 @@ def test_a_person_who_resumes_has_seen_the_canaries():
 
 
 def test_time_and_approvers_are_waited_for():
-    assert step(Pace(at_once=1, failures_max=0, not_before_ms=NOW_MS + 1), ready=1, waiting=1) == Pause(
+    assert step(Pace(at_once=1, failures_max=0, not_before_ms=NOW_MS + 1), ready=1, waiting=1) == WaitToStart(
         WaitsFor.NOT_BEFORE, NOW_MS + 1
     )
-    assert step(ready=1, waiting=1, unapproved=True) == Pause(WaitsFor.APPROVAL)
+    assert step(ready=1, waiting=1, unapproved=True) == WaitToStart(WaitsFor.APPROVAL)
 
 
 @pytest.mark.parametrize(("hours", "timeout_min", "asks"), [("08:00-09:00", 60, True), ("08:00-09:00", 61, False)])

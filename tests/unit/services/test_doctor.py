@@ -120,7 +120,7 @@ def waiting(phase: MigrationPhase) -> tuple[Migration, ...]:
         (trust.evaluate_trust_version([], version=3, published_ms_ago=0), OK, "trust bundle 3"),
         (trust.evaluate_trust_version(NODES, version=3, published_ms_ago=599_999), OK, "2 nodes connected without"),
         (trust.evaluate_trust_version(NODES, version=3, published_ms_ago=600_000), WARNING, "10 min ago"),
-        (trust.evaluate_quorum_lag([], approvers=NO_APPROVERS, version=3), OK, "the absence of approvers"),
+        (trust.evaluate_quorum_lag([], approvers=NO_APPROVERS, version=3), OK, "the empty approver set"),
         (trust.evaluate_quorum_lag([(NODES[0], 2)], approvers=SET, version=3), WARNING, "approver set 2 yet"),
         (trust.evaluate_quorum_lag([(NODES[0], 2), (NODES[1], 3)], approvers=SET, version=3),
          FAILED, "1 node connected"),

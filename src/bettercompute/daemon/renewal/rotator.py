@@ -128,7 +128,7 @@ class IdentityRotator:
 
     def _rejoin_time_ms(self, refusal_server_time_ms: int | None) -> int:
         clock = self._parts.world.clock
-        return session_clock.entry_time(
+        return session_clock.pre_session_proof_time(
             self._driver.state.clock,
             refusal_server_time_ms=refusal_server_time_ms,
             wall_ms=clock.now_ms(),

@@ -22,7 +22,7 @@ from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
-from bettercompute.protocol.references import HOST_UNITS
+from bettercompute.protocol.references import HOST_SECRET_FIELDS
 from bettercompute.world import World
 
 # Attempts per secret. The first may fail because the node is switching gateways.
@@ -65,7 +65,7 @@ class SecretClient:
 
     async def fetch_for_unit(self, ref: str, *, unit: str) -> bytes:
         """Return the value of a reference for a unit of the spec's section `host`. Raises like `fetch`."""
-        workflow_id, step_id = HOST_UNITS[unit]
+        workflow_id, step_id = HOST_SECRET_FIELDS[unit]
         return await self._fetch(ref, workflow_id=workflow_id, step_id=step_id, kind=intent.DESIRED_STATE)
 
     async def _fetch(self, ref: str, *, workflow_id: str, step_id: str, kind: str) -> bytes:

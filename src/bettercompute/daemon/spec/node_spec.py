@@ -20,7 +20,7 @@ from bettercompute.daemon.spec.periodic import Intervals
 from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
 from bettercompute.delivery.spec_values import faults
 from bettercompute.protocol import messages
-from bettercompute.protocol.references import HOST_UNITS
+from bettercompute.protocol.references import HOST_SECRET_FIELDS
 from bettercompute.world import RandomSource
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class NodeSpec:
         self._units_generation = body.generation
         host = body.full.host
         wanted = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
-        for name in HOST_UNITS:
+        for name in HOST_SECRET_FIELDS:
             if name in wanted and name not in self._units:
                 self._units[name] = self._start_unit(name)
         for name, unit in self._units.items():

@@ -19,7 +19,7 @@ from bettercompute.daemon.tunnels.stream import TunnelStream
 from bettercompute.daemon.tunnels.tasks import run_all, run_with_background
 from bettercompute.delivery.access_section import EXEC_ENVIRONMENT
 from bettercompute.protocol import messages
-from bettercompute.protocol.tunnel_requests import SIZE_MAX, ExecRequest, TerminalSize
+from bettercompute.protocol.tunnel_requests import TERMINAL_SIZE_MAX, ExecRequest, TerminalSize
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 
 STDOUT, STDERR = 0, 1
@@ -98,5 +98,5 @@ async def _receive_input(stream: TunnelStream, running: RunningProgram) -> None:
             case "input_end":
                 await running.input.end()
             case "resize":
-                rows, columns = min(frame.resize.rows, SIZE_MAX), min(frame.resize.columns, SIZE_MAX)
+                rows, columns = min(frame.resize.rows, TERMINAL_SIZE_MAX), min(frame.resize.columns, TERMINAL_SIZE_MAX)
                 running.resize(TerminalSize(rows=rows, columns=columns))

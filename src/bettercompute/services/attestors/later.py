@@ -27,7 +27,7 @@ class LaterAttestor:
         *,
         role: str,  # noqa: ARG002 - as above
     ) -> NoReturn:
-        """Refuse UNIMPLEMENTED."""
+        """Refuse the join with status UNIMPLEMENTED."""
         raise refuse(
             Reason.ATTESTOR_UNKNOWN,
             f"attestor {self.name} is not supported by this version of the control plane: join by {self.instead}",

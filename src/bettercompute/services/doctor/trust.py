@@ -83,7 +83,7 @@ async def check_quorum_lag(context: DoctorContext) -> Finding:
 
 def evaluate_quorum_lag(others: Sequence[tuple[AffectedNode, int]], *, approvers: ApproverSet, version: int) -> Finding:
     """Fail for nodes that have the bundle but refused its approver set. Warn of nodes that lack the bundle."""
-    name = f"approver set {approvers.epoch}" if approvers.keys else "the absence of approvers"
+    name = f"approver set {approvers.epoch}" if approvers.keys else "the empty approver set"
     if not others:
         return ok(f"every connected node enforces {name}")
     refusing = [node for node, node_version in others if node_version >= version]

@@ -21,7 +21,7 @@ from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.kinds import KINDS, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
-from bettercompute.protocol.references import HOST_UNITS, references_in
+from bettercompute.protocol.references import HOST_SECRET_FIELDS, references_in
 from bettercompute.protocol.statuses import Reason
 from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.errors import NoSecret, SecretError
@@ -93,7 +93,9 @@ class SecretBroker:
             )
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
-        unit = next((name for name, step in HOST_UNITS.items() if step == (request.workflow_id, request.step_id)), None)
+        unit = next(
+            (name for name, step in HOST_SECRET_FIELDS.items() if step == (request.workflow_id, request.step_id)), None
+        )
         if unit is None:
             await self._check_command(request, node_id=node_id, now_ms=now_ms)
         else:

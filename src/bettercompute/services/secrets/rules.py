@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.delivery.spec_values import unit_faults
 from bettercompute.protocol import messages
-from bettercompute.protocol.references import HOST_UNITS, references_in
+from bettercompute.protocol.references import HOST_SECRET_FIELDS, references_in
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.access import Caller, check_login
 from bettercompute.services.context import ServiceContext
@@ -55,7 +55,7 @@ async def check_host_units(
     """Refuse a host unit that the caller may not set or the nodes could not apply. `held` is the current section."""
     check_unit_rights(wanted, held=held, caller=caller)
     for field, unit in wanted.ListFields():
-        if field.name in HOST_UNITS:
+        if field.name in HOST_SECRET_FIELDS:
             if faults := unit_faults(wanted, field.name):
                 raise refuse(Reason.BAD_REQUEST, "; ".join(fault.sentence(shown) for fault in faults[:SHOWN_MAX]))
             await check_references(context, queries, unit, node_ids=node_ids, caller=caller)
@@ -67,7 +67,7 @@ def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSectio
     Any change counts, because a new address alone would send the secret elsewhere. The node checks the values, and the
     broker checks whether the node may have the secret.
     """
-    for unit in HOST_UNITS:
+    for unit in HOST_SECRET_FIELDS:
         references = references_in(getattr(wanted, unit))
         if not references or getattr(wanted, unit) == getattr(held, unit):
             continue

@@ -70,7 +70,7 @@ def restore(*, mark_ms: int, confirmed_ms: int | None, now_ms: int) -> NodeClock
 def record_reading(clock: NodeClock, *, now_ms: int) -> tuple[NodeClock, int]:
     """Record a reading of the clock. Also return the time since the last reading if it was too long, otherwise 0.
 
-    Such a gap counts as 0, like the time of a restart, and session time becomes unknown. A suspend, a SIGSTOP and a
+    Such a gap, like a restart, does not count as elapsed time. Session time becomes unknown. A suspend, a SIGSTOP and a
     clock jump look alike, also on the wall clock, which the kernel derives from the same source. If too little time is
     counted, a host without a clock battery reports `ClockUnconfirmed`. If too much were counted, it would refuse every
     honest gateway.
@@ -153,7 +153,7 @@ def on_tick(clock: NodeClock, *, wall_ms: int, now_ms: int) -> NodeClock:
 
 
 def store_due(clock: NodeClock, *, now_ms: int) -> bool:
-    """Return whether the mark must be stored again: once a minute after the last time."""
+    """Return whether the mark must be stored again. It is stored once a minute."""
     return clock.stored_at_ms is None or now_ms - clock.stored_at_ms >= STORE_EVERY_MS
 
 
@@ -172,7 +172,7 @@ def proof_time(clock: NodeClock, *, refusal_server_time_ms: int | None, now_ms: 
     return max(refusal_server_time_ms, clock.mark_ms - BACKWARDS_ALLOWED_MS)
 
 
-def entry_time(clock: NodeClock, *, refusal_server_time_ms: int | None, wall_ms: int, now_ms: int) -> int:
+def pre_session_proof_time(clock: NodeClock, *, refusal_server_time_ms: int | None, wall_ms: int, now_ms: int) -> int:
     """Return the time for a proof that the node needs before it can open a session.
 
     Before the first session of this process, the host's clock counts if it is ahead of the mark.

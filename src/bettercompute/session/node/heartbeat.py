@@ -114,7 +114,7 @@ def _store_time(state: DaemonSession, *, now_ms: int) -> Outcome:
     )
     if expired_ids:
         effects.append(ForgetCommands(expired_ids))
-        state = updates.forgotten(state, expired_ids)
+        state = updates.without_commands(state, expired_ids)
     return fast_replace(state, clock=clock.on_stored(state.clock, now_ms=now_ms)), tuple(effects)
 
 

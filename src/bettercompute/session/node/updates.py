@@ -1,7 +1,7 @@
 """Command updates: how a daemon reports states and results, and keeps results until the gateway has acked them.
 
-A result is in the journal before it is sent. After its ack the id stays, until no late delivery can run the command
-again. See docs/delivery.md, "On the node".
+A result is in the journal before it is sent. After the ack, the journal keeps the command id for as long as a late
+delivery could run the command again. See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from bettercompute.session.node.state import DaemonSession, StreamPhase
 def journal_end(
     state: DaemonSession, entry: JournalEntry, update: messages.CommandUpdate
 ) -> tuple[DaemonSession, FinishCommand]:
-    """Return the state in which a command is done, and the write of its terminal update."""
+    """Mark a command as done. Return the new state, and the effect that writes its result to the journal."""
     serialized = update.SerializeToString()
     ended = CommandState(update.state)
     mark_ms = state.clock.mark_ms
@@ -81,7 +81,7 @@ def update_of(
 def end_update(
     state: DaemonSession, entry: JournalEntry, reached: CommandState, *, reason: str, message: str, now_ms: int
 ) -> messages.CommandUpdate:
-    """Return a terminal update that comes from a rule and not from a handler."""
+    """Return a terminal update for a command that the daemon ends itself, without a result from its handler."""
     update = update_of(state, entry.command_id, entry.attempt, reached, now_ms=now_ms)
     update.reason = reason
     update.message = message
@@ -116,7 +116,7 @@ def on_ack(state: DaemonSession, command_ids: Iterable[str]) -> tuple[DaemonSess
     return fast_replace(state, entries=entries, settled={**state.settled, **acked_entries}), tuple(acked_entries)
 
 
-def forgotten(state: DaemonSession, command_ids: Iterable[str]) -> DaemonSession:
+def without_commands(state: DaemonSession, command_ids: Iterable[str]) -> DaemonSession:
     """Return the state without these ids."""
     removed_ids = frozenset(command_ids)
 

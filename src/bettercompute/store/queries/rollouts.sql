@@ -99,7 +99,7 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
          SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
        coalesce(to_ms(max(w.ended_at) FILTER (WHERE w.canary)), 0) AS last_canary_ended_at_ms,
-       coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS others_asked
+       coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS past_canaries
   FROM telling w;
 
 -- name: rollouts.ready

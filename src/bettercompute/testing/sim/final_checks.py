@@ -34,7 +34,7 @@ ELSEWHERE_WITHIN_S = 120.0
 POLL_INTERVAL_S = 0.5
 
 # The kinds of the commands that must succeed, and of those that are cancelled.
-DONE, CANCELLED = "diag.nvml", "logs.collect"
+KIND_TO_COMPLETE, KIND_TO_CANCEL = "diag.nvml", "logs.collect"
 # The range of command deadlines. Long enough even for sessions that began while the database's clock was wrong.
 DEADLINE_MS = (900_000, 900_000)
 # Commands sent to one node at once: more than a lane has credits for.
@@ -51,10 +51,10 @@ class _SentCommands:
     """Commands to cancel once they run, mapped to whether the cancel was sent."""
 
 
-async def prove(context: SimulationContext) -> None:
+async def run_final_checks(context: SimulationContext) -> None:
     """Run all final checks until one finds a violation."""
     for node in context.nodes:
-        await context.restore_identity(node)  # the duplicate of a copied disk may have been noticed only now
+        await context.restore_identity(node)  # an earlier clone may have been detected only now
     await operator_faults.undo_drains(context)  # a restarted gateway may have an old drain
     await _settle(context)
     for check in (_check_idle, _check_work, _check_drain, _check_paused_gateway, _check_disconnects):
@@ -65,7 +65,7 @@ async def prove(context: SimulationContext) -> None:
 async def _check_idle(context: SimulationContext) -> None:
     """Wait, and check that no session ends without a reason.
 
-    A renewed certificate is a reason, and so are those in `ends_with_a_reason`. Each allows one end.
+    A node may reconnect once if it renewed its certificate, and once for each end counted in `ends_with_a_reason`.
     """
     before = {node.node_id: context.ledger.row("node_sessions", node.node_id) for node in context.nodes}
     ends = context.frames.ends_with_a_reason.copy()
@@ -85,8 +85,8 @@ async def _check_work(context: SimulationContext) -> None:
     sent = _SentCommands()
     for node in context.nodes:
         for _ in range(BURST if node is context.nodes[0] else 1):
-            sent.done.append(await work.enqueue(context, node.node_id, kind=DONE, within_ms=DEADLINE_MS))
-        sent.cancelled[await work.enqueue(context, node.node_id, kind=CANCELLED, within_ms=DEADLINE_MS)] = False
+            sent.done.append(await work.enqueue(context, node.node_id, kind=KIND_TO_COMPLETE, within_ms=DEADLINE_MS))
+        sent.cancelled[await work.enqueue(context, node.node_id, kind=KIND_TO_CANCEL, within_ms=DEADLINE_MS)] = False
         await work.set_spec(context, node_id=node.node_id)
         node.record_event("{}")
     pending = await _until(context, lambda: _unfinished_work(context, sent), within_s=DONE_WITHIN_S, sent=sent)

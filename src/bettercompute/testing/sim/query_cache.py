@@ -29,7 +29,8 @@ SELECT DISTINCT name FROM volatile
 """
 # Keywords that are not in the catalogue of functions.
 CLOCK_WORDS = frozenset({"current_timestamp", "current_date", "current_time", "localtime", "localtimestamp"})
-# Tables in the body of an SQL function are not seen. The only such function reads the clock and so is volatile.
+# Splits a statement into words to find its tables. This misses tables that an SQL function reads, but the only such
+# function also reads the clock, so it is never cached.
 WORD = re.compile(r"[a-z_][a-z_0-9]*")
 KEPT_MAX = 2_000
 

@@ -245,7 +245,7 @@ async def _phases(context: SimulationContext) -> float | None:
     context.log("no more faults")
     settled_s = await _settle(context)
     if settled_s is not None and phases.final_checks:
-        await final_checks.prove(context)
+        await final_checks.run_final_checks(context)
     return settled_s
 
 
