@@ -69,7 +69,7 @@ def test_a_variable_that_the_node_does_not_take_is_named(fleet: Fleet) -> None:
     assert fleet.run("exec", "--env", "TZ=Asia/Tokyo", NODE, "--", "printenv", "TZ").stdout == b"Asia/Tokyo\n"
     refused = fleet.run("exec", "--env", "FOO=1", NODE, "--", "env")
     assert refused.returncode == 255
-    assert b"does not take the variable FOO" in refused.stderr
+    assert b"does not allow the variable FOO" in refused.stderr
 
 
 def test_a_file_there_and_back(fleet: Fleet, tmp_path: Path) -> None:

@@ -119,7 +119,7 @@ def test_mistakes_at_the_command_line(stack, tmp_path):
         said = stack.run("secrets", "set", *arguments, check=False).stderr
         assert "pipe it in" in said
         assert "hunter2" not in said
-    assert "is not a valid secret name" in stack.run("secrets", "set", "team/key", check=False).stderr
+    assert "cannot name a secret" in stack.run("secrets", "set", "team/key", check=False).stderr
     (tmp_path / "value").write_text("value")
     command = ("secrets", "set", "scoped", "--file", str(tmp_path / "value"))
     stack.run(*command, "--label", "team=a")

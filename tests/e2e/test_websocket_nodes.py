@@ -224,7 +224,7 @@ async def test_whatever_the_proxy_does_the_node_runs_only_what_was_signed(networ
     await network.site.ask("put", "/v1/secrets/name", {"value": base64.b64encode(b"stored").decode()})
     steered = await network.script(f"touch {seen}/$NAME", NAME="secret://name")
     assert (steered["state"], steered["reason"]) == ("failed", "secret-unavailable")
-    assert "is not the control plane's" in steered["message"]
+    assert "is not from the control plane" in steered["message"]
     repeated = await network.script(f"echo once >> {seen}/repeated")
     assert repeated["state"] == "succeeded"
     assert {path.name: path.read_text() for path in seen.iterdir()} == {"repeated": "once\n"}

@@ -181,7 +181,7 @@ def _advice(status: str, reply: bytes, *, port: int, authorized: bool) -> str:
         if schemes and b"basic" not in schemes:
             return "; it does not accept a name and password (Basic), and nothing else is supported"
         if authorized:
-            return "; the name or password in the environment is wrong"
+            return "; check the name and password in the environment"
         return "; it requires a name and password: write http://name:password@host:port"
     if status == "403" and port != HTTPS_PORT:
         return f"; many proxies allow port {HTTPS_PORT} only"

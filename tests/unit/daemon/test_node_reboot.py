@@ -10,7 +10,7 @@ import pytest
 
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerContext
-from bettercompute.daemon.handlers.node_reboot import create_handler
+from bettercompute.daemon.handlers.node_reboot import HANDLER
 from bettercompute.daemon.inventory.capabilities import RebootSettings
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol import messages
@@ -39,7 +39,7 @@ def rebooting_with(folder: Path, script: str) -> DaemonConfig:
 @pytest.fixture
 async def bench(tmp_path: Path) -> AsyncIterator[HandlerBench]:
     config = rebooting_with(tmp_path, f'echo "$1 $BC_COMMAND_ID $BC_REASON" >> {tmp_path}/asked')
-    async with handler_bench(tmp_path, config, create_handler, HeldReset()) as made:
+    async with handler_bench(tmp_path, config, HANDLER, HeldReset()) as made:
         yield made
 
 

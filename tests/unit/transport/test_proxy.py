@@ -248,7 +248,7 @@ async def test_a_proxy_that_says_no_is_quoted(proxy: TinyProxy, answer: bytes, w
 )
 async def test_a_wrong_password_for_the_proxy_is_said_and_not_shown(proxy: TinyProxy, answer: bytes):
     proxy.answer = answer
-    with pytest.raises(DialFailed, match="the name or password in the environment is wrong") as failure:
+    with pytest.raises(DialFailed, match="check the name and password in the environment") as failure:
         await ask_through(proxy, environment={"HTTPS_PROXY": f"http://user:secret@127.0.0.1:{proxy.port}"})
     assert "secret" not in failure.value.message
 
