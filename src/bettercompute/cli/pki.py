@@ -69,6 +69,7 @@ def issue_gateway(
             code=output.EXIT_USAGE,
         )
     bundle = None if out is None else KeyFolder(out.absolute())
+    renewing = keys.has(f"{pki_setup.GATEWAY}.pem")
     leaf = output.run(lambda: pki_setup.issue_gateway(keys, names=san, world=system_world(), out=bundle))
     names = names_of(leaf)
     facts = {
@@ -87,4 +88,5 @@ def issue_gateway(
         output.note(f"copy {bundle.folder} to the gateway's host as its key folder ([pki] dir)")
     elif not json:
         # `serve` uses a folder given by --dir only if [pki] dir in the configuration names it.
-        output.note(f"next: {serve_command(config)}")
+        lead = "a running gateway uses it without a restart; to start one" if renewing else "next"
+        output.note(f"{lead}: {serve_command(config)}")
