@@ -106,8 +106,9 @@ def scratch(fallback: Path) -> Iterator[Path]:
         yield fallback
         return
     for leftover in MEMORY.glob(f"{MEMORY_PREFIX}*"):
-        if (leftover / "lock").exists() and embedded.is_free(leftover):
-            shutil.rmtree(leftover, ignore_errors=True)
+        with contextlib.suppress(OSError):  # it belongs to another user, or was removed just now
+            if (leftover / "lock").exists() and embedded.is_free(leftover):
+                shutil.rmtree(leftover, ignore_errors=True)
     folder = Path(tempfile.mkdtemp(prefix=MEMORY_PREFIX, dir=MEMORY))
     try:
         yield folder
