@@ -32,7 +32,7 @@ async def find_user(settings: AccessSettings, request: ExecRequest, *, approvers
     if user.uid == 0 and approvers:
         raise refuse_tunnel(
             TunnelReason.APPROVAL_REQUIRED,
-            "running as root on this node requires approval, and input to a tunnel cannot be approved: use "
+            "running as root on this node needs approvers, who cannot approve input to a tunnel: use "
             "`better-compute script --root`, or leave out --root",
         )
     return user
