@@ -87,7 +87,7 @@ class Script:
         if user.uid == 0 and self.kind != ROOT_KIND and authority.approvers.keys:
             raise HandlerFailed(
                 TunnelReason.APPROVAL_REQUIRED,
-                "programs run as root on this host, which needs approvers: run it with --root, and have them approve it",
+                "programs run as root on this host, which needs approvers: run it with --root and have them approve it",
             )
         return user
 
