@@ -87,9 +87,11 @@ async def test_a_server_that_ends_first_still_hears_the_rest(bench):
 
 async def test_a_server_never_takes_a_part_for_the_whole(bench):
     """The user's network dies in the middle of an upload."""
-    failed = asyncio.get_running_loop().create_future()
+    failed, begun = asyncio.get_running_loop().create_future(), asyncio.Event()
 
     async def store(reader, writer):
+        await reader.readexactly(1)
+        begun.set()
         try:
             failed.set_result(await reader.read())
         except ConnectionResetError as error:
@@ -99,8 +101,9 @@ async def test_a_server_never_takes_a_part_for_the_whole(bench):
     async with listening(store) as port:
         tunnel = await bench.open(TcpRequest(host="127.0.0.1", port=port))
         await tunnel.send(b"half of it")
-        tunnel.call.finish(Status.UNAVAILABLE)
         async with asyncio.timeout(BOUND_S):
+            await begun.wait()
+            tunnel.call.finish(Status.UNAVAILABLE)
             assert isinstance(await failed, ConnectionResetError)
 
 
