@@ -430,7 +430,7 @@ def proceed(
         interval_ms = APPROVAL_WAIT_MS if unapproved else LIVE_WAIT_MS if live is not None else wait_ms
         path, poll_ms = path_of("batches", state.batch_id), max(0, min(interval_ms, int(left_s * 1000)))
         batch = retry_unavailable(
-            lambda path=path, wait_ms=poll_ms: client.get(  # type: ignore[misc]
+            lambda path=path, wait_ms=poll_ms: client.get(  # type: ignore[misc]  # mypy cannot infer its defaults
                 path, wait_ms=wait_ms, since=state.cursor, size=state.size
             ),
             until=state.gives_up_at,
