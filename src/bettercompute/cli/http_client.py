@@ -97,9 +97,10 @@ class HttpClient:
         reusable = False
         try:
             connection.request(method, target, body=body, headers=request_headers)
-            response = connection.getresponse()
-            yield response
-            reusable = response.isclosed() and connection.sock is not None
+            # An unclosed response runs Python code in its finalizer, which silently drops a Ctrl-C that arrives then.
+            with connection.getresponse() as response:
+                yield response
+                reusable = response.isclosed() and connection.sock is not None
         except http.client.InvalidURL as error:
             raise ValueError(str(error)) from None
         except (OSError, http.client.HTTPException) as error:

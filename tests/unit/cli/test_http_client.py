@@ -84,3 +84,10 @@ def test_what_no_request_can_carry_is_a_wrong_value(server, value):
     with pytest.raises(ValueError, match=r"surrogates|JSON"):
         server[1].request("POST", "/x", json={"a": value})
     assert server[0].seen == []
+
+
+def test_a_response_is_closed_at_once_because_its_finalizer_would_swallow_ctrl_c(server):
+    _, client = server
+    with client.stream("GET", "/1") as response:
+        response.read()
+    assert response.closed
