@@ -24,7 +24,8 @@ import pytest_timeout  # type: ignore[import-untyped] # it has none
 STRUCK = pytest.StashKey[float]()
 """After how many seconds the clock of a test struck."""
 
-# A loop that was told to stop and has not is held up by something that does not await.
+# The timer repeats at this interval, because cleanup may hang too: `with Popen(...)` waits for its process, and a
+# blocked loop cannot stop.
 STOP_S = 10.0
 
 
@@ -45,7 +46,6 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
             pytest_timeout.dump_stacks(item.config.get_terminal_writer())
             # This wakes it, too: a signal alone need not.
             loop.call_soon_threadsafe(loop.stop)
-            signal.setitimer(signal.ITIMER_REAL, STOP_S)
 
     def cancel() -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
@@ -53,7 +53,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
 
     item.cancel_timeout = cancel  # type: ignore[attr-defined] # pytest-timeout's own
     signal.signal(signal.SIGALRM, strike)
-    signal.setitimer(signal.ITIMER_REAL, settings.timeout)
+    signal.setitimer(signal.ITIMER_REAL, settings.timeout, STOP_S)
     return True
 
 

@@ -32,6 +32,12 @@ def test_next():
 async def test_hangs_in_its_end_too():
     await asyncio.to_thread(threading.Event().wait, 20)
 
+def test_hangs_in_its_cleanup():
+    try:
+        threading.Event().wait()
+    finally:
+        threading.Event().wait()
+
 def test_last():
     gc.collect()
 """
@@ -58,5 +64,6 @@ def test_neighbours_of_a_test_that_hangs_pass(tmp_path: Path) -> None:
         "PASSED test_them.py::test_next",
         "FAILED test_them.py::test_hangs_in_its_end_too",
         "ERROR test_them.py::test_hangs_in_its_end_too",
+        "FAILED test_them.py::test_hangs_in_its_cleanup",
         "PASSED test_them.py::test_last",
     }, done.stdout
