@@ -14,7 +14,8 @@ import pytest
 
 from bettercompute.cli.provisioning import write_identity
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, until
-from tests.e2e.test_roles import Site, connected, free_port
+from tests.e2e.test_roles import Site, connected
+from tests.ports import free_port
 from tests.unit.cli.window import Window
 
 NODE = "node-1"

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import signal
-import socket
 import subprocess
 import time
 from collections import Counter
@@ -29,15 +28,10 @@ from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import Dial, over_tls
 from bettercompute.transport.streams import Connection, DialTarget, TlsIdentity
 from tests.e2e.conftest import BETTER_COMPUTE, READY_S, WAIT_S
+from tests.ports import free_port
 
 WORLD = system_world()
 POLL_S = 0.05
-
-
-def free_port() -> int:
-    """A port that was free a moment ago: it must stay the same over a restart."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @dataclass

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -33,6 +32,7 @@ from bettercompute.server.config import ApiSection, GatewaySection, PkiSection, 
 from bettercompute.services import pki_setup
 from bettercompute.system import system_world
 from tests.e2e.conftest import BETTER_COMPUTE
+from tests.ports import free_port
 
 WORLD = system_world()
 WAIT_S = 60.0
@@ -179,11 +179,6 @@ class Site:
         await asyncio.gather(*(self.nodes[node_id].stop() for node_id in node_ids))
         for node_id in node_ids:
             self.nodes[node_id].start()
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from bettercompute.cli.client import ApiClient
 from bettercompute.errors import BetterComputeError
 from bettercompute.store import embedded
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, READY_S, Stack, run_here, until
+from tests.ports import free_port
 
 FACT = """#!/bin/sh
 echo run >> {runs}
@@ -162,11 +162,6 @@ def test_a_cancel_ends_the_running_program(stack: Stack, provisioned: tuple[str,
     os.close(gate)
     late = stack.run("commands", "cancel", command_id, check=False)
     assert (late.returncode, "too late" in late.stdout) == (1, True)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 class ControlPlane(Killable):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
@@ -22,11 +21,7 @@ from bettercompute.services import pki_setup
 from bettercompute.store.roles import GATEWAY
 from bettercompute.system import system_world
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, READY_S, until
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
+from tests.ports import free_port
 
 
 class Site:
@@ -91,7 +86,9 @@ class Site:
 
     def answers(self) -> bool:
         for process in self.processes:
-            assert process.poll() in (None, 0, -signal.SIGKILL), f"a process ended: look into {self.folder}"
+            assert process.poll() in (None, 0, -signal.SIGKILL), "\n".join(
+                f"{log}: {log.read_text()[-1_000:]}" for log in self.folder.glob("*.log")
+            )
         with contextlib.suppress(BetterComputeError):
             return bool(ApiClient(address=f"http://127.0.0.1:{self.api_port}", token="").get("/readyz"))
         return False

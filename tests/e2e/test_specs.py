@@ -13,7 +13,7 @@ import pytest
 
 from bettercompute.store.database import DedicatedConnection
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, READY_S, Stack, until
-from tests.e2e.test_kill import free_port
+from tests.ports import free_port
 
 PAGES = "sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages"
 

@@ -21,7 +21,8 @@ from bettercompute.testing.fake_commands import FakeCommands
 from bettercompute.testing.postgres import CHEAP_SETTINGS
 from bettercompute.testing.profiles import NEVER_ENDS, Answer
 from tests.e2e.conftest import BETTER_COMPUTE, WAIT_S
-from tests.e2e.gateways import POLL_S, Site, free_port, open_site, until
+from tests.e2e.gateways import POLL_S, Site, open_site, until
+from tests.ports import free_port
 
 RATE_PER_S = 200
 EVENT = ("daemon.started", "{}")

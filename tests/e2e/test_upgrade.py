@@ -23,7 +23,8 @@ from bettercompute.server.config import ApiSection, GatewaySection, PkiSection, 
 from bettercompute.services import pki_setup
 from bettercompute.store import migrations
 from bettercompute.store.database import DedicatedConnection
-from tests.e2e.in_process import WAIT_S, WORLD, Site, free_port
+from tests.e2e.in_process import WAIT_S, WORLD, Site
+from tests.ports import free_port
 
 VECTORS = Path(__file__).parents[1] / "vectors"
 HOUR_MS = 3_600_000

@@ -20,9 +20,10 @@ from bettercompute.protocol.kinds import pack_payload
 from bettercompute.server.config import PkiSection, WebSocketSection
 from tests.contract.transport.authority import Authority
 from tests.e2e.conftest import BCD, READY_S, WAIT_S
-from tests.e2e.in_process import Site, free_port
+from tests.e2e.in_process import Site
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
 from tests.e2e.opening_proxy import OpeningProxy
+from tests.ports import free_port
 
 HOST = "gateway.test"
 CREDENTIALS = "node:a secret"

@@ -17,7 +17,8 @@ from bettercompute.protocol.limits import CONTROL_CREDITS
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.profiles import BELOW_MINIMUM, BUSY, CURRENT, NEVER_ACKED, NEVER_ENDS, FakeBehaviour, Profile
 from tests.e2e.conftest import BETTER_COMPUTE, WAIT_S
-from tests.e2e.gateways import WORLD, GatewayProcess, Site, free_port, open_site, until
+from tests.e2e.gateways import WORLD, GatewayProcess, Site, open_site, until
+from tests.ports import free_port
 
 
 class Operator:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from pathlib import Path
 
 import httpx
@@ -11,12 +10,7 @@ from joserfc.jwk import KeySet
 
 from tests.e2e.conftest import Stack, until
 from tests.e2e.test_scripts import Node
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+from tests.ports import free_port
 
 
 def test_an_instance_proves_who_it_is(stack: Stack, provisioned: tuple[str, Path], tmp_path: Path) -> None:

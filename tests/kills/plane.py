@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import multiprocessing
 import signal
-import socket
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from multiprocessing.context import ForkServerProcess
@@ -28,17 +27,12 @@ from tests.forks import FORKS
 from tests.kills.nodes import END_S, POLL_S, Node, ended
 from tests.kills.plan import Life
 from tests.kills.victims import run_serve
+from tests.ports import free_port
 from tests.unit.daemon.put_server import PutServer
 
 WORLD = system_world()
 BOUND_S = 90.0
 """No run takes longer, whatever is killed: back-offs of a few seconds, a Hello a second, 5 s polls behind lost news."""
-
-
-def free_port() -> int:
-    """A port that was free a moment ago: it must stay the same over a restart."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @dataclass

@@ -23,6 +23,7 @@ from tests.e2e.conftest import BETTER_COMPUTE, dev_stack, until
 from tests.e2e.console.conftest import PLAIN_HOST, assert_accessible, sign_in
 from tests.e2e.console.steps import BAR, button, enter, headline, link, show, submit, type_token
 from tests.e2e.releases import make_release
+from tests.ports import free_port
 
 pytestmark = pytest.mark.foreign
 
@@ -362,8 +363,7 @@ def api_process(stack, folder, port):
 
 @with_and_without_axe
 def test_eight_tabs_outlast_an_api_that_stops_and_is_killed(stack, folder, views, page, with_axe):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     second = replace(stack, ready=stack.ready | {"api": f"http://127.0.0.1:{port}"})
     changed = f"spare-4{with_axe:d}"
     with api_process(stack, folder, port) as api:

@@ -23,7 +23,7 @@ from tests.e2e.manual.player import Player
 from tests.e2e.sshd import running_sshd
 from tests.e2e.test_drivers import running
 from tests.e2e.test_roles import connected
-from tests.e2e.test_workload_tokens import free_port
+from tests.ports import free_port
 
 HOW_MANY = "Type the number of nodes"
 PLAYED = {}

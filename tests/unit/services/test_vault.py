@@ -16,7 +16,7 @@ from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import VaultReference
 from bettercompute.services.secrets.vault import Vault, VaultSettings
 from tests.e2e.conftest import until
-from tests.e2e.in_process import free_port
+from tests.ports import free_port
 
 RECORDED = json.loads((Path(__file__).parents[2] / "vectors" / "vault.json").read_text())
 PROGRAM = shutil.which("vault")

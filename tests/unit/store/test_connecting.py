@@ -7,7 +7,6 @@ import contextlib
 import datetime as dt
 import os
 import shutil
-import socket
 import ssl
 import subprocess
 from pathlib import Path
@@ -25,6 +24,7 @@ from bettercompute.store.database import Database, DedicatedConnection
 from bettercompute.system import system_world
 from bettercompute.testing import postgres
 from bettercompute.testing.postgres import CHEAP_SETTINGS, scratch
+from tests.ports import free_port
 
 APP = "postgresql://app:one@127.0.0.1:{port}/fleet"
 
@@ -40,11 +40,6 @@ async def dedicated(dsn, **options):
         yield connection
     finally:
         await connection.close()
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as found:
-        return found.getsockname()[1]
 
 
 class Front:
