@@ -217,7 +217,7 @@ def verify_chain(
     """Verify a chain (DER, leaf first) to one of `roots` at `now_ms`, for exactly this `use`, and return its leaf.
 
     `cryptography` builds the path. This function adds the checks that it leaves to its callers: P-256 for all keys, the
-    exact extended key usage, and no CA as the leaf. Refuses with UNAUTHENTICATED and the reason.
+    exact extended key usage, size limits, and no CA as the leaf. Refuses with UNAUTHENTICATED and the reason.
     """
     if not 1 <= len(chain_der) <= CHAIN_LENGTH_MAX:
         raise _bad_certificate(f"the chain has {len(chain_der)} certificates, the limit is 1 to {CHAIN_LENGTH_MAX}")

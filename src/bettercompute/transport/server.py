@@ -206,7 +206,8 @@ class Server(Listener):
         )
         try:
             context = self._tls_context()
-            # If the handshake fails, asyncio closes the socket. This duplicate keeps it open for the TLS alert.
+            # If the handshake fails, asyncio closes the socket. This duplicate keeps it open for the TLS alert,
+            # without which a refused node would see only a closed connection.
             alert_sock = sock.dup()
         except Exception:
             self._handshakes.handshake_ended()
