@@ -177,7 +177,7 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
         stopped = retry_unavailable(lambda: client.post(path, {}), until=time.monotonic() + within_s)
     except (Refused, Unavailable) as error:
         return (
-            f"the held commands of {len(run.not_asked)} nodes could not be cancelled ({error}); "
+            f"the held commands of {output.pluralize(len(run.not_asked), 'node')} could not be cancelled ({error}); "
             "they will expire without being sent"
         )
     return f"cancelled {output.pluralize(stopped['cancelled'], 'command')} that had not been sent"

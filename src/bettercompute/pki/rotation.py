@@ -198,7 +198,7 @@ def switch(
     if dependents.gateways.count:
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.gateways.count} gateways do not know the next {purpose} and would reject its nodes: "
+            f"these gateways do not know the next {purpose} and would reject its nodes: "
             f"{dependents.gateways}; copy {purpose}.pem to their key folders, and try again after a few seconds",
         )
     if dependents.behind.count:
@@ -211,7 +211,7 @@ def switch(
         )
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.behind.count} {which} do not hold trust version {prepared[0].first_version}, which lists the "
+            f"these {which} do not hold trust version {prepared[0].first_version}, which lists the "
             f"next {purpose}: {dependents.behind}; {advice}",
         )
     return tuple(_after_step(key, RotationStep.SWITCH, purpose) for key in keys)
@@ -235,27 +235,27 @@ def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependen
     if dependents.open_commands or dependents.specs:
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.open_commands} unfinished commands and the specs of {dependents.specs} nodes are "
+            f"unfinished commands ({dependents.open_commands}) and specs ({dependents.specs}) are "
             f"signed under the previous {purpose}: the worker re-signs specs within about a minute; wait for the "
             "commands to finish or expire (`commands list`), or cancel them",
         )
     if dependents.gateways.count:
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.gateways.count} gateways use a certificate of the previous {purpose}: "
+            f"these gateways use a certificate of the previous {purpose}: "
             f"{dependents.gateways}; issue new ones (`pki issue-gateway --san NAME --out DIR`) or stop these gateways, "
             "and try again after a few seconds",
         )
     if dependents.tokens.count:
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.tokens.count} valid join tokens contain only the previous {purpose}: "
+            f"these valid join tokens contain only the previous {purpose}: "
             f"{dependents.tokens}; wait until they are used or expired, or `token revoke` them and create new ones",
         )
     if dependents.behind.count:
         raise refuse(
             Reason.CONFLICT,
-            f"{dependents.behind.count} nodes still depend on the previous {purpose}: {dependents.behind}; wait until "
+            f"these nodes still depend on the previous {purpose}: {dependents.behind}; wait until "
             "they have connected; revoke nodes that will not come back, or exclude them with --except NODE",
         )
     return tuple(_after_step(key, RotationStep.RETIRE, purpose) for key in keys)

@@ -85,7 +85,7 @@ def test_what_is_out_of_order_is_refused_with_its_cure(
 def test_a_switch_waits_for_nodes_and_names_them() -> None:
     prepared = rotation.prepare(FOUNDED, replace(NEW, first_version=7))
     behind = Dependents(behind=NodesBehind(count=3, names=("n1", "n2")))
-    with pytest.raises(Refused, match=r"3 connected nodes do not hold trust version 7.*: n1, n2 and 1 more"):
+    with pytest.raises(Refused, match=r"these connected nodes do not hold trust version 7.*: n1, n2 and 1 more"):
         rotation.switch(prepared, ROOT, key_sha256=NEW.key_sha256, dependents=behind)
 
 
@@ -93,11 +93,11 @@ def test_a_switch_waits_for_nodes_and_names_them() -> None:
     ("dependents", "says"),
     [
         (Dependents(now_ms=rotation.SETTLE_MS - 1), "try again in 1 s"),
-        (replace(LATER, open_commands=2), "2 unfinished commands"),
-        (replace(LATER, specs=5), "specs of 5 nodes"),
-        (replace(LATER, behind=NodesBehind(count=1, names=("n9",))), "1 nodes still depend .*: n9.*--except NODE"),
-        (replace(LATER, gateways=NodesBehind(count=1, names=("gw-1",))), "1 gateways use a certificate .*: gw-1"),
-        (replace(LATER, tokens=NodesBehind(count=1, names=("t-1",))), "1 valid join tokens contain .*: t-1"),
+        (replace(LATER, open_commands=2), r"unfinished commands \(2\)"),
+        (replace(LATER, specs=5), r"specs \(5\)"),
+        (replace(LATER, behind=NodesBehind(count=1, names=("n9",))), "these nodes still depend .*: n9.*--except NODE"),
+        (replace(LATER, gateways=NodesBehind(count=1, names=("gw-1",))), "these gateways use a certificate .*: gw-1"),
+        (replace(LATER, tokens=NodesBehind(count=1, names=("t-1",))), "these valid join tokens contain .*: t-1"),
     ],
 )
 def test_nothing_is_retired_that_something_depends_on(dependents: Dependents, says: str) -> None:

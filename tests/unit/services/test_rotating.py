@@ -127,7 +127,7 @@ async def test_the_command_root(site: Site) -> None:
     assert (await site.prepare(Purpose.COMMAND_ROOT)).version == 2
     assert (await site.prepare(Purpose.COMMAND_ROOT)).version == 2
     assert len((await site.bundle()).content.command_roots) == 2
-    with pytest.raises(Refused, match=r"1 connected nodes do not hold trust version 2.*: n1;") as caught:
+    with pytest.raises(Refused, match=r"these connected nodes do not hold trust version 2.*: n1;") as caught:
         await site.switch(Purpose.COMMAND_ROOT)
     assert caught.value.reason == Reason.CONFLICT
     # A node that is away hears of it in Welcome.
@@ -194,7 +194,7 @@ async def test_the_join_keys(site: Site) -> None:
     away = Node()
     joined = await plane.joined(away, node_id="away")
     await site.prepare(purpose)
-    with pytest.raises(Refused, match=r"1 nodes do not hold trust version 2.*: away;"):
+    with pytest.raises(Refused, match=r"these nodes do not hold trust version 2.*: away;"):
         await site.switch(purpose)
     await site.hold("away", version=2, connected=False)
     await site.switch(purpose)
@@ -237,13 +237,13 @@ async def test_a_step_leaves_behind_whom_an_operator_names_and_says_so(site: Sit
         await site.hold(node_id, version=1, connected=False)
     await site.prepare(Purpose.SERVING_CA)
     await site.hold("n3", version=2)
-    with pytest.raises(Refused, match=r"1 nodes do not hold trust version 2.*: n2; .*--except NODE"):
+    with pytest.raises(Refused, match=r"these nodes do not hold trust version 2.*: n2; .*--except NODE"):
         await site.switch(Purpose.SERVING_CA, excepted=["n1"])
     # n3 is not behind, and n4 is nobody.
     switched = await site.switch(Purpose.SERVING_CA, excepted=["n1", "n2", "n3", "n4"])
     assert switched.left_behind == ("n1", "n2")
     assert (await site.switch(Purpose.SERVING_CA, excepted=["n1", "n2"])).left_behind == ()
-    with pytest.raises(Refused, match="2 nodes still depend on the previous serving-ca: n1, n2;"):
+    with pytest.raises(Refused, match="these nodes still depend on the previous serving-ca: n1, n2;"):
         await site.retire(Purpose.SERVING_CA)
     assert (await site.retire(Purpose.SERVING_CA, excepted=["n1", "n2"])).left_behind == ("n1", "n2")
     acts = [(entry.action, entry.details) for entry in await audit.list_page(site.database, page_size=2)]
@@ -259,7 +259,7 @@ async def test_the_node_ca(site: Site) -> None:
     old_ca = site.ring.held().node_ca.certificate
     await site.gateway("gw-1", node_cas_sha256=[certificates.spki_sha256(old_ca)])
     await site.prepare(Purpose.NODE_CA)
-    with pytest.raises(Refused, match=r"1 gateways do not know the next node-ca .*: gw-1; copy node-ca.pem"):
+    with pytest.raises(Refused, match=r"these gateways do not know the next node-ca .*: gw-1; copy node-ca.pem"):
         await site.switch(Purpose.NODE_CA)
     believed = [site.folder.certificate("node-ca"), site.folder.certificate("node-ca-next")]
     await site.gateway("gw-1", node_cas_sha256=[certificates.spki_sha256(one) for one in believed])
@@ -274,12 +274,12 @@ async def test_the_node_ca(site: Site) -> None:
     certificates.verify_chain(
         list(body.certificate_chain), roots=[new_ca], use=certificates.Use.CLIENT, now_ms=WORLD.clock.now_ms()
     )
-    with pytest.raises(Refused, match="1 nodes still depend on the previous node-ca: n1;"):
+    with pytest.raises(Refused, match="these nodes still depend on the previous node-ca: n1;"):
         await site.retire(Purpose.NODE_CA)
     await site.database.query("UPDATE node_certs SET revoked_at = compute_now(), revocation_reason = 'lost'")
     # One that a restore has forgotten is in use, too.
     await site.hold("n1", version=1)
-    with pytest.raises(Refused, match="1 nodes still depend on the previous node-ca: n1;"):
+    with pytest.raises(Refused, match="these nodes still depend on the previous node-ca: n1;"):
         await site.retire(Purpose.NODE_CA)
     await site.hold("n1", version=1, connected=False)
     await site.retire(Purpose.NODE_CA)
@@ -296,12 +296,12 @@ async def test_the_serving_ca(site: Site) -> None:
     await site.hold("n1", version=2, connected=False)
     await site.switch(Purpose.SERVING_CA)
     await site.gateway("gw-1", serving_ca_sha256=old)
-    with pytest.raises(Refused, match="1 gateways use a certificate of the previous serving-ca: gw-1;"):
+    with pytest.raises(Refused, match="these gateways use a certificate of the previous serving-ca: gw-1;"):
         await site.retire(Purpose.SERVING_CA)
     await site.gateway("gw-1", serving_ca_sha256=certificates.spki_sha256(site.folder.certificate("serving-ca")))
     await site.plane.token()
     await site.database.query("UPDATE join_tokens SET created_at = created_at - interval '3 hours'")
-    with pytest.raises(Refused, match="1 valid join tokens contain only the previous serving-ca: "):
+    with pytest.raises(Refused, match="these valid join tokens contain only the previous serving-ca: "):
         await site.retire(Purpose.SERVING_CA)
     await site.database.query("UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = 'ops'")
     await site.retire(Purpose.SERVING_CA)
