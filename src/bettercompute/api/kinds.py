@@ -41,7 +41,7 @@ class KindShape(BaseModel):
     roles: list[str]
     """The node roles that run it: node, site, ramdisk."""
     login: str
-    """The node account that the caller's token must be allowed to use: none, user or root."""
+    """To run it, the caller's token needs access to this account on the node: none, user or root."""
     timeout_ms: int
     fields: list[FieldShape]
 

@@ -211,12 +211,12 @@ def install_unit(options: argparse.Namespace) -> int:
     from bettercompute.system import environment
 
     config_path = None if options.config == DEFAULT_CONFIG else options.config
-    where = units.service_paths("bcd", own=options.user, config=config_path, variables=environment())
+    where = units.service_paths("bcd", per_user=options.user, config=config_path, variables=environment())
     text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
     existing = units.installed("bcd", where)
     for path in units.install("bcd", where, {"bcd": text}):
         _write(f"{path}\n")
-    if not where.own:
+    if not where.per_user:
         try:
             _write(f"{units.install_accounts('bcd')}\n")
         except Refused as refused:  # an account that is missing must not keep a node from running

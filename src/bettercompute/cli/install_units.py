@@ -29,25 +29,25 @@ def install_units(
     """Write systemd units for this installation, and the files they need. An existing configuration is kept."""
     if unknown := sorted(set(role or ()) - set(ROLES)):
         output.fail(f"--role {unknown[0]}: one of {', '.join(ROLES)}", code=output.EXIT_USAGE)
-    output.run(lambda: _install(config, role or [], own=user))
+    output.run(lambda: _install(config, role or [], per_user=user))
 
 
-def _install(config: Path | None, roles: list[str], *, own: bool) -> None:
-    """Write the units and print the next steps. `own` installs a user service instead of a system service."""
+def _install(config: Path | None, roles: list[str], *, per_user: bool) -> None:
+    """Write the units and print the next steps. `per_user` installs a user service instead of a system service."""
     from bettercompute.cli import units
     from bettercompute.system import environment
 
-    where = units.service_paths(NAME, own=own, config=config, variables=environment())
+    where = units.service_paths(NAME, per_user=per_user, config=config, variables=environment())
     module = "bettercompute.cli.better_compute"
     commands = {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
     texts = {
         name: units.unit(NAME, where, command=[module, *words], unit_name=name) for name, words in commands.items()
     }
     existing = units.installed(NAME, where)
-    for path in units.install(NAME, where, texts, user="" if own else NAME):
+    for path in units.install(NAME, where, texts, user="" if per_user else NAME):
         output.console.print(str(path), markup=False)
     units.compile_byte_code()
-    program = f"{'' if own else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
+    program = f"{'' if per_user else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
     option = f"--config {shlex.quote(str(where.config))}"
     setup = ["db migrate"] if _has_external_database(where.config) else []
     if not existing:

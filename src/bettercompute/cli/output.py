@@ -31,7 +31,8 @@ from bettercompute.text.terminal import json_line, replace_unencodable_character
 
 # Matches a field name: a word in snake_case, or the subject of a clause such as "limit is ...".
 _FIELD = re.compile(r"\b[a-z]+(?:_[a-z]+)+\b|(?:^|(?<=; ))[a-z]+(?= is )")
-_MILLISECONDS = re.compile(r"\b\d+ \((\d+(?:ms|[smhd]))\)")
+# Matches "90000 (90s)" and captures "90s".
+_MILLISECONDS_WITH_DURATION = re.compile(r"\b\d+ \((\d+(?:ms|[smhd]))\)")
 
 T = TypeVar("T")
 
@@ -168,18 +169,18 @@ def run(action: Callable[[], T]) -> T:
 def _with_option_names(sentence: str) -> str:
     """Replace the request field names in an API error with the options that the user typed."""
     typed_options = {argument.partition("=")[0] for argument in sys.argv[1:] if argument.startswith("--")}
-    durations = False
+    has_duration_option = False
 
     def option(found: re.Match[str]) -> str:
-        nonlocal durations
+        nonlocal has_duration_option
         name = "--" + found[0].removesuffix("_ms").replace("_", "-")
         if name not in typed_options:
             return found[0]
-        durations = durations or found[0].endswith("_ms")
+        has_duration_option = has_duration_option or found[0].endswith("_ms")
         return name
 
     named = _FIELD.sub(option, sentence)
-    return _MILLISECONDS.sub(r"\1", named) if durations else named
+    return _MILLISECONDS_WITH_DURATION.sub(r"\1", named) if has_duration_option else named
 
 
 def cell(value: Any) -> str:

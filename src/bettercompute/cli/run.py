@@ -65,6 +65,7 @@ class RunOptions:
     soak: str | None = None
     window: str | None = None
     unbatched: bool = False
+    """Count against the approver set's hourly allowance of commands without approval."""
     dry_run: bool = False
     detach: bool = False
     yes: bool = False

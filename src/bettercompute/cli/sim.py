@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Simulate a fleet on virtual time.", no_args_is_help=True)
 
 STORY_LINES = 30
+"""How many lines from the end of a failed simulation's log are printed."""
 NODES_MAX = 100_000
 
 

@@ -35,9 +35,9 @@ from bettercompute.session.tunnels import ALIVE_INTERVAL_S, DATA_BYTES_MAX
 from bettercompute.transport.calls import DialFailed
 
 SUBPROTOCOL: Final = Subprotocol("bc.tunnel.v1")
-CONNECT_S: Final = 30.0
+CONNECT_TIMEOUT_S: Final = 30.0
 # Long enough for the API to publish keys to the node, and for the gateway to wait for the node.
-OPEN_S: Final = 60.0
+OPEN_TIMEOUT_S: Final = 60.0
 # The limit on received but unread bytes. Beyond it, reading pauses. It also limits the write buffer.
 BUFFER_BYTES_MAX: Final = 256 * KIB
 MESSAGE_BYTES_MAX: Final = DATA_BYTES_MAX + 4 * KIB
@@ -61,7 +61,7 @@ class Tunnel:
         self._link = link
 
     async def receive(self) -> Frame:
-        """Return the next frame; `Closed` is the last one. Raises `TunnelLost` if it never arrives."""
+        """Return the next frame; `Closed` is the last one. Raises `TunnelLost` if the connection ends first."""
         while True:
             frame = tunnel_frames.decode_frame(await self._link.receive())
             if frame is not None:
@@ -97,20 +97,20 @@ async def open_tunnel(
     link = _WebSocketLink(api, path, alive_interval_s=alive_interval_s)
     try:
         try:
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await api.http.route.connect_protocol(link)
                 await link.upgraded()
         except (OSError, DialFailed) as error:  # includes TimeoutError, which is an OSError
-            failure = HttpError(str(error) or f"no connection within {CONNECT_S:g} s")
+            failure = HttpError(str(error) or f"no connection within {CONNECT_TIMEOUT_S:g} s")
             failure.__cause__ = error
             raise explain_failure(failure, address=api.address) from None
         link.send_text(json.dumps(request_fields(request)))
         tunnel = Tunnel(link)
-        async with asyncio.timeout(OPEN_S):
+        async with asyncio.timeout(OPEN_TIMEOUT_S):
             first = await tunnel.receive()
     except TimeoutError:
         link.close()
-        raise Unavailable(f"{node_id} did not open the tunnel within {OPEN_S:g} s: try again") from None
+        raise Unavailable(f"{node_id} did not open the tunnel within {OPEN_TIMEOUT_S:g} s: try again") from None
     except BaseException:
         link.close()
         raise

@@ -44,23 +44,23 @@ class ServicePaths:
     units: Path
     config: Path
     state: Path
-    own: bool  # run by a user's systemd instance, not the system's
+    per_user: bool  # run by a user's systemd instance, not the system's
 
     @property
     def systemctl(self) -> str:
         """The command that controls these units."""
-        return "systemctl --user" if self.own else "systemctl"
+        return "systemctl --user" if self.per_user else "systemctl"
 
 
-def service_paths(name: str, *, own: bool, config: Path | None, variables: Mapping[str, str]) -> ServicePaths:
-    """Return the system's folders, or with `own` the current user's. `config` overrides the config file."""
+def service_paths(name: str, *, per_user: bool, config: Path | None, variables: Mapping[str, str]) -> ServicePaths:
+    """Return the system's folders, or with `per_user` the current user's. `config` overrides the config file."""
     config = config and config.absolute()
-    if not own:
+    if not per_user:
         return ServicePaths(
             units=Path("/etc/systemd/system"),
             config=config or Path("/etc", name, "config.toml"),
             state=Path("/var/lib", name),
-            own=False,
+            per_user=False,
         )
     home = Path(variables.get("HOME") or Path.home())
     configs = Path(variables.get("XDG_CONFIG_HOME") or home / ".config")
@@ -69,7 +69,7 @@ def service_paths(name: str, *, own: bool, config: Path | None, variables: Mappi
         units=configs / "systemd/user",
         config=config or configs / name / "config.toml",
         state=states / name,
-        own=True,
+        per_user=True,
     )
 
 
@@ -97,9 +97,9 @@ def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: s
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))
         elif line.startswith("EnvironmentFile="):
             lines.append("EnvironmentFile=-" + str(_environment_file(paths)).replace("%", "%%"))
-        elif paths.own and line.startswith("WantedBy="):
+        elif paths.per_user and line.startswith("WantedBy="):
             lines.append("WantedBy=default.target")
-        elif not (paths.own and (line.startswith("#") or _SYSTEM_ONLY.match(line))):
+        elif not (paths.per_user and (line.startswith("#") or _SYSTEM_ONLY.match(line))):
             lines.append(line)
     return "\n".join(lines) + "\n"
 
@@ -110,7 +110,7 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
     `user` is the account of the service, if not root. It is created if it is missing. An existing configuration is
     kept. Raises `Refused` if this user or this installation cannot have such a service.
     """
-    if not paths.own and os.geteuid() != 0:
+    if not paths.per_user and os.geteuid() != 0:
         raise refuse(Reason.INVALID_CONFIG, f"{paths.units} belongs to root: run this as root, or with --user")
     if user:
         _check_installation_readable(user)
@@ -156,16 +156,16 @@ def start_steps(paths: ServicePaths, services: Collection[str], *, existing: Col
         steps += [f"{paths.systemctl} daemon-reload", f"{paths.systemctl} restart {' '.join(rewritten)}"]
     if added := [service for service in services if service not in existing]:
         steps.append(f"{paths.systemctl} enable --now {' '.join(added)}")
-        if paths.own:
+        if paths.per_user:
             steps.append("loginctl enable-linger  # or the service runs only while you are logged in")
     return steps
 
 
 def start_command(name: str, config: Path | None) -> str | None:
     """Return the command that starts the installed services with this configuration, or None if there are none."""
-    for own in (False, True):
+    for per_user in (False, True):
         with suppress(OSError, RuntimeError):  # another user's home, or none at all
-            paths = service_paths(name, own=own, config=config, variables=environment())
+            paths = service_paths(name, per_user=per_user, config=config, variables=environment())
             option = os.fsencode(f"--config {_quoted(str(paths.config))}\n")
             if services := [service for service, path in installed(name, paths).items() if option in path.read_bytes()]:
                 return f"{paths.systemctl} enable --now {' '.join(services)}"
@@ -214,7 +214,7 @@ def _initial_configuration(name: str, paths: ServicePaths) -> str:
     """Return the example with every key commented out, so that later changes to the defaults take effect."""
     example = read_template(f"{name}.toml")
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
-    if paths.own:
+    if paths.per_user:
         text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {toml_string(str(paths.state))}")
     return "# Every key with its default. Uncomment a key to change it.\n" + text.removeprefix("\n")
 

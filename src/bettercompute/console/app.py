@@ -1,8 +1,8 @@
 """Serve the files of the web console. They call `/v1` like every other client, so nothing here knows the API.
 
 The page needs no library and no build, so every installation has it, even without internet. It uses no cookie: browsers
-drop secure cookies over plain HTTP, and a bearer token needs no defence against forged requests. A link with a token
-works only on loopback, because a link from elsewhere could sign the user in as somebody else.
+drop secure cookies over plain HTTP, and a bearer token needs no defence against forged requests. Sign-in links work
+only for a console on loopback. Otherwise an attacker's link could sign the user in with the attacker's token.
 """
 
 from __future__ import annotations

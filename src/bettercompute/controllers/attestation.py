@@ -86,7 +86,7 @@ class AttestationController:
         return BATCH in (len(updates), len(reports))
 
     async def _restore_certificates(self, unknown: Sequence[UnknownSigner]) -> bool:
-        """Insert certificates that are missing after a restore and that nodes have signed with.
+        """Recover certificates that a database restore lost, from the signatures that include them.
 
         Return whether there were any.
         """
@@ -144,7 +144,7 @@ class AttestationController:
 
     async def _verify_reports(self, due: list[DueReport]) -> None:
         reports = {item.node_id: check_report(item) for item in due}
-        # Publish only the change to FORGED. Unsigned reports are normal: older daemons sign none.
+        # Alert only when a node's verdict becomes FORGED. Unsigned reports are normal: older daemons sign none.
         alerts = {
             node_id: self._alert(telemetry.EVENT_REPORT_NOT_ATTESTED, node_id, _verdict_fields(report.judged))
             for node_id, report in reports.items()

@@ -64,10 +64,10 @@ INTERVAL_MS: Final = 5_000
 # The interval just after specs were published. Nodes usually report at once, but a report triggers no notification.
 REPORTS_INTERVAL_MS: Final = 200
 ACTOR: Final = "controller/rollouts"
-# A node that disconnected within this time is spared when the rollout gives up on offline nodes.
-RECONNECT_MS: Final = 60_000
+# At its deadline, a rollout fails only the nodes that have been offline for at least this long.
+RECONNECT_GRACE_MS: Final = 60_000
 
-_NODES_AWAITED: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
+_WAITS_FOR_NODES: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
 
 
 class RolloutController:
@@ -114,7 +114,7 @@ class RolloutController:
         """Record the results of running nodes that have finished."""
         ended: list[EndedNode] = []
         requeued: list[RunningNode] = []
-        silent: list[str] = []
+        unanswered_command_ids: list[str] = []
         silent_ms = workflows.silent_ms(timeout_ms=rollout.timeout_ms, held=rollout.held)
         for node in await rollouts.running(transaction, rollout_id=rollout.rollout_id, silent_ms=silent_ms):
             step = next_step(WorkflowType(rollout.type), _workflow_status(rollout, node))
@@ -123,15 +123,15 @@ class RolloutController:
                     EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=step.message)
                 )
                 if step.cancel and node.command_id is not None:
-                    silent.append(node.command_id)
+                    unanswered_command_ids.append(node.command_id)
             elif isinstance(step, Requeue):
                 requeued.append(node)
         await rollouts.end_workflows(transaction, rollout, ended)
-        waiting = await rollouts.put_back(transaction, rollout, requeued)
+        requeued_count = await rollouts.put_back(transaction, rollout, requeued)
         await services.cancel_commands(
-            self._context, transaction, silent, asked_by=ACTOR, why="the node did not answer in time"
+            self._context, transaction, unanswered_command_ids, asked_by=ACTOR, why="the node did not answer in time"
         )
-        if ended or waiting:
+        if ended or requeued_count:
             await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> None:
@@ -142,7 +142,7 @@ class RolloutController:
             state=WorkflowState.FAILED,
             reason="away",
             message="the node was still unavailable at the rollout's deadline",
-            away_ms=RECONNECT_MS,
+            offline_for_ms=RECONNECT_GRACE_MS,
         )
         await services.cancel_commands(
             self._context, transaction, held, asked_by=ACTOR, why="the node was offline for too long"
@@ -154,7 +154,7 @@ class RolloutController:
             if not (await rollouts.progress(transaction, rollout_id=rollout.rollout_id)).running:
                 reason, message = rollout.reason, rollout.message
                 await self._store(
-                    transaction, rollout, RolloutState.CANCELLED, over=True, reason=reason, message=message
+                    transaction, rollout, RolloutState.CANCELLED, ended=True, reason=reason, message=message
                 )
         elif rollout.now_ms >= rollout.changed_at_ms + pacing.PAUSED_MAX_MS:
             message = f"nobody resumed it for {pacing.PAUSED_MAX_MS // 86_400_000} days"
@@ -188,7 +188,7 @@ class RolloutController:
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
             case WaitToStart(waits_for, until_ms):
-                if waits_for in _NODES_AWAITED and await rollouts.end_forgotten(transaction, rollout):
+                if waits_for in _WAITS_FOR_NODES and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True
                 if (rollout.waits_for, rollout.waits_until_ms) != (waits_for, until_ms):
@@ -198,7 +198,7 @@ class RolloutController:
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)
             case FinishRollout(state):
-                await self._store(transaction, rollout, state, over=True)
+                await self._store(transaction, rollout, state, ended=True)
                 await services.publish_end(
                     self._context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, state=state.value
                 )
@@ -228,11 +228,11 @@ class RolloutController:
     ) -> list[StartedNode]:
         if await self._fail_incapable(transaction, rollout, nodes):
             return []  # the next step decides whether these failures halt the rollout
-        if rollout.held:
+        if rollout.held:  # the commands exist already: they were created up front for approval
             held = [node.command_id for node in nodes if node.command_id is not None]
             await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held)
             return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
-        payload, _ = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
+        payload, _ = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
         return await self._enqueue(transaction, rollout, nodes, payload)
 
     async def _fail_incapable(
@@ -302,8 +302,8 @@ class RolloutController:
     async def _publish_sections(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Publish the sections to these nodes. A node that already has them still fails if it reports an error."""
-        _, spec = await rollouts.change(transaction, rollout_id=rollout.rollout_id)
+        """Publish the spec sections. Nodes that already have them count as started, so that their status is checked."""
+        _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
         wanted = messages.NodeSpec.FromString(spec)
         started: list[StartedNode] = []
         for node in nodes:
@@ -338,7 +338,7 @@ class RolloutController:
         rollout: StoredRollout,
         state: RolloutState,
         *,
-        over: bool = False,
+        ended: bool = False,
         begun: bool = False,
         waits_for: str = "",
         waits_until_ms: int | None = None,
@@ -349,7 +349,7 @@ class RolloutController:
             transaction,
             rollout_id=rollout.rollout_id,
             state=state,
-            over=over,
+            ended=ended,
             begun=begun,
             waits_for=waits_for,
             waits_until_ms=waits_until_ms,
@@ -403,7 +403,7 @@ def _workflow_status(rollout: StoredRollout, node: RunningNode) -> WorkflowSnaps
         now_ms=rollout.now_ms,
         started_at_ms=node.started_at_ms,
         timeout_ms=rollout.timeout_ms,
-        last_turn=rollout.now_ms >= rollout.not_after_ms and node.tries >= workflows.ATTEMPTS_MIN,
+        last_attempt=rollout.now_ms >= rollout.not_after_ms and node.tries >= workflows.ATTEMPTS_MIN,
         command=command,
         section=section,
     )

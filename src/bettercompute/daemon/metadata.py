@@ -29,7 +29,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 log = structlog.get_logger("bcd.metadata")
 
 PATH: Final = "/v1/identity/token"
-REQUEST_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0
 REQUEST_BYTES_MAX: Final = 16 << 10
 # Instances are untrusted: they must not exhaust bcd's file descriptors, and none may take all the connections.
 CONNECTIONS_MAX: Final = 256
@@ -102,7 +102,7 @@ class MetadataService:
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
         self._open[address] += 1
         try:
-            async with asyncio.timeout(2 * REQUEST_S):
+            async with asyncio.timeout(2 * REQUEST_TIMEOUT_S):
                 request = await _read(connection, reader)
                 if request is not None:
                     answer = await self._answer(request, address=address)
@@ -153,7 +153,7 @@ def _bind(host: str, port: int) -> socket.socket:
 
 async def _read(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
     """Return the head of the request. None if the client has disconnected."""
-    async with asyncio.timeout(REQUEST_S):
+    async with asyncio.timeout(REQUEST_TIMEOUT_S):
         while True:
             event = connection.next_event()
             if isinstance(event, h11.Request):

@@ -345,7 +345,7 @@ class Node:
             TunnelParts(
                 world=self._parts.world,
                 used=UsedTickets(
-                    kept=self._journal.contents.documents.get(USED_TICKETS_DOCUMENT, b""), write=self._journal.write
+                    stored=self._journal.contents.documents.get(USED_TICKETS_DOCUMENT, b""), write=self._journal.write
                 ),
                 session=lambda: self.driver.state,
                 identity=lambda: self.identity.present,

@@ -16,13 +16,13 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol.limits import MAX_DONE_RESULTS, MAX_NOT_AFTER_MS
 
 KEEP_MS = 24 * 3_600_000
-"""A gateway that was cut off may still replay commands for a day."""
+"""How long the id of an ended command is kept: a gateway that was cut off may replay the command for a day."""
 DELIVERY_GRACE_MS = 5 * 60_000
 """How far the server time from the last Welcome may lag behind the time mark."""
 IDS_MAX = 100_000
 """The most command ids that a journal holds: enough for one command per second for a whole day."""
 CANCELLED_MAX = 10_000
-"""Ids that were cancelled before any delivery: a hundred times more than a real fleet has."""
+"""The most ids kept for commands that were cancelled before their delivery. Normal use stays far below it."""
 COMMAND_ID_BYTES_MAX = 64
 """The longest id of a command."""
 JOURNAL_BYTES_MAX = 256 * 1024 * 1024
@@ -49,7 +49,7 @@ class JournalEntry:
     update: bytes = b""
     """The serialized terminal `CommandUpdate`: in memory until its ack, afterwards only in the journal."""
     command: bytes = b""
-    """The serialized `Command`: only in entries of an earlier process, to compare it with a repeated delivery."""
+    """The serialized `Command`, for comparison with a redelivery. Set only if an earlier process accepted it."""
     done_mark_ms: int = 0
     """The stored time mark when the command ended."""
     acked: bool = False
@@ -87,7 +87,7 @@ def can_delete_leftover(entry: JournalEntry, *, process_id: str, mark_ms: int) -
 def forgettable(
     entries: Iterable[JournalEntry], cancelled: Mapping[str, int], *, process_id: str, mark_ms: int
 ) -> tuple[str, ...]:
-    """Return the ids that may be deleted. `cancelled` maps an id to the mark at its cancel."""
+    """Return the ids that may be deleted. `cancelled` has the time mark at which each id was cancelled."""
     return (
         *(
             entry.command_id

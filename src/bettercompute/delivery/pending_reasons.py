@@ -90,6 +90,7 @@ class WaitingFacts:
     gateway_live: bool
     gateway_draining: bool
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     signed_only: bool
     capabilities: frozenset[str]
     allowed_kinds: frozenset[str] | None

@@ -18,8 +18,8 @@ from bettercompute.protocol.addresses import is_gateway_url
 from bettercompute.protocol.limits import KIB, MAX_NAME_CHARS, MIB
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
-# Each report is a write to the database: 100,000 nodes with this interval make 10,000 writes a second. It is meant for
-# a few nodes under observation.
+# Each report is a write to the database: 100,000 nodes with this interval make 10,000 writes a second. Use so short an
+# interval only to watch a few nodes.
 STATUS_INTERVAL_MS_MIN: Final = 10_000
 STATUS_INTERVAL_MS_MAX: Final = 86_400_000
 # A collection takes a second of one core. More than one a minute would show in the host's load.
@@ -63,6 +63,7 @@ class Fault:
     """For example `host.huge_pages[1].size_bytes`."""
     value: object
     limit: str
+    """The rule that the value breaks, such as "must be at most 16"."""
 
     def sentence(self, shown: Callable[[object], str] = ascii) -> str:
         """Return the fault as a sentence. `shown` escapes the value."""
@@ -149,8 +150,8 @@ def _jwks_fault(text: str) -> str:
 def unit_faults(host: messages.HostSection, unit: str) -> list[Fault]:
     """Return the faults of `k8s_join` or `telemetry`.
 
-    They do not invalidate the whole section: the first release stored any value here, and still reserved the huge
-    pages.
+    These faults do not invalidate the rest of the `host` section. The first release did not check the two fields, so
+    an old spec may have bad values in them, and its `huge_pages` must still apply.
     """
     return list(_k8s_join(host.k8s_join) if unit == "k8s_join" else _telemetry(host.telemetry))
 

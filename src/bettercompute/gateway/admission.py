@@ -25,7 +25,7 @@ IPV6_SOURCE_PREFIX = 64
 
 
 class GatewayAdmission:
-    """The handshake bucket, and the streams that wait for their turn."""
+    """The token bucket for handshakes, and the streams that wait for their turn."""
 
     def __init__(
         self,

@@ -1,8 +1,8 @@
 """Dispatch pending commands: for sessions with free credits, mark them as dispatched, commit, then send.
 
-Only nodes named by a notification or by a session's effect are dispatched to. Polling covers lost notifications.
+A node is served when a notification names it or its session asks. Polling covers lost notifications.
 Commands refused as BUSY are requeued first. Cancels, newer specs and scheduled commands have their own notification.
-They are read shortly after it, for many nodes at once, so that a plain command costs one statement. See
+A separate loop reads those for many nodes at once, so dispatching a plain command takes only one statement. See
 docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
 """
 
@@ -63,7 +63,7 @@ UNKNOWN_OUTCOME_MS = 6_000
 
 
 class Dispatcher:
-    """Marks and sends commands, puts refused ones back, and hands cancels and newer specs to sessions."""
+    """Dispatches commands, requeues those refused as BUSY, and hands cancels and newer specs to sessions."""
 
     def __init__(
         self,
@@ -83,10 +83,12 @@ class Dispatcher:
         self._metrics = metrics
         self._to_dispatch: dict[str, None] = {}
         self._to_check: dict[str, None] = {}
+        """The nodes whose cancels, scheduled commands and specs must be read."""
         self._requested_specs: dict[str, LiveSession] = {}
         self._busy: list[tuple[LiveSession, BusyCommand]] = []
         self._unsure_until_ms: dict[LiveSession, int] = {}
-        self._due: dict[str, asyncio.TimerHandle] = {}
+        """Sessions whose dispatch may or may not have committed, and until when to look for its commands."""
+        self._due_timers: dict[str, asyncio.TimerHandle] = {}
         self._woken = asyncio.Event()
         self._check_woken = asyncio.Event()
         self._poll_now = asyncio.Event()
@@ -153,7 +155,7 @@ class Dispatcher:
             self._woken.clear()
             while self._busy or self._to_dispatch:
                 if not self._fence.admitting():
-                    # The watch task drops these sessions, so their pending work can go too.
+                    # Without a lease the gateway drops its sessions, so their queued work can go too.
                     self._busy.clear()
                     self._to_dispatch.clear()
                     break
@@ -203,10 +205,10 @@ class Dispatcher:
 
     async def _dispatch(self) -> None:
         """Dispatch to the sessions of the named nodes. A row that cannot be marked affects only its own node."""
-        names = list(self._to_dispatch)[:NODES_MAX]
-        for name in names:
-            del self._to_dispatch[name]
-        parts = [names]
+        node_ids = list(self._to_dispatch)[:NODES_MAX]
+        for node_id in node_ids:
+            del self._to_dispatch[node_id]
+        parts = [node_ids]
         while parts:
             part = parts.pop()
             try:
@@ -222,8 +224,8 @@ class Dispatcher:
                 self._to_dispatch = {**dict.fromkeys(chain.from_iterable(reversed(parts))), **self._to_dispatch}
                 raise
 
-    async def _dispatch_to(self, names: Sequence[str]) -> None:
-        live = {name: session for name in names if (session := self._registry.get(name)) is not None}
+    async def _dispatch_to(self, node_ids: Sequence[str]) -> None:
+        live = {node_id: session for node_id in node_ids if (session := self._registry.get(node_id)) is not None}
         demands = []
         for session in live.values():
             demand = state_machine.wants(session.state)
@@ -238,7 +240,7 @@ class Dispatcher:
         except StatementFailed:
             raise
         except BaseException as error:
-            self._to_dispatch = {**dict.fromkeys(names), **self._to_dispatch}
+            self._to_dispatch = {**dict.fromkeys(node_ids), **self._to_dispatch}
             if isinstance(error, Unavailable) and not isinstance(error, Conflict):
                 self._note_unknown_outcome([live[demand.node_id] for demand in demands])
             raise
@@ -281,20 +283,20 @@ class Dispatcher:
             await self._check_woken.wait()
             await asyncio.sleep(CHECK_DELAY_S)
             self._check_woken.clear()
-            names, self._to_check = self._to_check, {}
+            node_ids, self._to_check = self._to_check, {}
             requested, self._requested_specs = self._requested_specs, {}
-            if not await self._run_guarded(self._check(names, requested)):
+            if not await self._run_guarded(self._check(node_ids, requested)):
                 await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
 
-    async def _check(self, names: dict[str, None], requested: dict[str, LiveSession]) -> None:
+    async def _check(self, node_ids: dict[str, None], requested: dict[str, LiveSession]) -> None:
         """Read the cancels, the due times and the newer specs of these nodes."""
         try:
-            if names:
-                await self._check_commands(list(names))
-            await self._check_specs(names, requested)
+            if node_ids:
+                await self._check_commands(list(node_ids))
+            await self._check_specs(node_ids, requested)
         except BaseException:
             # Retry after any error, even a conflict: a daemon asks for a spec only once.
-            self._to_check = {**names, **self._to_check}
+            self._to_check = {**node_ids, **self._to_check}
             self._requested_specs = {**requested, **self._requested_specs}
             self._check_woken.set()
             raise
@@ -308,10 +310,10 @@ class Dispatcher:
         for node_id, due_in_ms in found.due_in_ms.items():
             self._wait_until_due(node_id, due_in_ms)
 
-    async def _check_specs(self, names: Iterable[str], requested: dict[str, LiveSession]) -> None:
+    async def _check_specs(self, node_ids: Iterable[str], requested: dict[str, LiveSession]) -> None:
         generations = {
             node_id: session.state.offered_generation
-            for node_id in names
+            for node_id in node_ids
             if (session := self._registry.get(node_id)) is not None
         }
         generations |= dict.fromkeys(requested, 0)
@@ -327,15 +329,15 @@ class Dispatcher:
         """Dispatch to the node when its next command falls due, and check for the one after it."""
         loop = asyncio.get_running_loop()
         due_at_s = loop.time() + due_in_ms / 1000
-        timer = self._due.get(node_id)
+        timer = self._due_timers.get(node_id)
         if timer is not None:
             if timer.when() <= due_at_s:
                 return
             timer.cancel()
-        self._due[node_id] = loop.call_at(due_at_s, self._on_due, node_id)
+        self._due_timers[node_id] = loop.call_at(due_at_s, self._on_due, node_id)
 
     def _on_due(self, node_id: str) -> None:
-        del self._due[node_id]
+        del self._due_timers[node_id]
         self.notified([node_id])
 
     async def _poll_loop(self) -> None:
@@ -351,11 +353,11 @@ class Dispatcher:
         if self._unsure_until_ms:
             await self._send_unconfirmed()
         gateway_id = self._lease.gateway_id
-        names = await delivery.nodes_with_work(self._database, gateway_id=gateway_id, ahead_ms=AHEAD_MS)
-        names += await sessions.recently_published_specs(
+        node_ids = await delivery.nodes_with_work(self._database, gateway_id=gateway_id, ahead_ms=AHEAD_MS)
+        node_ids += await sessions.recently_published_specs(
             self._database, gateway_id=gateway_id, window_ms=SPEC_WINDOW_MS
         )
-        self.notified(names)
+        self.notified(node_ids)
 
     async def _run_guarded(self, work: Coroutine[Any, Any, None]) -> bool:
         """Await one iteration and return whether it succeeded. A `BetterComputeError` does not end the loop."""

@@ -18,7 +18,7 @@ from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.transport.streams import ServerCall
 
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 RELAY_S = 20.0
 
 
@@ -51,12 +51,12 @@ class JoinRelay:
 async def _request(call: ServerCall) -> bytes:
     """Return the only message of a call, once the client has half-closed it."""
     try:
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             request = await call.receive()
             another = None if request is None else await call.receive()
     except TimeoutError:
         raise refuse(
-            Reason.BAD_REQUEST, f"no complete request within {REQUEST_S:g} s: send one message and half-close"
+            Reason.BAD_REQUEST, f"no complete request within {REQUEST_TIMEOUT_S:g} s: send one message and half-close"
         ) from None
     if request is None:
         raise refuse(Reason.BAD_REQUEST, "the call was half-closed without a request")

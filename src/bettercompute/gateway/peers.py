@@ -25,7 +25,7 @@ class GatewayPeers:
     def __init__(self, database: Database, *, own: Callable[[], str]) -> None:
         """`own` returns the current id of this gateway."""
         self._database = database
-        self._own = own
+        self._own_gateway_id = own
         self.loads: tuple[GatewayLoad, ...] = ()
         self.room_elsewhere = False
         """Another gateway has room for the streams that this one refuses."""
@@ -44,7 +44,7 @@ class GatewayPeers:
         self.loads = tuple(
             GatewayLoad(sessions=lease.stream_count, sessions_max=lease.stream_limit)
             for lease in await leases.list_all(self._database)
-            if lease.live and not lease.draining and lease.name != self._own()
+            if lease.live and not lease.draining and lease.name != self._own_gateway_id()
         )
         self.room_elsewhere = any(
             admission.has_room(streams=load.sessions, streams_max=load.sessions_max) for load in self.loads

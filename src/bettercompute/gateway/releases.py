@@ -22,7 +22,7 @@ from bettercompute.transport.streams import ServerCall
 
 # Concurrent downloads. Further nodes wait, so that an upgrade leaves time and bandwidth to the sessions.
 AT_ONCE_MAX: Final = 8
-REQUEST_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 10.0
 # A node that takes longer for one piece loses its download slot.
 PIECE_S: Final = 60.0
 
@@ -63,7 +63,7 @@ class GatewayReleases:
     def _check_access(self, certificate: CertificateFacts) -> None:
         if not self._revocations.first_read.is_set():
             raise refuse(Reason.STARTING, "the gateway is starting: try again")
-        if (refusal := self._revocations.barred(certificate.node_id, serial=certificate.serial)) is not None:
+        if (refusal := self._revocations.access_refusal(certificate.node_id, serial=certificate.serial)) is not None:
             raise refuse(Reason.ACCESS_DENIED, refusal.message)
 
     async def _send(self, call: ServerCall, certificate: CertificateFacts, *, sha256: bytes) -> None:
@@ -87,10 +87,10 @@ class GatewayReleases:
 
 async def _request(call: ServerCall) -> messages.ReleaseRequest:
     try:
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             request = await call.receive()
     except TimeoutError:
-        raise refuse(Reason.UNAVAILABLE, f"no ReleaseRequest came within {REQUEST_S:g} s: try again") from None
+        raise refuse(Reason.UNAVAILABLE, f"no ReleaseRequest came within {REQUEST_TIMEOUT_S:g} s: try again") from None
     if request is None:
         raise refuse(Reason.BAD_REQUEST, "the call was half-closed without a request")
     return decode_message(messages.ReleaseRequest, request, limit=KIB)

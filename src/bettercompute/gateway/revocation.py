@@ -1,8 +1,8 @@
 """The revocation feed: the certificates and nodes that this gateway must not serve.
 
 It holds the revoked serials, and the nodes that an operator has locked or revoked. Every gateway sees a change within
-5 s. A change is stamped with the start time of its transaction, so the feed reads the last 60 s again each time, and
-everything once a minute: a row that committed late is missed for a minute at most. See docs/gateway.md, "Batches".
+5 s. A change carries the start time of its transaction, so it can appear after newer ones. Each poll therefore reads
+the last 60 s again, and a full reload once a minute catches even slower commits. See docs/gateway.md, "Batches".
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class RevocationFeed:
             return None
         return lock_rules.refuse_locked(node_id, lock, now_ms=now_ms, drawn=self._world.dice.uniform(0, 1))
 
-    def barred(self, node_id: str, *, serial: str) -> Refused | None:
-        """Return why the tunnels of a node must end; None: they may stay open."""
+    def access_refusal(self, node_id: str, *, serial: str) -> Refused | None:
+        """Return why a node may not use tunnels or download releases; None if it may."""
         node = self._nodes.get(node_id)
         if serial in self._serials or (node is not None and node.revocation is not None):
             return refuse_tunnel(TunnelReason.REVOKED, f"{node_id} was revoked")

@@ -10,14 +10,14 @@ class ServerTime:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._read_ms = clock.now_ms()
+        self._database_time_ms = clock.now_ms()
         self._read_at_ms = clock.monotonic_ms()
 
     def read(self, server_time_ms: int) -> None:
         """Record a value that `compute_now()` has just returned."""
-        self._read_ms = server_time_ms
+        self._database_time_ms = server_time_ms
         self._read_at_ms = self._clock.monotonic_ms()
 
     def now_ms(self) -> int:
         """Return the control plane's time in Unix milliseconds; the host's before the first reading."""
-        return self._read_ms + self._clock.monotonic_ms() - self._read_at_ms
+        return self._database_time_ms + self._clock.monotonic_ms() - self._read_at_ms

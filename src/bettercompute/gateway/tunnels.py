@@ -219,7 +219,7 @@ class GatewayTunnels:
     def end_barred(self) -> None:
         """End the tunnels of nodes that are revoked or locked."""
         for tunnel in list(self._open):
-            refusal = self._revocations.barred(tunnel.node_id, serial=tunnel.serial)
+            refusal = self._revocations.access_refusal(tunnel.node_id, serial=tunnel.serial)
             if refusal is not None:
                 tunnel.end(refusal)
 

@@ -24,7 +24,7 @@ def standard_error() -> TextIO:
     """Replace `sys.stderr` by a stream that never fails, and return it. A test's or caller's own stream is kept."""
     if sys.stderr is sys.__stderr__:
         descriptor = 2 if sys.stderr is not None else os.open(os.devnull, os.O_WRONLY)
-        _fill_closed()
+        _reopen_closed_descriptors()
         sys.stderr = text_stream(descriptor)
     return sys.stderr
 
@@ -80,10 +80,10 @@ class _LossyWriter(io.RawIOBase):
         return True
 
 
-def _fill_closed() -> None:
+def _reopen_closed_descriptors() -> None:
     """Open /dev/null for closed standard descriptors.
 
-    Otherwise the next opened file or socket would get their output.
+    Otherwise the next file or socket to be opened could become descriptor 1 or 2, and receive the program's output.
     """
     for descriptor in range(3):
         try:

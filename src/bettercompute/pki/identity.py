@@ -79,6 +79,7 @@ class NodeIdentity:
     node_id: str
     role: str | None = None
     tenant_controlled: bool = False
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     attestation_key_sha256: str | None = None
 
     @property

@@ -46,24 +46,29 @@ def make_challenge(
     csr_der: bytes,
     nonce: bytes,
     expires_at_ms: int,
-    about: bytes = b"",
+    bound_data: bytes = b"",
 ) -> bytes:
-    """Return a challenge that is bound to one attestor, one certificate request and any extra data in `about`."""
+    """Return a challenge that is bound to one attestor, one certificate request and `bound_data`."""
     assert len(nonce) == NONCE_BYTES, "a nonce has 16 bytes"
     head = _VERSION + expires_at_ms.to_bytes(_TIME_BYTES, "big") + nonce
-    return head + _mac(key, head, attestor=attestor, csr_der=csr_der, about=about)
+    return head + _mac(key, head, attestor=attestor, csr_der=csr_der, bound_data=bound_data)
 
 
 def read_challenge(
-    keys: Sequence[ec.EllipticCurvePrivateKey], challenge: bytes, *, attestor: str, csr_der: bytes, about: bytes = b""
+    keys: Sequence[ec.EllipticCurvePrivateKey],
+    challenge: bytes,
+    *,
+    attestor: str,
+    csr_der: bytes,
+    bound_data: bytes = b"",
 ) -> JoinChallenge:
-    """Verify a challenge that one of `keys` made for this attestor, request and `about`. Refuse any other."""
+    """Verify a challenge that one of `keys` made for this attestor, request and `bound_data`. Refuse any other."""
     if len(challenge) != CHALLENGE_BYTES or not challenge.startswith(_VERSION):
         raise _refused(
             f"it has {len(challenge)} bytes, or a different version; the expected length is {CHALLENGE_BYTES}"
         )
     head, mac = split(challenge)
-    macs = [_mac(key, head, attestor=attestor, csr_der=csr_der, about=about) for key in keys]
+    macs = [_mac(key, head, attestor=attestor, csr_der=csr_der, bound_data=bound_data) for key in keys]
     if not any(hmac.compare_digest(expected, mac) for expected in macs):
         raise _refused("it was altered, or issued for another request or by another installation")
     expires_at_ms = int.from_bytes(head[1 : 1 + _TIME_BYTES], "big")
@@ -72,14 +77,14 @@ def read_challenge(
 
 
 def split(challenge: bytes) -> tuple[bytes, bytes]:
-    """Return the public part of a challenge and its MAC. An attestor may withhold the MAC and demand it as proof."""
+    """Split a challenge into its public part and its MAC, which the TPM attestor encrypts for the machine's TPM."""
     return challenge[:-_MAC_BYTES], challenge[-_MAC_BYTES:]
 
 
-def _mac(key: ec.EllipticCurvePrivateKey, head: bytes, *, attestor: str, csr_der: bytes, about: bytes) -> bytes:
+def _mac(key: ec.EllipticCurvePrivateKey, head: bytes, *, attestor: str, csr_der: bytes, bound_data: bytes) -> bytes:
     secret = key.private_numbers().private_value.to_bytes(32, "big")
     derived = HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=_INFO).derive(secret)
-    covered = part(attestor.encode()) + part(sha256(csr_der)) + part(head) + (part(about) if about else b"")
+    covered = part(attestor.encode()) + part(sha256(csr_der)) + part(head) + (part(bound_data) if bound_data else b"")
     return hmac.digest(derived, covered, "sha256")
 
 

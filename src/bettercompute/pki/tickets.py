@@ -98,9 +98,9 @@ def sign_ticket(ticket: Ticket, key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def verify_ticket(compact: str, *, key_set: str, issuer: str, node_id: str, now_ms: int) -> Ticket:
-    """Return what a ticket allows. `key_set`, `issuer` and `node_id` are the verifier's own; the time is the session's.
+    """Verify a ticket against the trusted `key_set` and the expected `issuer` and `node_id`. Return its content.
 
-    The caller also makes sure that no ticket is used twice. Raises `TicketRefused`.
+    `now_ms` is server time. The caller must make sure that no ticket is used twice. Raises `TicketRefused`.
     """
     if len(compact) > TICKET_CHARS_MAX:
         raise TicketRefused(TicketFault.MALFORMED, f"it has more than {TICKET_CHARS_MAX} characters")

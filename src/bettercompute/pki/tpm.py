@@ -88,7 +88,7 @@ class PublicArea:
 
     @property
     def sha256(self) -> bytes:
-        """The digest of the whole area: the key and what the TPM allows with it."""
+        """The digest of the whole structure, which covers both the key and its attributes."""
         return hashlib.sha256(self.encoded).digest()
 
     @property

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv6Address
 
 PORT_MAX = 65_535
 _NAME_CHARACTERS_MAX = 253
-# Labels as DNS resolves them. Underscores are not allowed in host names, but they exist.
+# A DNS name. The standard forbids underscores in host names, but real hosts have them.
 _NAME = re.compile(
     r"(?:[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?\.)*[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 )

@@ -12,7 +12,7 @@ from bettercompute.rollouts.windows import Window
 PAUSED_MAX_MS: Final = 7 * 24 * 3_600_000
 """A rollout that nobody resumes for this long is cancelled."""
 CANARY_RETURN_MS: Final = 10 * 60_000
-"""How long after the soak time a canary that has lost its session may take to come back."""
+"""How long to wait for a disconnected canary to reconnect, counted from the end of the soak time."""
 
 
 class RolloutState(StrEnum):
@@ -148,7 +148,7 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
     if now_ms < pace.not_before_ms:
         return WaitToStart(WaitsFor.NOT_BEFORE, pace.not_before_ms)
     if pace.window is not None:
-        start_ms = windows.starts_at(pace.window, now_ms, for_ms=pace.timeout_ms)
+        start_ms = windows.earliest_start(pace.window, now_ms, duration_ms=pace.timeout_ms)
         if start_ms != now_ms:
             return WaitToStart(WaitsFor.WINDOW, start_ms)
     free_slots = pace.at_once - progress.running
@@ -177,7 +177,7 @@ def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now
             return ReplaceCanaries()
         return Halt("no-canary", "no canary has applied the change")
     soak_ends_ms = progress.last_canary_ended_at_ms + pace.soak_ms
-    # Never wait without a soak time: the end time of a canary that has just finished can be later than `now_ms`.
+    # A canary's end time can be slightly after `now_ms`. That must not cause a wait if `soak_ms` is 0.
     if pace.soak_ms and now_ms < soak_ends_ms:
         return WaitToStart(WaitsFor.SOAK, soak_ends_ms)
     if not progress.canaries_lost or progress.past_canaries:

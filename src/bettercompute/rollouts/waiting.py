@@ -22,6 +22,7 @@ class NodeWaitsFor(StrEnum):
     CANARIES = "canaries"
     SOAK = "soak"
     ROOM = "room"
+    """`at_once` nodes are already running."""
     AWAY = "away"
     LOCKED = "locked"
     UPGRADE_ONLY = "upgrade-only"
@@ -53,7 +54,9 @@ class NodeSnapshot:
     """None: it has never had a session."""
     locked: bool
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     other_work: bool
+    """Another rollout is working on this node."""
 
 
 # Reasons that block every node, whatever its state.

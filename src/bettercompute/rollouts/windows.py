@@ -1,7 +1,7 @@
 """Maintenance windows: when a rollout may start work on nodes, as in `Mon-Fri 22:00-05:00 Europe/Berlin`.
 
 Windows use wall-clock time. A window from 02:00 to 03:00 does not open on the day on which clocks skip that hour, and
-opens twice on the day on which they repeat it. The days are those on which the window opens.
+opens twice on the day on which they repeat it. A window that runs past midnight belongs to the day it opens.
 """
 
 from __future__ import annotations
@@ -73,13 +73,13 @@ def opens_at(window: Window, now_ms: int) -> int:
     return now_ms if _is_open(window, now) else _to_ms(_next_change(window, now))
 
 
-def starts_at(window: Window, now_ms: int, *, for_ms: int) -> int | None:
-    """Return when something that takes `for_ms` may start next. None: no opening is long enough."""
+def earliest_start(window: Window, now_ms: int, *, duration_ms: int) -> int | None:
+    """Return when something that takes `duration_ms` may start next. None: no opening is long enough."""
     horizon_ms = now_ms + round(HORIZON.total_seconds() * 1000)
     start_ms = opens_at(window, now_ms)
     while start_ms < horizon_ms:
         end_ms = closes_at(window, start_ms)
-        if end_ms is None or end_ms - start_ms >= for_ms:
+        if end_ms is None or end_ms - start_ms >= duration_ms:
             return start_ms
         start_ms = opens_at(window, end_ms)
     return None

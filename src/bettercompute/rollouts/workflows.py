@@ -80,7 +80,7 @@ class WorkflowSnapshot:
     started_at_ms: int
     timeout_ms: int
     """How long its command may run."""
-    last_turn: bool = False
+    last_attempt: bool = False
     """This is the last attempt: if the node does not accept the command, the workflow fails."""
     command: CommandSnapshot | None = None
     section: SectionSnapshot | None = None
@@ -172,7 +172,7 @@ def _after_command(status: WorkflowSnapshot) -> Step:
 
 
 def _after_missed_turn(status: WorkflowSnapshot, *, cancel: bool) -> Step:
-    if not status.last_turn:
+    if not status.last_attempt:
         return Requeue()
     return End(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
 

@@ -122,10 +122,12 @@ async def control_plane(
         if needs_service_keys(roles, config):
             joining = await _open_joining(stack, config, dsn=dsn, roles=roles, world=world)
         if ServerRole.WORKER in roles:
-            shared = joining.database if joining is not None else await _open_database(stack, config, dsn, world)
-            signing = await _signing(config, database=shared, world=world)
-            _start_worker(stack, config, database=shared, registry=registry, signing=signing, world=world)
-            checks.append(lambda: _check_database_ready(shared))
+            worker_database = (
+                joining.database if joining is not None else await _open_database(stack, config, dsn, world)
+            )
+            signing = await _signing(config, database=worker_database, world=world)
+            _start_worker(stack, config, database=worker_database, registry=registry, signing=signing, world=world)
+            checks.append(lambda: _check_database_ready(worker_database))
         gateway = gateway_url = websocket_url = None
         if ServerRole.GATEWAY in roles:
             services, requests = _services(stack, config, joining=joining, world=world)
@@ -388,7 +390,7 @@ async def _start_gateway(
         tls=reloading_context(serving_secrets(folder)),
         internal_tls=reloading_context(_peer_secrets(config)),
         metrics=metrics,
-        # The lease's thread calls this, so it gets its own `serving_secrets` loader.
+        # Called from the thread that renews the lease, so it must not share a `serving_secrets` loader.
         certificates=held_certificates(serving_secrets(folder)),
     )
     websocket_url = None

@@ -1,4 +1,4 @@
-"""Facts about this host for `doctor` and for a gateway's lease: its certificates on disk, and the free space."""
+"""Read this host's certificates and free disk space for `doctor`. A gateway reports certificates with its lease."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from bettercompute.transport.client import dial_peer, parse_gateway_url, raise_f
 from bettercompute.transport.streams import ClientCall, Connection
 from bettercompute.world import World
 
-DIAL_S = 5.0
+DIAL_TIMEOUT_S = 5.0
 # The gateway answers after `OPEN_S` at the latest.
 ANSWER_S = OPEN_S + 5.0
 
@@ -74,7 +74,7 @@ class GatewayRelay:
                 server_name=parse_gateway_url(holder.advertise_url)[0],
                 context=self._tls(),
                 world=self._world,
-                timeout_s=DIAL_S,
+                timeout_s=DIAL_TIMEOUT_S,
             )
         except (Unavailable, OSError, Refused) as error:
             why = error.message if isinstance(error, BetterComputeError) else str(error)

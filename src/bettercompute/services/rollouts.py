@@ -24,7 +24,7 @@ from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import OPEN, RolloutState
-from bettercompute.rollouts.windows import parse_window, starts_at
+from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import (
     CONVERGE_MS,
     SPEC_UNCHANGED,
@@ -279,7 +279,7 @@ async def _check_may_resume(queries: Queries, rollout: StoredRollout, operator: 
     """Refuse an operator who lacks the login that it took to begin the rollout."""
     kind = KINDS.get(rollout.kind)
     scripts.check_script_access(kind, operator)
-    payload, spec = await rollouts.change(queries, rollout_id=rollout.rollout_id)
+    payload, spec = await rollouts.payload_and_spec(queries, rollout_id=rollout.rollout_id)
     if kind is not None and payload and references_in(payloads.read(kind, payload)):
         check_login(operator, root=False)
     if rollout.type == WorkflowType.SPEC:
@@ -541,7 +541,7 @@ def _offline_wait_ms(request: RolloutRequest) -> int:
 
 
 def _check_window(request: RolloutRequest, *, timeout_ms: int, now_ms: int) -> None:
-    if request.window and starts_at(parse_window(request.window), now_ms, for_ms=timeout_ms) is None:
+    if request.window and earliest_start(parse_window(request.window), now_ms, duration_ms=timeout_ms) is None:
         raise refuse(
             Reason.BAD_REQUEST,
             f"window {shown(request.window)} is shorter than the timeout of {format_duration(timeout_ms)}: widen it, "

@@ -21,7 +21,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_requests import TerminalSize
 from bettercompute.world import Clock
 
-WRITE_S: Final = 5.0
+WRITE_TIMEOUT_S: Final = 5.0
 """A write that takes longer than this ends the recording."""
 
 _log = structlog.get_logger(__name__)
@@ -88,10 +88,10 @@ class TerminalRecording:
         if self.problem:
             return
         try:
-            async with asyncio.timeout(WRITE_S):
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await asyncio.to_thread(self._run_catching, work)
         except TimeoutError:
-            self._fail(f"a disk write hung for {WRITE_S:g} s")
+            self._fail(f"a disk write hung for {WRITE_TIMEOUT_S:g} s")
 
     def _run_catching(self, work: Callable[[], None]) -> None:
         try:

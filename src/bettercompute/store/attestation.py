@@ -22,6 +22,7 @@ class DueUpdate:
     sent: bool
     """False: the command ended before a node received it."""
     chains_pem: tuple[bytes, ...]
+    """The node's certificate chains, whose keys may have made the signature."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,26 +33,28 @@ class DueReport:
     report: bytes
     received_at: str
     newest_ms: int
-    """The time of the node's newest verified statement; 0: none."""
+    """The time of the node's newest verified report; 0: none."""
     now_ms: int
     """The database's clock, not the gateway's time of receipt."""
     attestation: str
+    """The verdict on the node's previous report."""
     chains_pem: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JudgedReport:
-    """The verdict on a report, with its signed `body` if that is the node's newest verified statement."""
+    """The verdict on a report, with its signed `body` if that is the node's newest verified report."""
 
     due: DueReport
     judged: AttestationVerdict
+    """The verdict."""
     body: bytes | None = None
     at_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeAttestation:
-    """The attestation of a node's last report, and its newest verified statement."""
+    """The attestation of a node's last report, and its newest verified report."""
 
     report: bytes
     attestation: str

@@ -48,6 +48,7 @@ class AffectedNode:
 
     node_id: str
     about: str = ""
+    """Details for this node, if any."""
 
 
 async def server(queries: Queries) -> DatabaseHealth:

@@ -53,7 +53,7 @@ SOCKET_PREFIX = "bc-pg-"
 SHORT_TEMPORARY = "/tmp"  # noqa: S108 - only the parent of a folder made by mkdtemp
 LOG_BYTES_MAX = 16 * 1024 * 1024
 
-# Folders of the old data during an upgrade: until the new server runs, and then until they are deleted.
+# An upgrade keeps the old data in PREVIOUS until the new server runs, then renames it to SUPERSEDED and deletes it.
 PREVIOUS = "cluster.previous"
 SUPERSEDED = "cluster.superseded"
 
@@ -75,7 +75,7 @@ SETTINGS: Mapping[str, str] = {
 HOST_BASED_ACCESS = "local all all peer map=owner\nhost all all all scram-sha-256\n"
 
 # A launcher that replaces `preexec_fn`, because Python code in a forked child of a threaded parent may deadlock. It
-# changes the user first, because that clears the parent-death signal.
+# sets the parent-death signal after changing the user, because a change of user clears that setting.
 _LAUNCHER = """
 import ctypes, os, signal, sys
 parent, user, group = map(int, sys.argv[1:4])
@@ -158,19 +158,19 @@ class EmbeddedPostgres:
         """Return whether the postmaster runs."""
         return self._process is not None and self._process.poll() is None
 
-    def start(self, *, thread_stays: bool = False) -> None:
+    def start(self, *, thread_outlives_server: bool = False) -> None:
         """Start the server and wait until it accepts connections: 0.9 s the first time, 0.1 s later.
 
-        `thread_stays` says that the calling thread lives until the server is stopped, as the main thread does.
+        `thread_outlives_server`: the calling thread lives until the server is stopped, as the main thread does.
         """
-        if not thread_stays and threading.current_thread() is not threading.main_thread():
+        if not thread_outlives_server and threading.current_thread() is not threading.main_thread():
             raise Bug("the embedded PostgreSQL must be started by the main thread: it ends when its thread ends")
         if self.running():
             return
         self._process = None
         self._lock = _take_lock(self.data_dir)
         try:
-            bin_dir = self._reachable(embedded_binaries.installed())
+            bin_dir = self._accessible_bin_dir(embedded_binaries.installed())
             self._socket_dir = _socket_dir(self.data_dir, self._owner)
             try:
                 self._prepare_cluster(bin_dir)
@@ -194,7 +194,7 @@ class EmbeddedPostgres:
             _end(process)
             shutil.rmtree(self._socket_dir, ignore_errors=True)
 
-    def _reachable(self, bin_dir: Path) -> Path:
+    def _accessible_bin_dir(self, bin_dir: Path) -> Path:
         return embedded_binaries.reachable(bin_dir, for_other_user=self._owner.is_other)
 
     def _prepare_cluster(self, bin_dir: Path) -> None:
@@ -205,14 +205,16 @@ class EmbeddedPostgres:
             self._initialise(bin_dir)
             create = f"CREATE DATABASE {DATABASE_NAME} OWNER {OWNER_ROLE};\n"
             self._run_tool(
-                [str(bin_dir / "postgres"), "--single", "-j", "-D"], self._new_cluster, "postgres", feed=create
+                [str(bin_dir / "postgres"), "--single", "-j", "-D"], self._new_cluster, "postgres", stdin_text=create
             )
             self._new_cluster.rename(self._cluster)
             return
         wanted = embedded_binaries.major_version(bin_dir)
         found = (self._cluster / "PG_VERSION").read_text(encoding="ascii").strip()
         if found != wanted:
-            self._upgrade(self._reachable(embedded_binaries.upgradable(self._cluster, found, to=wanted)), bin_dir)
+            self._upgrade(
+                self._accessible_bin_dir(embedded_binaries.upgradable(self._cluster, found, to=wanted)), bin_dir
+            )
 
     def _initialise(self, bin_dir: Path, *options: str) -> None:
         """Create an empty cluster in a temporary place, so that an incomplete one is never used."""
@@ -248,7 +250,7 @@ class EmbeddedPostgres:
         has_checksums = re.search(r"^Data page checksum version: +[1-9]", facts, re.MULTILINE)
         self._initialise(new_bin, "--data-checksums" if has_checksums else "--no-data-checksums")
         for cluster in (self._cluster, self._new_cluster):
-            self._write_access(cluster, user=self._owner.user)
+            self._write_auth_files(cluster, user=self._owner.user)
         self._run_tool(
             [
                 *(str(new_bin / "pg_upgrade"), f"--username={OWNER_ROLE}", f"--socketdir={self._socket_dir}"),
@@ -276,7 +278,7 @@ class EmbeddedPostgres:
             (self.data_dir / PREVIOUS).rename(self.data_dir / SUPERSEDED)
         shutil.rmtree(self.data_dir / SUPERSEDED, ignore_errors=True)
 
-    def _run_tool(self, argv: list[str], *rest: str | Path, feed: str = "", then: str = _THEN_RUN) -> str:
+    def _run_tool(self, argv: list[str], *rest: str | Path, stdin_text: str = "", then: str = _THEN_RUN) -> str:
         """Run one of the server's tools and return its output. If the tool fails, the error contains the output.
 
         Each Path in `rest` is a folder. The tool gets it in a form that works even if its user cannot enter the parent
@@ -289,7 +291,7 @@ class EmbeddedPostgres:
                 *(_path_of(folders[argument]) if isinstance(argument, Path) else argument for argument in rest),
             ]
             process = subprocess.Popen(
-                self._launch(command, then=then),
+                self._launcher_argv(command, then=then),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -300,7 +302,7 @@ class EmbeddedPostgres:
                 start_new_session=True,
             )
             try:
-                output = process.communicate(f"{feed}\n".encode())[0].decode(errors="replace")
+                output = process.communicate(f"{stdin_text}\n".encode())[0].decode(errors="replace")
             except BaseException:
                 _end(process)
                 raise
@@ -313,7 +315,7 @@ class EmbeddedPostgres:
             )
         return output
 
-    def _write_access(self, cluster: Path, *, user: int) -> None:
+    def _write_auth_files(self, cluster: Path, *, user: int) -> None:
         """Allow only `user` and root to connect to a cluster."""
         for name, text in (
             ("pg_hba.conf", HOST_BASED_ACCESS),
@@ -326,7 +328,7 @@ class EmbeddedPostgres:
 
     def _spawn(self, bin_dir: Path) -> subprocess.Popen[bytes]:
         # Admit the folder's owner: root may have started this server, say for a backup, in a service's data folder.
-        self._write_access(self._cluster, user=self.data_dir.stat().st_uid)
+        self._write_auth_files(self._cluster, user=self.data_dir.stat().st_uid)
         (self._cluster / "postmaster.pid").unlink(missing_ok=True)  # stale, because this process has the lock
         folder = os.open(self._cluster, os.O_RDONLY | os.O_DIRECTORY)
         settings = {**self._settings, "unix_socket_directories": str(self._socket_dir)}
@@ -337,7 +339,7 @@ class EmbeddedPostgres:
         try:
             with log_path.open("ab") as log:
                 return subprocess.Popen(
-                    self._launch([str(bin_dir / "postgres"), "-D", _path_of(folder), *options]),
+                    self._launcher_argv([str(bin_dir / "postgres"), "-D", _path_of(folder), *options]),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -351,7 +353,7 @@ class EmbeddedPostgres:
         finally:
             os.close(folder)
 
-    def _launch(self, command: list[str], *, then: str = _THEN_RUN) -> list[str]:
+    def _launcher_argv(self, command: list[str], *, then: str = _THEN_RUN) -> list[str]:
         return [
             *(sys.executable, "-I", "-S", "-c", _LAUNCHER + then),
             *(str(os.getpid()), str(self._owner.user), str(self._owner.group)),
@@ -442,7 +444,7 @@ def _server_owner(data_dir: Path) -> _Owner:
 
 
 def _chown_like(folder: Path, *paths: Path) -> None:
-    """Let a service use the files that root created in its folder."""
+    """When running as root, give `paths` to the owner of `folder`, so that the service's user can use them."""
     owner = folder.stat()
     if os.getuid() == 0 and owner.st_uid != 0:
         for path in paths:

@@ -22,7 +22,7 @@ from bettercompute.store import embedded
 from bettercompute.store.embedded import EmbeddedPostgres
 
 POLL_S = 0.5
-# A server that ran for this long and then ended is started again at once. Otherwise each pause is twice the last one.
+# A server that ran for this long and then ended is started again at once. After shorter runs the delay doubles.
 STEADY_S = 60.0
 # After this many restarts in a row the program ends, too, so that the service manager or a person sees it.
 RESTARTS_MAX = 5
@@ -86,7 +86,7 @@ class _Keeper(threading.Thread):
                 return
             began = time.monotonic()
             try:
-                self._server.start(thread_stays=True)
+                self._server.start(thread_outlives_server=True)
             except (BetterComputeError, OSError) as error:
                 _log.warning("the embedded PostgreSQL did not start", error=str(error))
             else:

@@ -25,6 +25,7 @@ class JoinedNode:
     site: str
     role: str
     tenant_controlled: bool
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     attestor: str
     hardware_claims: Mapping[str, Any] = field(default_factory=dict)
 
@@ -46,6 +47,7 @@ class NodeSession:
     cert_serial: str | None
     peer_address: str | None
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     signed_only: bool
     heartbeat_interval_ms: int
     connected_at_ms: int | None

@@ -53,6 +53,7 @@ class RolloutTerms:
     held: bool = False
     """All commands were made at the start, because approvers sign them together."""
     unbatched: bool = False
+    """Count against the approver set's hourly allowance of commands without approval."""
     why: str = ""
     created_by: str
 
@@ -71,6 +72,7 @@ class StoredRollout(RolloutTerms):
     """A row of `rollouts`, without its payload and spec."""
 
     begun: bool
+    """Work has started on a node, or the commands were created up front (`held`)."""
     state: str
     waits_for: str
     waits_until_ms: int | None
@@ -107,6 +109,7 @@ class ReadyNode:
 
     workflow_id: str
     subject: str
+    """The node id."""
     canary: bool
     command_id: str | None
     capabilities: Sequence[str]
@@ -118,6 +121,7 @@ class RunningNode:
 
     workflow_id: str
     subject: str
+    """The node id."""
     command_id: str | None
     tries: int
     data: Mapping[str, Any]
@@ -164,6 +168,7 @@ class NodeOfRollout:
     """The work on a node as it stands, and what is known of the node."""
 
     subject: str
+    """The node id."""
     canary: bool
     state: str
     reason: str
@@ -176,6 +181,7 @@ class NodeOfRollout:
     """None: the node was forgotten."""
     away_since_ms: int | None
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     locked: bool
     other_work: bool
     """Another rollout is working on this node."""
@@ -246,9 +252,9 @@ async def page(queries: Queries, *, before: str = NEWEST, page_size: int) -> lis
     return await get(queries, rollout_ids=[row["rollout_id"] for row in rows]) if rows else []
 
 
-async def change(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any], bytes]:
+async def payload_and_spec(queries: Queries, *, rollout_id: str) -> tuple[Mapping[str, Any], bytes]:
     """Return the payload of a rollout's commands, and the serialized NodeSpec with its sections."""
-    [row] = await queries.fetch("rollouts.change", rollout_id=rollout_id)
+    [row] = await queries.fetch("rollouts.payload_and_spec", rollout_id=rollout_id)
     payload: Mapping[str, Any] = json_columns.decode(row["payload"])
     return payload, row["spec"] or b""
 
@@ -366,11 +372,11 @@ async def end_waiting(
     state: WorkflowState,
     reason: str,
     message: str,
-    away_ms: int | None = None,
+    offline_for_ms: int | None = None,
 ) -> list[str]:
     """End the work on nodes that wait, and return the commands that were held for them.
 
-    `away_ms` limits this to nodes that have been disconnected for that long.
+    `offline_for_ms` limits this to nodes that have been disconnected for that long.
     """
     rows = await transaction.fetch(
         "rollouts.end_waiting",
@@ -378,7 +384,7 @@ async def end_waiting(
         state=state.value,
         reason=reason,
         message=message,
-        away_ms=away_ms,
+        offline_for_ms=offline_for_ms,
         revision=rollout.revision + 1,
     )
     return [row["command_id"] for row in rows if row["command_id"] is not None]
@@ -441,7 +447,7 @@ async def set_state(
     *,
     rollout_id: str,
     state: str,
-    over: bool = False,
+    ended: bool = False,
     begun: bool = False,
     waits_for: str = "",
     waits_until_ms: int | None = None,
@@ -454,7 +460,7 @@ async def set_state(
         "rollouts.set_state",
         rollout_id=rollout_id,
         state=state,
-        over=over,
+        ended=ended,
         begun=begun,
         waits_for=waits_for,
         waits_until_ms=waits_until_ms,

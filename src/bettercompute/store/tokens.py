@@ -29,6 +29,7 @@ class NewToken:
     created_by: str
     lifetime_ms: int
     tenant_controlled: bool = False
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     node_id: str | None = None
     """None: JoinService chooses the node id."""
     allowed_kinds: tuple[str, ...] | None = None

@@ -113,10 +113,10 @@ def describe_time_left(left_ms: int) -> str:
 
 
 def parse_for_field(name: str, text: str) -> int | None:
-    """Return the whole number for a field whose name ends in its unit, such as `delay_ms`.
+    """Convert `text` to the unit that the field's name ends in: `5s` for `delay_ms` is 5000.
 
-    That unit is also the default. None: the name has no unit, or the text is not a whole number of that unit. Then the
-    field's own parser reports the error.
+    A bare number is already in that unit. Return None if the name has no unit, or the text is not a whole number of
+    that unit. Then the field's own parser reports the error.
     """
     try:
         if name.endswith("_bytes"):

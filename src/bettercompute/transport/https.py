@@ -14,11 +14,11 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 
 # X509_V_ERR_* numbers of OpenSSL.
-_OTHER_NAME = frozenset({62, 64})
+_NAME_MISMATCH = frozenset({62, 64})
 _UNKNOWN_AUTHORITY = frozenset({2, 18, 19, 20, 21})
 _EXPIRED = 10
 _NOT_YET_VALID = 9
-_BEGIN = "-----BEGIN"
+_PEM_MARKER = "-----BEGIN"
 # OpenSSL's errors for an answer that is not TLS.
 _NOT_TLS = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
 # Where Debian, Red Hat and SUSE keep their CAs. The OpenSSL in a release of bcd knows none of these places.
@@ -73,7 +73,7 @@ def explain(error: BaseException, *, cure: str) -> str | None:
         return f"TLS failed: {(cause.reason or str(cause)).lower().replace('_', ' ')}"
     if cause.verify_code in _UNKNOWN_AUTHORITY:
         return f"its certificate comes from an authority that this machine does not know: {cure}"
-    if cause.verify_code in _OTHER_NAME:
+    if cause.verify_code in _NAME_MISMATCH:
         return f"its certificate is for another name ({cause.verify_message.rstrip('.')}): use a name that it has"
     if cause.verify_code == _EXPIRED:
         return "its certificate has expired: renew it there, or set this machine's clock"
@@ -96,10 +96,10 @@ def _trust_ca_file(context: ssl.SSLContext, path: Path, what: str) -> None:
 
 def _pem(content: bytes) -> str:
     """Return the PEM text of a file, or an empty string. Windows may have saved it as UTF-16."""
-    encoding = "ascii" if _BEGIN.encode() in content else "utf-16"
+    encoding = "ascii" if _PEM_MARKER.encode() in content else "utf-16"
     text = content.decode(encoding, "ignore")
     # Files may contain comments in any language between the certificates.
-    return text.encode("ascii", "ignore").decode() if _BEGIN in text else ""
+    return text.encode("ascii", "ignore").decode() if _PEM_MARKER in text else ""
 
 
 def _refuse(sentence: str) -> Refused:

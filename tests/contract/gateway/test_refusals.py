@@ -322,7 +322,7 @@ async def test_a_join_or_renewal_has_one_request(rig):
 
 
 async def test_a_join_that_is_not_half_closed_is_no_whole_request(rig, monkeypatch):
-    monkeypatch.setattr(join_relay, "REQUEST_S", 0.05)
+    monkeypatch.setattr(join_relay, "REQUEST_TIMEOUT_S", 0.05)
     call = await rig.server.connect().call(service.JOIN)
     call.send(messages.JoinRequest().SerializeToString())
     assert await call.receive() is None

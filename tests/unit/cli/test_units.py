@@ -15,7 +15,7 @@ from bettercompute.errors import Refused
 
 
 def own_places(folder, name="bcd"):
-    return units.service_paths(name, own=True, config=None, variables={"HOME": str(folder)})
+    return units.service_paths(name, per_user=True, config=None, variables={"HOME": str(folder)})
 
 
 def test_a_path_with_any_character_stays_one_word(monkeypatch, tmp_path):
@@ -41,7 +41,7 @@ def test_a_second_installation_keeps_the_configuration_and_the_unit_before(tmp_p
 
 
 def test_who_cannot_have_such_a_service_hears_what_to_do(monkeypatch):
-    where = units.service_paths("better-compute", own=False, config=None, variables={})
+    where = units.service_paths("better-compute", per_user=False, config=None, variables={})
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(Refused, match="run this as root, or with --user"):
         units.install("better-compute", where, {})

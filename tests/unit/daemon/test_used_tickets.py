@@ -30,12 +30,12 @@ async def test_ids_are_forgotten_when_newer_tickets_show_that_they_are_old():
     async def write(put):
         kept.append(put.body)
 
-    used = UsedTickets(kept=b"", write=write)
+    used = UsedTickets(stored=b"", write=write)
     await used.use(ticket("first", issued_at_s=1_000))
     await used.use(ticket("second", issued_at_s=1_000 + LIFETIME_S + KEPT_S - 1))
     assert KEPT_S >= 300
     assert set(json.loads(kept[-1])) == {"first", "second"}
-    again = UsedTickets(kept=kept[-1], write=write)
+    again = UsedTickets(stored=kept[-1], write=write)
     for name in ("first", "second"):
         with pytest.raises(TicketRefused) as refusal:
             await again.use(ticket(name, issued_at_s=1_000))
@@ -52,7 +52,7 @@ async def test_a_ticket_counts_as_used_before_the_disk_has_it():
         writing.set()
         await written.wait()
 
-    used = UsedTickets(kept=b"", write=write)
+    used = UsedTickets(stored=b"", write=write)
     using = asyncio.create_task(used.use(ticket("t", issued_at_s=1)))
     await writing.wait()
     with pytest.raises(TicketRefused):

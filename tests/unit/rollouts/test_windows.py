@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bettercompute.errors import Refused
-from bettercompute.rollouts.windows import DAYS, Window, closes_at, opens_at, parse_window, starts_at
+from bettercompute.rollouts.windows import DAYS, Window, closes_at, earliest_start, opens_at, parse_window
 
 MINUTE_MS = 60_000
 # Around both changes of clocks, midnight in between.
@@ -94,11 +94,11 @@ def test_what_is_no_window(text, why):
 def test_work_starts_only_where_it_fits():
     window = parse_window("Sat 02:00-05:00 Europe/Berlin")
     friday = int(datetime(2026, 12, 25, 12, tzinfo=UTC).timestamp() * 1000)
-    assert starts_at(window, friday, for_ms=180 * MINUTE_MS) == opens_at(window, friday)
-    assert starts_at(window, friday, for_ms=181 * MINUTE_MS) is None
+    assert earliest_start(window, friday, duration_ms=180 * MINUTE_MS) == opens_at(window, friday)
+    assert earliest_start(window, friday, duration_ms=181 * MINUTE_MS) is None
     late = opens_at(window, friday) + 120 * MINUTE_MS
-    assert starts_at(window, late, for_ms=60 * MINUTE_MS) == late
-    assert starts_at(window, late, for_ms=61 * MINUTE_MS) == opens_at(window, friday) + 7 * 1440 * MINUTE_MS
+    assert earliest_start(window, late, duration_ms=60 * MINUTE_MS) == late
+    assert earliest_start(window, late, duration_ms=61 * MINUTE_MS) == opens_at(window, friday) + 7 * 1440 * MINUTE_MS
 
 
 def test_a_skipped_hour_does_not_open_and_a_repeated_one_opens_twice():
@@ -128,4 +128,7 @@ def test_every_opening_in_a_night_in_which_clocks_change(start, opens, length):
 def test_a_weekly_window_that_the_clocks_skip_opens_a_week_later():
     monday, sunday_after_next = datetime(2027, 3, 22, tzinfo=UTC), datetime(2027, 4, 4, tzinfo=UTC)
     window = parse_window("Sun 02:00-03:00 Europe/Berlin")
-    assert starts_at(window, int(monday.timestamp() * 1000), for_ms=MINUTE_MS) == sunday_after_next.timestamp() * 1000
+    assert (
+        earliest_start(window, int(monday.timestamp() * 1000), duration_ms=MINUTE_MS)
+        == sunday_after_next.timestamp() * 1000
+    )

@@ -84,6 +84,6 @@ def test_a_section_has_a_deadline():
 
 def test_an_approved_command_that_misses_its_last_turn_is_cancelled():
     command = CommandSnapshot(state=CommandState.PENDING, held=True)
-    seen = WorkflowSnapshot(now_ms=SENT_WITHIN_MS, started_at_ms=0, timeout_ms=1, last_turn=True, command=command)
+    seen = WorkflowSnapshot(now_ms=SENT_WITHIN_MS, started_at_ms=0, timeout_ms=1, last_attempt=True, command=command)
     step = next_step(WorkflowType.COMMAND, seen)
     assert (step.reason, step.cancel) == ("not-taken", True)

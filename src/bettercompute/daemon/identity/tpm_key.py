@@ -45,7 +45,7 @@ class TpmKey(ec.EllipticCurvePrivateKey):
         return self._tpm.device
 
     def check(self) -> None:
-        """Refuse TPM_UNUSABLE if this machine's TPM cannot use the key."""
+        """Refuse with TPM_UNUSABLE if this machine's TPM cannot use the key."""
         self._tpm.sign(self._blob, bytes(hashlib.sha256().digest_size))
 
     def attest(self, csr_der: bytes) -> messages.KeyAttestation:

@@ -2,7 +2,7 @@
 
 Python's `ssl` takes a key only as a file. The provider tpm2-openssl lets OpenSSL read the file of a TPM's key, and has
 the TPM sign each handshake. OpenSSL 3.0 (Debian 12) cannot use such a key for TLS, so `check` tries one handshake in
-memory before a token is used. See docs/joining.md, "Machines with a TPM".
+memory before a join token is spent. See docs/joining.md, "Machines with a TPM".
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _CURE = f"run bcd with the Python of Debian 13 or newer and the package tpm2-ope
 
 
 def prepare(key: ec.EllipticCurvePrivateKey) -> None:
-    """Let OpenSSL read the file of this key, if it is in a TPM. Refuse TPM_UNUSABLE if that TPM cannot use it."""
+    """Prepare OpenSSL for a TPM key; other keys need nothing. Refuse with TPM_UNUSABLE if the key does not work."""
     if isinstance(key, TpmKey):
         # Free the TLS contexts of earlier dials: each keeps its key loaded, and a TPM has room for only three keys.
         gc.collect()
@@ -51,10 +51,10 @@ def check(tpm: Tpm) -> None:
         client.check_hostname = False
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode = ssl.CERT_REQUIRED
-        for context, own, peer in ((client, key, server), (server, server_key, client)):
+        for context, own_key, peer in ((client, key, server), (server, server_key, client)):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            certificate = _self_signed(own)
-            tls.load_identity(context, TlsIdentity(certificate, keyfiles.key_to_pem(own)))
+            certificate = _self_signed(own_key)
+            tls.load_identity(context, TlsIdentity(certificate, keyfiles.key_to_pem(own_key)))
             peer.load_verify_locations(cadata=certificate.decode("ascii"))
         _handshake(client, server)
     except (ssl.SSLError, OSError) as error:

@@ -41,7 +41,7 @@ class InventoryCache:
         return {name: section.sha256 for name, section in self.sections.items()}
 
     async def collect(self) -> None:
-        """Collect all sections. For `facts`, load what the last `inventory.refresh` stored."""
+        """Collect all sections. The `facts` section is only loaded from disk, where `inventory.refresh` stores it."""
         try:
             found: dict[str, CanonicalSection] = await run_blocking(partial(collect_all, self._root()))
         except Unavailable as error:

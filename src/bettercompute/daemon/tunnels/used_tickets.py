@@ -18,10 +18,10 @@ KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000
 
 
 class UsedTickets:
-    """The ids of used tickets, with the time at which each expires. `kept` is the journal's document."""
+    """The ids of used tickets, with the time at which each expires. `stored` is the journal's document."""
 
-    def __init__(self, *, kept: bytes, write: Callable[[Write], Awaitable[None]]) -> None:
-        self._expires_at_s: dict[str, int] = json.loads(kept) if kept else {}
+    def __init__(self, *, stored: bytes, write: Callable[[Write], Awaitable[None]]) -> None:
+        self._expires_at_s: dict[str, int] = json.loads(stored) if stored else {}
         self._write = write
 
     async def use(self, ticket: Ticket) -> None:

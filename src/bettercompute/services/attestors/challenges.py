@@ -38,6 +38,7 @@ class SealedSecret:
     secret: bytes = field(repr=False)
     sealed_to: ec.EllipticCurvePublicKey
     answered: JoinChallenge | None
+    """The challenge that this request answers. None: the machine has not been challenged yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +71,10 @@ class Challenges:
             challenge=self.make(csr, sealed_to=sealed.sealed_to, now_ms=now_ms),
         )
 
-    def make(self, csr: Request, *, sealed_to: ec.EllipticCurvePublicKey, now_ms: int, about: bytes = b"") -> bytes:
-        """Make a challenge for this request and any extra data in `about`."""
+    def make(
+        self, csr: Request, *, sealed_to: ec.EllipticCurvePublicKey, now_ms: int, bound_data: bytes = b""
+    ) -> bytes:
+        """Make a challenge for this request and `bound_data`."""
         [key] = [key for key in self.keys.held().join_encryption_keys if key.public_key() == sealed_to]
         return join_challenge.make_challenge(
             key,
@@ -79,17 +82,17 @@ class Challenges:
             csr_der=csr.csr_der,
             nonce=self.world.ids.random_bytes(join_challenge.NONCE_BYTES),
             expires_at_ms=now_ms + join_challenge.LIFETIME_MS,
-            about=about,
+            bound_data=bound_data,
         )
 
-    def read(self, challenge: bytes, csr: Request, *, about: bytes = b"") -> JoinChallenge:
-        """Verify a challenge that `make` has made for the same request and `about`."""
+    def read(self, challenge: bytes, csr: Request, *, bound_data: bytes = b"") -> JoinChallenge:
+        """Verify a challenge that `make` has made for the same request and `bound_data`."""
         return join_challenge.read_challenge(
             self.keys.read().join_encryption_keys,
             challenge,
             attestor=self.attestor,
             csr_der=csr.csr_der,
-            about=about,
+            bound_data=bound_data,
         )
 
     async def use(self, transaction: Transaction, answered: JoinChallenge, context: JoinContext) -> None:

@@ -26,6 +26,7 @@ class Grant:
     site: str
     role: str
     tenant_controlled: bool
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     allowed_kinds: tuple[str, ...] | None
     granted_by: str
     """For the audit log, for example `token/018f...`."""

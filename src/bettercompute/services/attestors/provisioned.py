@@ -28,7 +28,8 @@ from bettercompute.store.nodes import Node
 NAME = "provisioned"
 REASON_CONNECTED = "node-connected"
 RETRY_AFTER_S = 15
-# As for a Hello, a session is live if it was seen within three heartbeat intervals, plus the delay in storing one.
+# A session is live if it was seen within three heartbeat intervals, plus the time that storing a heartbeat may take.
+# The Hello transaction uses the same rule.
 _LIVE_INTERVALS = 3
 _LIVE_SLACK_MS = 15_000
 
@@ -99,7 +100,7 @@ class ProvisionedClaim:
 
 @dataclass(frozen=True, slots=True)
 class ProvisionedAttestor:
-    """Opens sealed credentials and answers to challenges."""
+    """Decrypts the credential in a join request, and verifies its challenge answer if it has one."""
 
     challenges: Challenges
 

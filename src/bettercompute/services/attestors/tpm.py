@@ -42,6 +42,7 @@ class TpmClaim:
     role: str
     asked_node_id: str | None
     answered: JoinChallenge | None
+    """The challenge that this request answers. None: the machine has not been challenged yet."""
     sealed_to: ec.EllipticCurvePublicKey
     challenges: Challenges
 
@@ -85,7 +86,7 @@ class TpmClaim:
             self.request,
             sealed_to=self.sealed_to,
             now_ms=now_ms,
-            about=_key_digests(self.endorsement_key, self.attestation_key),
+            bound_data=_key_digests(self.endorsement_key, self.attestation_key),
         )
         head, secret = join_challenge.split(full_challenge)
         credential, encrypted_seed = tpm.make_credential(
@@ -123,7 +124,7 @@ class TpmAttestor:
         answered = None
         if request.challenge_answer:
             answered = self.challenges.read(
-                request.challenge_answer, csr, about=_key_digests(endorsement_key, attestation_key)
+                request.challenge_answer, csr, bound_data=_key_digests(endorsement_key, attestation_key)
             )
         return TpmClaim(
             endorsement_key=endorsement_key,

@@ -20,6 +20,7 @@ from bettercompute.services.doctor.finding import Check, DoctorContext, Finding,
 log = structlog.get_logger("bettercompute.services.doctor")
 
 CHECK_S = 10.0
+"""The timeout of one check."""
 
 CHECKS: tuple[Check, ...] = (
     Check("db.migrations", database.check_migrations),

@@ -86,7 +86,7 @@ def answered(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) -> Comma
 
 
 def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], settled: Iterable[str] = ()) -> Outcome:
-    """Send marked commands in seq order while credits last, hold the others back, and forget settled ones.
+    """Send dispatched commands in seq order while credits last, hold the others back, and forget settled ones.
 
     `settled` are held commands that turned out to have ended. That happens if the dispatcher read its row before the
     result was committed and handed it over afterwards. Without `settled` the session would ask for such commands for

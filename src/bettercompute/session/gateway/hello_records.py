@@ -30,6 +30,7 @@ class CertificateFacts:
     role: int
     """`AgentRole`; 0 when the certificate carries none."""
     tenant_controlled: bool
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     not_after_ms: int
     recorded: bool
     """False: the serial is not in node_certs, and the fields below have their defaults."""
@@ -47,16 +48,17 @@ class CertificateFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownBoot:
-    """A boot id that the node's row has seen, by the database's clock; `forked`: its Hello showed a fork."""
+    """A boot id from one of the node's recent Hellos. `seen_at_ms` is database time."""
 
     boot_id: str
     seen_at_ms: int
     forked: bool = False
+    """The Hello's nonces did not match the stored one: the machine was cloned, or its disk was restored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionRow:
-    """The node's node_sessions row under the lock. NULL is "", 0, b"" or None, by the type."""
+    """The node's node_sessions row under the lock. NULL becomes "", 0, b"" or None, depending on the field's type."""
 
     gateway_id: str
     """Empty: no gateway holds a session of the node."""
@@ -77,7 +79,7 @@ class SessionRow:
     last_seen_ms: int | None
     disconnected_at_ms: int | None
     peer_address: str = ""
-    """The address of the previous session, for the notice to both clones; empty where it is not kept."""
+    """The previous session's address, or empty. If two machines share the identity, the revocation notice names it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +91,7 @@ class NodeFacts:
     """0: no spec."""
     spec_sha256: bytes = b""
     conditions: frozenset[str] = frozenset()
-    """Types of the conditions that hold and that the control plane owns (`DuplicateIdentity`, `RebootLoop`)."""
+    """The active conditions that the control plane has set (`DuplicateIdentity`, `RebootLoop`)."""
     lock: Lock | None = None
     """An operator's lock. It may have expired."""
     revocation: Revocation | None = None
@@ -119,14 +121,15 @@ class GatewayFacts:
     hello_proven: bool = True
     """False for a WebSocket Hello that the node's proof does not cover (no `hsh` claim), so a proxy could forge it.
 
-    Such a Hello never causes a quarantine, and never ends a command by resume rule 5 or 6 (docs/reference/states.md).
+    Such a Hello never causes a quarantine, and never ends a command by claiming a restart or a lost journal
+    (resume rules 5 and 6 in docs/reference/states.md).
     """
     trust_version: int = 0
     """The version of the newest published bundle; 0: none."""
     duplicate_hellos_max: int = 3
     duplicate_window_ms: int = 600_000
     drawn: float = 0.0
-    """A random number from [0, 1), which spreads the pushbacks."""
+    """A random number from [0, 1), used as jitter for the retry delay of a refusal."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,6 +172,7 @@ class RowValues:
     acked_event_seq: int
     cert_serial: str
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     signed_only: bool
     heartbeat_interval_ms: int
     duplicate_hellos: int
@@ -179,7 +183,7 @@ class RowValues:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldCommand:
-    """A command that is in flight in this epoch, unsent and without a credit. It goes before pending commands."""
+    """A command that is assigned to this session but waits for a credit. It is sent before any pending command."""
 
     command_id: str
     kind: str
@@ -258,7 +262,7 @@ class HelloPlan:
     # inserts and the rest
     events: tuple[HelloEvent, ...]
     capability_labels: Mapping[str, str]
-    """System labels `bc.dev/cap.<name>` and `bc.dev/driver.<name>`: they replace all with these prefixes."""
+    """System labels `bc.dev/cap.<name>` and `bc.dev/driver.<name>`: they replace all labels with these prefixes."""
     inventory_hashes: Mapping[str, bytes]
     """As the daemon reports them."""
     conditions: tuple[ConditionChange, ...]
@@ -306,7 +310,7 @@ class RefusalWrites:
     """duplicate_hellos = 0, duplicate_since = NULL."""
     conditions: tuple[ConditionChange, ...] = ()
     notice: messages.RevocationNotice | None = None
-    """The notice for both clones, wherever they are connected: stored with each revoked serial."""
+    """The notice for the machines that share the identity. It is stored with each revoked serial, for all gateways."""
 
 
 @dataclass(frozen=True, slots=True)

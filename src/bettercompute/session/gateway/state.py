@@ -28,11 +28,13 @@ class GatewaySession:
     certificate_ends_at_ms: int
     heartbeat_interval_ms: int
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     signed_only: bool
     allowed_kinds: frozenset[str] | None
     lacking: frozenset[str]
     """Kinds that need a capability which the daemon does not advertise."""
     tenant_controlled: bool
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     trust_version: int
     last_heard_ms: int
     lanes: Mapping[int, GatewayLane]

@@ -30,7 +30,7 @@ class Backoff:
     attempt: int = 0
     """The exponent n of the back-off."""
     bucket_refusals: int = 0
-    """Refusals by the handshake bucket since the last Welcome: the next stream's `x-bc-attempt`."""
+    """Refusals by the handshake rate limit since the last Welcome: the next stream's `x-bc-attempt`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

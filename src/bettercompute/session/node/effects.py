@@ -94,7 +94,7 @@ class AckEvents:
 
 @dataclass(frozen=True, slots=True)
 class StoreNonces:
-    """Store the continuity nonces: before the Hello that carries them, and after its Welcome was applied."""
+    """Store the nonces that link each Hello to the previous one: before a Hello is sent, and after its Welcome."""
 
     hello_nonce: bytes
     """Empty: used up, and the next dial takes a fresh one."""
@@ -110,7 +110,7 @@ class StoreEpoch:
 
 @dataclass(frozen=True, slots=True)
 class StoreTime:
-    """Store the server time mark and the confirmed time, also in identity.json."""
+    """Store the lower bound of server time and the last confirmed time (see `clock`), also in identity.json."""
 
     mark_ms: int
     confirmed_ms: int | None
@@ -253,7 +253,7 @@ class Redial(StrEnum):
     SAME_CONNECTION = "same-connection"
     """Keep the connection: the gateway only asks for a short wait."""
     NEW_CONNECTION = "new-connection"
-    """Close it and dial again, another url or address first."""
+    """Close the connection and dial again, preferring another URL or address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +271,7 @@ class WaitThenDial:
     delay_ms: int
     redial: Redial
     attempt: int
-    """Its `x-bc-attempt` header: refusals by the handshake bucket since the last Welcome."""
+    """The `x-bc-attempt` header: how often the handshake rate limit has refused this node since its last Welcome."""
 
 
 DaemonEffect = (

@@ -67,7 +67,7 @@ def _reason_to_end(state: DaemonSession, *, now_ms: int) -> EndSession | None:
 
 
 def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> Outcome:
-    """Send a heartbeat and move the server time mark. Once a minute store the mark and delete old ids."""
+    """Send a heartbeat and raise the lower bound of server time. Once a minute, store it and delete old ids."""
     with_hashes = liveness.carries_hashes(heartbeats_sent=state.heartbeats_sent, inventory_changed=state.hashes_due)
     beat = messages.Heartbeat(
         lanes=[

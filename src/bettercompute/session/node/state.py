@@ -124,6 +124,7 @@ class DaemonSession:
     session_id: str = ""
     epoch: int = 0
     upgrade_only: bool = False
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     update_batches: bool = False
     """The gateway accepts several updates in one frame."""
     lanes: Mapping[int, DaemonLane] = field(default_factory=dict)

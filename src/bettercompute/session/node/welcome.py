@@ -61,8 +61,8 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
         previous_hello_nonce=state.hello_nonce,
         backoff=Backoff(),
     )
-    # The journal notes that the nonce is used up. Otherwise a machine that restarts before each Hello would repeat one
-    # pair for ever, and a disk that was restored from any point in that period would go undetected.
+    # Record that the nonce is used up. Otherwise a daemon that restarts between sessions would send the same nonces in
+    # every Hello, and the gateway could not detect a disk restored from that period.
     writes = (
         StoreNonces(state.hello_nonce, state.previous_hello_nonce),
         StoreEpoch(state.last_epoch),

@@ -48,7 +48,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
 
--- name: rollouts.change
+-- name: rollouts.payload_and_spec
 -- other: read only when nodes are started, because it may be a megabyte in size
 SELECT payload::text AS payload, spec FROM rollouts WHERE rollout_id = :rollout_id;
 
@@ -155,14 +155,14 @@ UPDATE workflows w
  WHERE w.workflow_id = ended.workflow_id;
 
 -- name: rollouts.end_waiting
--- other: under the rollout's lock; `away_ms` limits this to nodes that have been offline that long
+-- other: under the rollout's lock; `offline_for_ms` limits this to nodes that have been offline that long
 UPDATE workflows w
    SET state = :state, reason = :reason, message = :message, ended_at = compute_now(), revision = :revision
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
-   AND (:away_ms::bigint IS NULL OR NOT EXISTS (
+   AND (:offline_for_ms::bigint IS NULL OR NOT EXISTS (
           SELECT FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
            WHERE n.node_id = w.subject AND (NOT s.upgrade_only OR w.type = 'upgrade')
-             AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:away_ms::bigint))))
+             AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:offline_for_ms::bigint))))
 RETURNING w.command_id;
 
 -- name: rollouts.waiting_for
@@ -224,7 +224,7 @@ UPDATE rollouts
    SET state = :state, waits_for = :waits_for, waits_until = at_ms(:waits_until_ms::bigint), reason = :reason,
        message = :message, changed_by = coalesce(:changed_by, changed_by), changed_at = compute_now(),
        begun = begun OR :begun::boolean, revision = revision + 1,
-       ended_at = CASE WHEN :over::boolean THEN compute_now() END
+       ended_at = CASE WHEN :ended::boolean THEN compute_now() END
  WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.touch

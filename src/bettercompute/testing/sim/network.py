@@ -104,7 +104,7 @@ class Network:
         self.refresh()
 
     def refresh(self) -> None:
-        """Hold or release the messages of every connection, by partitions and paused processes."""
+        """Hold the messages that a partition or a paused process blocks, and release all others."""
         for connection in list(self._open):
             self._update_lines(connection)
 

@@ -17,7 +17,7 @@ from bettercompute.transport.inbox import Inbox
 from bettercompute.transport.limits import STREAM_WINDOW_BYTES, TransportLimits
 from bettercompute.world import Clock
 
-# Data in transit belongs to neither the sender's context nor the receiver's.
+# Deliveries run in this empty context, so that they go on when the simulator pauses or kills the sending process.
 NETWORK = contextvars.Context()
 
 
@@ -28,7 +28,7 @@ class Line:
         self.held = False
         self._clock = clock
         self._latency_s = latency_s
-        self._changed = changed
+        self._on_change = changed
         self._loop = asyncio.get_running_loop()
         self._in_transit: deque[tuple[float, Callable[[], None]]] = deque()
         self._handle: asyncio.Handle | None = None
@@ -51,12 +51,12 @@ class Line:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
-        self._changed()
+        self._on_change()
 
     def release(self) -> None:
         """Resume delivery, starting with what was held back."""
         self.held = False
-        self._changed()
+        self._on_change()
         self._schedule()
 
     def close(self) -> None:
@@ -70,7 +70,7 @@ class Line:
     def heard_ms(self, *, answering: Line) -> int:
         """Return the time of the last arrival.
 
-        While both lines are open it is always now, as if PINGs were answered.
+        `answering` is the opposite direction. While both deliver, return the current time, as if PINGs were answered.
         """
         if not self.held and not answering.held and not self._closed:
             return self._clock.monotonic_ms()
@@ -121,8 +121,8 @@ class _Pipe:
         self._limits = limits
         self._line = line
         self._inbox = inbox
-        self._ending = ending
-        self._sent_all = sent_all
+        self._on_end = ending
+        self._on_sent_all = sent_all
         self._loop = asyncio.get_running_loop()
         self._queue: deque[bytes] = deque()
         self._end: _Ending | None = None
@@ -175,11 +175,11 @@ class _Pipe:
             self.queued_bytes -= size
             self._unread_bytes += size
             self._line.deliver(lambda message=message: self._arrived(message))  # type: ignore[misc] # bound per message
-        self._sent_all()
+        self._on_sent_all()
         if self._end is not None and not self._closed:
             self._closed = True
             end = self._end
-            self._line.deliver(lambda: self._ending(end))
+            self._line.deliver(lambda: self._on_end(end))
 
     def _arrived(self, message: bytes) -> None:
         if self.message_bytes_max is not None and len(message) > self.message_bytes_max and self.too_large is not None:
@@ -328,7 +328,7 @@ class MemoryClientCall(_CallEndpoint):
         self.status: int | None = None
         self.status_message = ""
         self.trailers: Mapping[str, str] = NO_METADATA
-        self._ended = ended
+        self._on_ended = ended
         self._closed = asyncio.Event()
 
     def join(self, other: MemoryServerCall, *, to_server: Line, to_client: Line) -> None:
@@ -370,14 +370,14 @@ class MemoryClientCall(_CallEndpoint):
         self._lose(CallEnded(EndKind.CANCELLED, "the call was cancelled here"))
         reset = CallEnded(EndKind.CANCELLED, "the peer reset the call: CANCEL")
         self._to_server.deliver(lambda: self._other.lose(reset))
-        self._ended(self)
+        self._on_ended(self)
 
     def cut(self, end: CallEnded) -> None:
         """Handle the loss of the connection at both ends of the call."""
         if self.status is None:
             self._lose(end)
         self._other.lose(end)
-        self._ended(self)
+        self._on_ended(self)
 
     def _on_answer(self, end: _Ending) -> None:
         if self.status is None and self._lost is None:
@@ -386,7 +386,7 @@ class MemoryClientCall(_CallEndpoint):
             self._drained.set()
             self.inbox.end(None)
             self._closed.set()
-            self._ended(self)
+            self._on_ended(self)
 
     def _lose(self, end: CallEnded) -> None:
         super()._lose(end)
