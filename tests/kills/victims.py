@@ -85,7 +85,7 @@ def _make_mortal(boundary: int, *, told: int) -> _Passed:
             os.kill(os.getpid(), signal.SIGKILL)
 
     begin, commit = JournalDatabase._begin, JournalDatabase._commit
-    apply_one, promise = JournalDatabase._apply_one, JournalDatabase._promise
+    apply_one, promise = JournalDatabase._apply_one, JournalDatabase._write_seal
 
     def mortal_begin(self: JournalDatabase) -> None:
         written.clear()
@@ -114,7 +114,7 @@ def _make_mortal(boundary: int, *, told: int) -> _Passed:
         ("_begin", mortal_begin),
         ("_apply_one", mortal_apply),
         ("_commit", mortal_commit),
-        ("_promise", mortal_promise),
+        ("_write_seal", mortal_promise),
     ):
         setattr(JournalDatabase, name, mortal)
     return lived

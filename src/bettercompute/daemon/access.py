@@ -97,10 +97,10 @@ def check_op(settings: AccessSettings, op: str) -> None:
 
 def check_tcp(settings: AccessSettings, address: str, port: int) -> None:
     """Refuse with `not-allowed` unless an entry of `tcp` matches the address. The caller resolves names first."""
-    found = ipaddress.ip_address(address.partition("%")[0])
-    found = getattr(found, "ipv4_mapped", None) or found
-    if not any(rule.allows(found, port) for rule in settings.tcp):
-        shown = f"[{found}]:{port}" if found.version == 6 else f"{found}:{port}"
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    ip = getattr(ip, "ipv4_mapped", None) or ip
+    if not any(rule.allows(ip, port) for rule in settings.tcp):
+        shown = f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
         raise _not_allowed(f"this host does not allow connections to {shown}", f'add "{shown}" to `tcp`')
 
 
@@ -166,7 +166,7 @@ def _current_user() -> HostUser:
 def _usable_shell(shell: str) -> str:
     if Path(shell).name not in _NO_LOGIN and shutil.which(shell) is not None:
         return shell
-    return next((found for found in _SHELLS if Path(found).exists()), _SHELL)
+    return next((candidate for candidate in _SHELLS if Path(candidate).exists()), _SHELL)
 
 
 def _not_allowed(why: str, cure: str) -> Refused:

@@ -59,8 +59,8 @@ class Agent:
         self._parts = parts
         self._config_path = config_path
         self._adopt = adopt
-        self._switched = asyncio.Event() if parts.releases is None else parts.releases.switched
-        self._open = open_journal
+        self._release_switched = asyncio.Event() if parts.releases is None else parts.releases.switched
+        self._journal_opener = open_journal
 
     async def run(self) -> None:
         """Run until `stop` is set. Raises the faults that a person must correct."""
@@ -69,7 +69,7 @@ class Agent:
             if os.getpid() == 1:
                 background.append(asyncio.create_task(reap_orphans()))
             try:
-                while not (self.stop.is_set() or self._switched.is_set()):
+                while not (self.stop.is_set() or self._release_switched.is_set()):
                     await self._run_node()
             finally:
                 for task in background:
@@ -118,12 +118,12 @@ class Agent:
         finally:
             await journal.close()
 
-    async def _until_ended(self, running: Node, journal: Journal) -> None:
+    async def _until_ended(self, node: Node, journal: Journal) -> None:
         stopped = asyncio.ensure_future(self.stop.wait())
         damaged = asyncio.ensure_future(journal.damaged.wait())
-        failed = asyncio.ensure_future(running.failed())
+        failed = asyncio.ensure_future(node.failed())
         renamed = asyncio.ensure_future(self._renamed.wait())
-        switched = asyncio.ensure_future(self._switched.wait())
+        switched = asyncio.ensure_future(self._release_switched.wait())
         waiters = {stopped, damaged, failed, renamed, switched}
         try:
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
@@ -145,8 +145,8 @@ class Agent:
         """Join again with an operator's token. If that changes the node's name, another `Node` starts under it."""
         if self._rejoining.locked():
             raise refuse(Reason.CONFLICT, "another re-join of this node is in progress: wait for it, or cancel it")
-        running, parts = self.node, self._parts
-        assert running is not None, "the control socket is open only while a node runs"
+        node, parts = self.node, self._parts
+        assert node is not None, "the control socket is open only while a node runs"
         async with self._rejoining:
             log.info("re-joining with an operator's token")
             join_request = JoinRequest(
@@ -161,11 +161,11 @@ class Agent:
                 world=parts.world,
                 dial=parts.dial,
             )
-            before = running.identity.present
+            previous = node.identity.present
             identity = await join_with(parts.identities, join_request, root=parts.root())
-            names = [(known.node.spiffe_id, known.record.role) for known in (before, identity)]
-            if self.node is running and names[0] == names[1]:
-                running.identity.replaced(identity)
+            names = [(known.node.spiffe_id, known.record.role) for known in (previous, identity)]
+            if self.node is node and names[0] == names[1]:
+                node.identity.replaced(identity)
             else:
                 log.warning("this node was renamed: restarting under the new name", node_id=identity.record.node_id)
                 self._renamed.set()
@@ -175,7 +175,7 @@ class Agent:
         """Open the journal, and wait while its disk is full or read-only. None if the daemon is stopped meanwhile."""
         while not self.stop.is_set():
             try:
-                return await self._open(self._parts.config.value.state_dir, world=self._parts.world)
+                return await self._journal_opener(self._parts.config.value.state_dir, world=self._parts.world)
             except Unavailable as error:
                 if error.reason == FolderLock.HELD:
                     raise

@@ -291,9 +291,9 @@ class _Reader:
         )
         empty: list[str] = []
 
-        def is_valid(found: list[str]) -> bool:
-            can_be_run = _are_strings(found) and not any("\0" in word for word in found) and "" not in found[:1]
-            return can_be_run and len(found) <= LIST_MAX
+        def is_valid(items: list[str]) -> bool:
+            can_be_run = _are_strings(items) and not any("\0" in word for word in items) and "" not in items[:1]
+            return can_be_run and len(items) <= LIST_MAX
 
         words: list[str] = self._take(key, empty, requirement, is_valid)
         return tuple(words)
@@ -309,8 +309,8 @@ class _Reader:
         requirement = f'must be a list of absolute paths, as in ["/etc/bcd/release.pub"], at most {RELEASE_KEYS_MAX}'
         empty: list[str] = []
 
-        def is_valid(found: list[str]) -> bool:
-            return len(found) <= RELEASE_KEYS_MAX and _are_strings(found) and all(map(_is_path, found))
+        def is_valid(items: list[str]) -> bool:
+            return len(items) <= RELEASE_KEYS_MAX and _are_strings(items) and all(map(_is_path, items))
 
         paths: list[str] = self._take(key, empty, requirement, is_valid)
         return tuple(map(Path, paths))
@@ -351,8 +351,8 @@ class _Reader:
     ) -> tuple[str, ...]:
         requirement = f"must be {kind}, at most {LIST_MAX}"
 
-        def is_valid(found: list[str]) -> bool:
-            return len(found) <= LIST_MAX and _are_strings(found) and all(map(accepts, found))
+        def is_valid(items: list[str]) -> bool:
+            return len(items) <= LIST_MAX and _are_strings(items) and all(map(accepts, items))
 
         texts: list[str] = self._take(key, list(default), requirement, is_valid)
         return tuple(texts)

@@ -107,7 +107,7 @@ def launch(arguments: Sequence[str]) -> Launch:
         return installed
     left_ms = trial.left_ms(now_ms)
     if command == "node" and not trial.failure and trial.starts < STARTS_MAX and left_ms > 0:
-        # Do not start the release if the attempt cannot be counted, or it could be retried for ever.
+        # Do not start the release if the count of starts cannot be stored: it would be retried for ever.
         with contextlib.suppress(OSError):
             write_switch(folder, replace(switch, trial=replace(trial, starts=trial.starts + 1)))
             _execute(folder, replace(installed, release=switch.release, trial=True), arguments, left_ms=left_ms)
@@ -164,7 +164,7 @@ def write_switch(folder: Path, switch: Switch) -> None:
 
 
 def _execute(folder: Path, launched: Launch, arguments: Sequence[str], *, left_ms: int = 0) -> None:
-    """Execute a release in place of this process. Return if that is the installed `bcd`, or cannot be executed."""
+    """Execute a release in place of this process. Return only if no release is named, or the exec fails."""
     if not launched.release:
         return
     program = str(folder / launched.release / "bin/bcd")

@@ -82,21 +82,21 @@ class LogSpool:
     def _add_long(self, source: BinaryIO, piece: bytes) -> None:
         """Add a line that is too long for memory: search it in chunks, then read it again if it matches."""
         start, size = source.tell() - len(piece), len(piece)
-        found = self.contains in piece
+        matches = self.contains in piece
         while piece and not piece.endswith(b"\n"):
             if self.stopped:
                 return
-            if found and self.read_bytes + size > self.limit_bytes:
+            if matches and self.read_bytes + size > self.limit_bytes:
                 self.truncated = True
                 return
             overlap = piece[len(piece) - len(self.contains) :]
             piece = source.readline(LINE_MAX_BYTES)
-            found = found or self.contains in overlap + piece
+            matches = matches or self.contains in overlap + piece
             size += len(piece)
-        if found:
+        if matches:
             source.seek(start)
-            left = range(size, 0, -LINE_MAX_BYTES)
-            self._write_line(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in left))
+            remaining_sizes = range(size, 0, -LINE_MAX_BYTES)
+            self._write_line(size, (source.read(min(LINE_MAX_BYTES, rest)) for rest in remaining_sizes))
 
     def _write_line(self, size: int, pieces: Iterable[bytes]) -> None:
         separator = b"\n" if self._missing_newline else b""
@@ -151,12 +151,12 @@ class LastLines:
         elif not self.contains:
             source.seek(0)
         while not self.stopped and (line := source.readline(LINE_MAX_BYTES)):
-            found, piece = self.contains in line, line
+            matches, piece = self.contains in line, line
             while len(piece) == LINE_MAX_BYTES and not piece.endswith(b"\n") and not self.stopped:
                 overlap = piece[len(piece) - len(self.contains) :]
                 piece = source.readline(LINE_MAX_BYTES)
-                found = found or self.contains in overlap + piece
-            if found:
+                matches = matches or self.contains in overlap + piece
+            if matches:
                 self._keep(line.removesuffix(b"\n"))
 
     def _keep(self, line: bytes) -> None:
@@ -215,14 +215,14 @@ def _identity(file: BinaryIO | Unreadable) -> tuple[int, int] | None:
 
 def open_below(folders: Sequence[str], path: str) -> BinaryIO:
     """Open a regular file below one of the folders; raises `Unreadable` with the reason for any other."""
-    wanted = PurePosixPath(path)
-    if not wanted.is_absolute() or ".." in wanted.parts or "\0" in path:
+    requested = PurePosixPath(path)
+    if not requested.is_absolute() or ".." in requested.parts or "\0" in path:
         raise Unreadable(path, MALFORMED, "an absolute path without `..` is needed")
     for folder in folders:
-        if wanted == PurePosixPath(folder):
+        if requested == PurePosixPath(folder):
             raise Unreadable(path, MALFORMED, _IS_FOLDER)
-        if wanted.is_relative_to(folder):
-            return _open_without_symlinks(folder, wanted.relative_to(folder).parts, shown=path)
+        if requested.is_relative_to(folder):
+            return _open_without_symlinks(folder, requested.relative_to(folder).parts, shown=path)
     raise Unreadable(path, PERMISSION_DENIED, "outside the `folders` under [logs] in bcd's configuration")
 
 

@@ -67,7 +67,7 @@ class MetadataService:
         self._instance_at = instance_at
         self._token = token
         self._server: asyncio.Server | None = None
-        self._open = Counter[str]()
+        self._connection_counts = Counter[str]()
 
     async def start(self, address: str) -> None:
         """Listen on ADDRESS:PORT. Refuses with INVALID_CONFIG if it cannot be bound."""
@@ -96,11 +96,14 @@ class MetadataService:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         address = (writer.get_extra_info("peername") or ("",))[0]
-        if self._open.total() >= CONNECTIONS_MAX or self._open[address] >= CONNECTIONS_PER_ADDRESS_MAX:
+        if (
+            self._connection_counts.total() >= CONNECTIONS_MAX
+            or self._connection_counts[address] >= CONNECTIONS_PER_ADDRESS_MAX
+        ):
             writer.close()
             return
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
-        self._open[address] += 1
+        self._connection_counts[address] += 1
         try:
             async with asyncio.timeout(2 * REQUEST_TIMEOUT_S):
                 request = await _read(connection, reader)
@@ -113,7 +116,7 @@ class MetadataService:
         except (TimeoutError, ConnectionError):
             log.debug("a request was not finished")
         finally:
-            self._open -= Counter([address])  # drops an address at 0
+            self._connection_counts -= Counter([address])  # drops an address at 0
             writer.close()
 
     async def _answer(self, request: h11.Request, *, address: str) -> _Response:

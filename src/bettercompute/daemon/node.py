@@ -453,8 +453,8 @@ class Node:
             why_not=lambda: "" if self.connection.state == "starting" else self.connection.reason,
             for_s=self._parts.config.value.update.trial_s,
         )
-        before = "" if entry is None else entry.start_version
-        result = messages.DaemonUpgradeResult(previous_version=before, version=__version__)
+        previous_version = "" if entry is None else entry.start_version
+        result = messages.DaemonUpgradeResult(previous_version=previous_version, version=__version__)
         self.driver.submit(
             HandlerFinished(
                 command_id=command_id,
@@ -480,7 +480,7 @@ class Node:
         )
 
     def _advertised(self) -> Advertised:
-        """Return what the next Hello claims."""
+        """Return what the node announces in Hello, the first message of its next session."""
         sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
         return Advertised(
             capabilities=tuple(capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url))),
@@ -541,7 +541,7 @@ class Node:
         return await self.secrets.fetch_for_unit(ref, unit=unit)
 
     def _server_time_ms(self) -> int:
-        """Return the confirmed server time, or the session's time if none is confirmed."""
+        """Return server time as last confirmed (see `session.node.clock`), or else as the gateway reported it."""
         clock, now_ms = self.driver.state.clock, self._parts.world.clock.monotonic_ms()
         confirmed_ms = session_clock.confirmed_time(clock, now_ms=now_ms)
         return session_clock.session_time(clock, now_ms=now_ms) if confirmed_ms is None else confirmed_ms

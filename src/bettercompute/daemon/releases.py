@@ -41,7 +41,7 @@ MANIFEST_FILE: Final = "release.json"
 ARCHIVE_FILE: Final = "release.tar.gz"
 # The free space needed, as a multiple of the archive's size: the archive, its content, and headroom.
 ROOM_FACTOR: Final = 5
-# If the daemon does not shut down within this time, it is killed. The next start makes the switch.
+# After a switch the daemon is killed unless it shuts down within this time. The next start still runs the new release.
 END_WITHIN_S: Final = 60
 _POLL_S: Final = 0.5
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -153,7 +153,7 @@ class Releases:
         self.switched.set()
 
     async def complete_trial(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
-        """Wait until a session has lasted `for_s`, then keep the release. While there is no session, record why."""
+        """Keep the release once `holds` has reported a live session for `for_s`. Without one, record `why_not`."""
         since_ms, last_reason = None, ""
         while True:
             await asyncio.sleep(_POLL_S)

@@ -124,8 +124,8 @@ class MortalJournal(JournalDatabase):
         super()._commit()
         self._boundary()
 
-    def _promise(self) -> None:
-        super()._promise()
+    def _write_seal(self) -> None:
+        super()._write_seal()
         self._boundary()
 
 

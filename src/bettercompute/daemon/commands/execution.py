@@ -34,7 +34,7 @@ class ExecutorParts:
     space: str
     """Identifies the boot and pid namespace in which process ids are valid (`process_groups.process_space`)."""
     sign: Callable[[CommandKind, str, CommandState, bytes], messages.Signature | None]
-    """Signs the terminal update of an attested kind with the node's key."""
+    """Signs a command's outcome with the node's key. Returns None for a kind that needs no signature."""
     report: Callable[[CommandReport], None]
     """Passes a report to the session."""
     secret: Callable[[str, messages.CommandBody], Awaitable[bytes]]
@@ -45,7 +45,7 @@ class ExecutorParts:
 
 @dataclass(slots=True, kw_only=True)
 class CommandExecution:
-    """The `HandlerContext` of one delivery of a command."""
+    """The `HandlerContext` for one delivery attempt of a command."""
 
     parts: ExecutorParts
     command_id: str

@@ -1,9 +1,9 @@
 """Runs commands: one cancellable task each, with a deadline and exactly one report of how it ended.
 
-The session (`session.node.state_machine`) has already decided which commands run, on which lane and with which credit,
-and the start of a command is durable in the journal before `start` is called. The end is reported when the handler has
-ended *and* every process that it started has been reaped, so that a freed credit always means that the work has
-stopped. A daemon that stops reports nothing: the next process recovers the unfinished commands.
+The session (`session.node.state_machine`) has already decided which commands may run, and the start of a command is
+durable in the journal before `start` is called. The end is reported when the handler has ended *and* every process that
+it started has been reaped, because the report frees the command's slot for the next one. A daemon that stops reports
+nothing: the next process recovers the unfinished commands.
 """
 
 from __future__ import annotations

@@ -54,9 +54,9 @@ def session_is_alive(session_id: int) -> bool:
 
 def session_started_at(session_id: int, ticks: int) -> bool:
     """Return whether this is the session whose leader, which may have ended, started at `ticks`."""
-    found = start_ticks(session_id)
+    leader_ticks = start_ticks(session_id)
     # Once the leader has ended, the kernel does not reuse its id while a group or session with this id exists.
-    return found == ticks if found is not None else session_is_alive(session_id)
+    return leader_ticks == ticks if leader_ticks is not None else session_is_alive(session_id)
 
 
 async def end_session(
@@ -64,8 +64,8 @@ async def end_session(
 ) -> None:
     """End all members of the session: with `signals`, and with KILL after `grace_s`.
 
-    Waits for a member that hangs in the kernel. The caller has checked that the session is its own: its leader has not
-    been reaped, or its `ProcessMark` matches.
+    Waits for a member that hangs in the kernel. The caller has checked that the session id was not reused: the leader
+    has not been reaped, or its start time matches the journal's record.
     """
     members = await asyncio.to_thread(_live_members, session_id)
     # A stopped job handles a signal only after SIGCONT.
@@ -88,20 +88,20 @@ async def reap_orphans() -> None:
     Needed when bcd is pid 1 of a container: the kernel makes it the parent of every orphan, which keeps its process
     id until it is reaped.
     """
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_signal_handler(signal.SIGCHLD, ended.set)
+    loop, child_ended = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_signal_handler(signal.SIGCHLD, child_ended.set)
     try:
         while True:
             zombies = _zombie_children()
             while zombies:
                 await asyncio.sleep(_REAP_DELAY_S)
-                found = _zombie_children()
-                for process_id, _ in zombies & found:
+                zombies_now = _zombie_children()
+                for process_id, _ in zombies & zombies_now:
                     with contextlib.suppress(ChildProcessError):
                         os.waitpid(process_id, os.WNOHANG)  # noqa: ASYNC222 - it does not wait
-                zombies = found - zombies
-            await ended.wait()
-            ended.clear()
+                zombies = zombies_now - zombies
+            await child_ended.wait()
+            child_ended.clear()
     finally:
         loop.remove_signal_handler(signal.SIGCHLD)
 

@@ -204,7 +204,7 @@ class ProgramOutput(_Stream):
         self._reader_ready.set()
 
     async def linger(self) -> None:
-        """Wait up to `LINGER_S` until nothing has the pipe open for writing. Time spent on backpressure is extra."""
+        """Wait up to `LINGER_S` for all writers to close the pipe, not counting time spent waiting for our reader."""
         hang_up = select.poll()
         hang_up.register(self._descriptor, select.POLLHUP)
         for _ in range(round(LINGER_S / _LINGER_POLL_S)):
@@ -300,7 +300,7 @@ class RunningProgram:
     _child: _Child
     _terminal: int | None
     """The program's end of its terminal. It stays open here: a terminal that nothing has open cannot be read."""
-    _ended: asyncio.Task[None] | None = None
+    _end_task: asyncio.Task[None] | None = None
 
     @property
     def process_id(self) -> int:
@@ -338,16 +338,16 @@ class RunningProgram:
 
     async def end(self) -> None:
         """End the program and its descendants. Returns only when they have ended, even if cancelled repeatedly."""
-        self._ended = self._ended or asyncio.create_task(self._end())
+        self._end_task = self._end_task or asyncio.create_task(self._end())
         interrupted: asyncio.CancelledError | None = None
-        while not self._ended.done():
+        while not self._end_task.done():
             try:
-                await asyncio.shield(self._ended)
+                await asyncio.shield(self._end_task)
             except asyncio.CancelledError as error:
                 interrupted = error
         if interrupted is not None:
             raise interrupted
-        self._ended.result()
+        self._end_task.result()
 
     async def close(self) -> None:
         """End it, and close its streams."""
@@ -459,9 +459,9 @@ def _failure(program: Program, step: str, code: int, path: bytes) -> OSError:
     """Return the error of a program that was not started."""
     if step == "program":
         name = program.argv[0]
-        found = shutil.which(name, path=program.environment.get("PATH", os.defpath))
-        if found is not None and (why := _explain_missing_interpreter(Path(found))):
-            return OSError(errno.ENOEXEC, why, found)
+        resolved = shutil.which(name, path=program.environment.get("PATH", os.defpath))
+        if resolved is not None and (why := _explain_missing_interpreter(Path(resolved))):
+            return OSError(errno.ENOEXEC, why, resolved)
         return OSError(code, os.strerror(code), name)
     if step == "directory":
         return DirectoryFailed(code, os.strerror(code), os.fsdecode(path))
@@ -474,14 +474,14 @@ def _explain_missing_interpreter(script: Path) -> str:
     """Explain a missing script interpreter, if that is the cause. The kernel's own error names only the script."""
     try:
         with script.open("rb") as file:
-            first = file.readline(_FIRST_LINE_BYTES)
+            first_line = file.readline(_FIRST_LINE_BYTES)
     except OSError:  # a program may be executable and not readable
         return ""
-    if not first.startswith(b"#!"):
+    if not first_line.startswith(b"#!"):
         return ""
-    if first.endswith(b"\r\n"):
+    if first_line.endswith(b"\r\n"):
         return "it has Windows line endings (CRLF): convert them to LF with `sed -i 's/\\r$//' FILE`"
-    interpreter = first[2:].split()[:1]
+    interpreter = first_line[2:].split()[:1]
     if interpreter and not Path(os.fsdecode(interpreter[0])).exists():
         return f"its first line names {os.fsdecode(interpreter[0])!a}, which this machine does not have"
     return ""

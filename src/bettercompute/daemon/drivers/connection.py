@@ -36,14 +36,14 @@ _REASON = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class DriverConnection:
-    """A connection and the driver's description. A restarted driver may declare different methods destructive."""
+    """A connection with the description received on it. After a restart a driver may describe itself differently."""
 
     transport: Connection
     description: messages.driver.DescribeResponse
 
     @property
     def manifest(self) -> messages.DriverManifest:
-        """The driver's entry in Hello."""
+        """The driver's entry in Hello, the first message of a session."""
         return messages.DriverManifest(
             name=self.description.name,
             version=self.description.version,
@@ -80,18 +80,20 @@ class DriverConnection:
             invocation_id=context.command_id, method=method.name, input_json=input_json, timeout_ms=context.timeout_ms
         )
         with _translate_errors(name, "; the method may have run, and is not repeated"):
-            end = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
-        if _REASON.fullmatch(end.reason):
-            raise _driver_error(end.reason, name, end.message or end.reason)
-        if end.reason:
-            raise _driver_error("driver-error", name, f"{end.reason}: {end.message}" if end.message else end.reason)
+            response = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
+        if _REASON.fullmatch(response.reason):
+            raise _driver_error(response.reason, name, response.message or response.reason)
+        if response.reason:
+            raise _driver_error(
+                "driver-error", name, f"{response.reason}: {response.message}" if response.message else response.reason
+            )
         try:
-            parse_json(end.output_json)
+            parse_json(response.output_json)
         except ValueError as error:
             raise _driver_error(
                 "bad-answer", name, f"the method has run, but its output is not JSON: {error}"
             ) from None
-        return end.output_json or "{}"
+        return response.output_json or "{}"
 
     async def _unary(self, request: bytes, context: HandlerContext) -> messages.driver.InvokeResponse:
         data = await self.transport.unary(f"{SERVICE}/Invoke", request, timeout_s=context.timeout_ms / 1000)
@@ -156,13 +158,13 @@ def _trusted_path(name: str, socket: Path) -> Path:
     """Return the socket's real path, unless another user could have made it or could replace it."""
     real = Path(os.path.realpath(socket))
     for path in (real, *real.parents, socket, *socket.parents):
-        found = path.lstat()
-        if found.st_uid not in {0, os.geteuid()}:
+        status = path.lstat()
+        if status.st_uid not in {0, os.geteuid()}:
             raise _driver_error(
-                "socket-owner", name, f"user {found.st_uid} owns {path}: only root or the user of bcd may"
+                "socket-owner", name, f"user {status.st_uid} owns {path}: only root or the user of bcd may"
             )
-        others = stat.S_IWOTH if found.st_gid in {0, os.getegid()} else stat.S_IWOTH | stat.S_IWGRP
-        if stat.S_ISDIR(found.st_mode) and found.st_mode & others and not found.st_mode & stat.S_ISVTX:
+        unsafe_write_bits = stat.S_IWOTH if status.st_gid in {0, os.getegid()} else stat.S_IWOTH | stat.S_IWGRP
+        if stat.S_ISDIR(status.st_mode) and status.st_mode & unsafe_write_bits and not status.st_mode & stat.S_ISVTX:
             raise _driver_error("socket-owner", name, f"other users may write to {path}: `chmod go-w` it")
     return real
 

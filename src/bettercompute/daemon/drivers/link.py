@@ -27,7 +27,7 @@ class DriverLink:
     def __init__(self, name: str, socket: Path, *, world: World, on_change: Callable[[], None]) -> None:
         self.socket = socket
         self.manifest: messages.DriverManifest | None = None
-        """Kept while the driver is down, so that a driver restart does not end the node's session."""
+        """Kept while the driver is down, because any change of it makes the node reconnect to its gateway."""
         self.problem: HandlerFailed | None = None
         self._name = name
         self._world = world

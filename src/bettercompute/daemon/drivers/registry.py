@@ -1,4 +1,4 @@
-"""All configured drivers: their manifests for Hello, and the condition `DriverUnhealthy`."""
+"""All configured drivers: their manifests for the session's Hello message, and the node condition `DriverUnhealthy`."""
 
 from __future__ import annotations
 

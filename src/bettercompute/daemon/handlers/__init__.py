@@ -1,8 +1,8 @@
 """The interface between the executor and the handlers of commands. Each kind has one module here, named after it.
 
 The module of `node.reboot` is `node_reboot`. It exports `HANDLER`, or `create_handler` for a handler that needs more of
-the daemon than its context offers. The executor owns everything that must survive a crash: the journal, the lanes,
-deadlines and process groups. A handler acts, reports, and checks `cancelled` between two actions. See
+the daemon than its context offers. The executor owns everything that must survive a crash: the journal, the command
+queues, deadlines and process groups. A handler acts, reports, and checks `cancelled` between two actions. See
 docs/extending.md, "A command kind".
 """
 
@@ -150,7 +150,7 @@ class HandlerContext(Protocol):
 
     @property
     def payload(self) -> Message:
-        """The decoded payload, of the class that the kind table names."""
+        """The decoded payload, of the class that `protocol.kinds` names for this kind."""
         ...
 
     @property

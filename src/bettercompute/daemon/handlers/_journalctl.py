@@ -19,7 +19,7 @@ _NO_FILES = "No journal files"
 # The last program in the pipeline keeps the first or the last bytes, plus one to detect truncation. A failure of any
 # program fails the script, as with `pipefail`, which not every /bin/sh has. Two exit codes are not failures: 141
 # (SIGPIPE, the output exceeded the limit), and grep's 1 (no match).
-_READ = """
+_READ_SCRIPT = """
 spool=$1 end=$2 limit=$3 text=$4; shift 4
 report() { [ "$1" = 141 ] || echo "$1" >&3; }
 failed=$({
@@ -29,7 +29,7 @@ failed=$({
 } 3>&1)
 set -- $failed; exit "${1:-0}"
 """
-_FOLLOW = 'text=$1; shift; "$@" | grep --line-buffered -aF -e "$text"'
+_FOLLOW_SCRIPT = 'text=$1; shift; "$@" | grep --line-buffered -aF -e "$text"'
 
 
 async def read(
@@ -48,7 +48,17 @@ async def read(
     # The file has no name; the program opens it through our descriptor.
     name = f"/proc/{os.getpid()}/fd/{raw.fileno()}"
     outcome = await context.run_program(
-        ["/bin/sh", "-c", _READ, "sh", name, end, str(limit_bytes + 1), payload.contains, *_argv(payload, *options)],
+        [
+            "/bin/sh",
+            "-c",
+            _READ_SCRIPT,
+            "sh",
+            name,
+            end,
+            str(limit_bytes + 1),
+            payload.contains,
+            *_argv(payload, *options),
+        ],
         environment=ENVIRONMENT,
         timeout_ms=KINDS["logs.collect"].timeout_ms,
         limit_bytes=_STDERR_BYTES,
@@ -56,25 +66,25 @@ async def read(
     stderr = outcome.stderr.decode(errors="replace").replace("\0", " ").strip()
     if outcome.timed_out or outcome.exit_code or (stderr and not os.fstat(raw.fileno()).st_size):
         raise _journal_error(stderr)
-    if not stderr and not os.fstat(raw.fileno()).st_size and (notice := await _notice(context)):
+    if not stderr and not os.fstat(raw.fileno()).st_size and (notice := await _explain_empty_journal(context)):
         return [messages.Unreadable(what="the journal", reason=f"{NOT_FOUND}: {notice}")]
     return [messages.Unreadable(what="the journal", reason=f"{READ_FAILED}: {stderr}")] if stderr else []
 
 
 async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, *, lines_max: int) -> None:
     """Stream the last lines, then all new ones, as the command's output until it is cancelled."""
-    if (notice := await _notice(context)).startswith(_NO_FILES):
+    if (notice := await _explain_empty_journal(context)).startswith(_NO_FILES):
         raise HandlerFailed("no-journal", f"journalctl says: {notice} Request log files instead")
     argv = _argv(payload, f"--lines={lines_max}", "--follow")
     if payload.contains:
-        argv = ["/bin/sh", "-c", _FOLLOW, "sh", payload.contains, *argv]
+        argv = ["/bin/sh", "-c", _FOLLOW_SCRIPT, "sh", payload.contains, *argv]
     outcome = await context.run_program(
         argv, environment=ENVIRONMENT, timeout_ms=MAX_TIMEOUT_MS, limit_bytes=_STDERR_BYTES, live=True
     )
     raise _journal_error(outcome.stderr.decode(errors="replace").replace("\0", " ").strip())
 
 
-async def _notice(context: HandlerContext) -> str:
+async def _explain_empty_journal(context: HandlerContext) -> str:
     """Return why journalctl may find nothing: the host has no journal, or this user may not read it.
 
     This takes a separate run: the real one needs `--quiet`, which hides the notice. Without that option journalctl adds

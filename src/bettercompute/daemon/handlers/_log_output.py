@@ -74,8 +74,8 @@ async def _add_journal(
         # Read newest first, so that a search for a common text does not scan the whole journal.
         left_out = await read(options=("--reverse",))
         raw.seek(0)
-        found = raw.read().removesuffix(b"\n").split(b"\n")
-        lines.add(io.BytesIO(b"\n".join(reversed(found))))
+        newest_first = raw.read().removesuffix(b"\n").split(b"\n")
+        lines.add(io.BytesIO(b"\n".join(reversed(newest_first))))
         return left_out
 
 
@@ -119,12 +119,12 @@ def _read_new_data(tail: _FollowedFile, folders: Sequence[str], stack: contextli
         tail.file.seek(0)
     data = tail.file.read(MAX_OUTPUT_BYTES)
     if not data:
-        [found] = log_sources.open_together(folders, [tail.path])
-        if not isinstance(found, Unreadable):
-            if log_sources.same_file(found, tail.file):
-                found.close()
+        [reopened] = log_sources.open_together(folders, [tail.path])
+        if not isinstance(reopened, Unreadable):
+            if log_sources.same_file(reopened, tail.file):
+                reopened.close()
             else:
                 tail.file.close()  # a deleted log takes up disk space for as long as it is open
-                tail.file = stack.enter_context(found)
+                tail.file = stack.enter_context(reopened)
                 data = tail.file.read(MAX_OUTPUT_BYTES)
     return data

@@ -135,7 +135,7 @@ def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None
         yield None
         return
     clean = text.removeprefix("\ufeff")
-    # A script with Windows line ends would fail on its first line. A CR on later lines only is intentional.
+    # A script with Windows line ends would fail on its first line. If that line has no CR, later ones are intended.
     if clean.partition("\n")[0].endswith("\r"):
         clean = clean.replace("\r\n", "\n")
     try:
@@ -151,6 +151,6 @@ def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None
 
 def _interpreter_argv(text: str, descriptor: int) -> list[str]:
     """Return the interpreter that the first line names, as the kernel reads it: with at most one argument."""
-    first = text.removeprefix("\ufeff").partition("\n")[0].strip()
-    words = first.removeprefix("#!").split(maxsplit=1) if first.startswith("#!") else []
+    first_line = text.removeprefix("\ufeff").partition("\n")[0].strip()
+    words = first_line.removeprefix("#!").split(maxsplit=1) if first_line.startswith("#!") else []
     return [*(words or [_SHELL]), f"/dev/fd/{descriptor}"]

@@ -85,14 +85,14 @@ async def resolve_target(url: str, headers: Sequence[tuple[str, str]], *, settin
     if port == 0:
         raise _not_allowed("upload_url names port 0, which nothing listens on")
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=SOCK_STREAM)
+        address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=SOCK_STREAM)
     except OSError as error:
         raise HandlerFailed("upload-failed", f"the name {host} cannot be looked up: {error.strerror}") from None
     except UnicodeError:  # a DNS label is empty or longer than 63 characters
         raise _not_allowed(f"upload_url names {host[:64]!r}, which is not a valid host name") from None
-    addresses = [str(entry[4][0]) for entry in found]
+    addresses = [str(entry[4][0]) for entry in address_infos]
     for address in addresses:
-        # Every address must be allowed: a name that has a forbidden one, too, is suspicious.
+        # Refuse the name if any of its addresses is forbidden, even if others are allowed.
         if is_forbidden(address, settings.allow_networks):
             raise _not_allowed(f"{host} is {address}, which is not allowed for uploads; see `allow_networks`")
     return Target(
@@ -160,12 +160,12 @@ async def _first_reachable(target: Target) -> str:
     if len(target.addresses) == 1:
         return target.addresses[0]
     loop = asyncio.get_running_loop()
-    found = [
+    address_infos = [
         info for address in target.addresses for info in await loop.getaddrinfo(address, target.port, type=SOCK_STREAM)
     ]
     try:
         async with asyncio.timeout(STEP_TIMEOUT_S):
-            with await connect_first(found) as connection:
+            with await connect_first(address_infos) as connection:
                 return str(connection.getpeername()[0])
     except (AllAddressesFailed, TimeoutError) as error:
         why = str(error) or "no answer"

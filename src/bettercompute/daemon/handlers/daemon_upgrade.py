@@ -221,26 +221,28 @@ async def _check_program(context: HandlerContext, folder: Path, *, version: str,
         how = "did not end in time" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
         raise ReleaseRefused("check-failed", f"`bcd check` of {version} {how}: {output}")
     try:
-        found = json.loads(outcome.stdout)["version"]
+        reported_version = json.loads(outcome.stdout)["version"]
     except (ValueError, TypeError, KeyError):
         raise ReleaseRefused("check-failed", f"`bcd check` of {version} printed unexpected output: {output}") from None
-    if found != version:
-        raise ReleaseRefused("bad-release", f"the program is version {found}, and the release says {version}")
+    if reported_version != version:
+        raise ReleaseRefused(
+            "bad-release", f"the program is version {reported_version}, and the release says {version}"
+        )
 
 
 async def _wait_for_unrepeatable(context: HandlerContext, *, until: float) -> None:
     """Wait for the commands that are unsafe to retry, because a restart would leave their outcome unknown."""
-    running = ""
+    blocking_id = ""
     try:
         async with asyncio.timeout_at(until):
-            while found := context.unrepeatable_running():
-                if found[0] != running:
-                    running = found[0]
-                    await context.progress(f"waiting for command {running}, which must not be repeated")
+            while command_ids := context.unrepeatable_running():
+                if command_ids[0] != blocking_id:
+                    blocking_id = command_ids[0]
+                    await context.progress(f"waiting for command {blocking_id}, which must not be repeated")
                 await _pause(context, 0.5)
     except TimeoutError:
         raise ReleaseRefused(
-            "inhibited", f"command {running} is still running and must not be repeated: upgrade after it finishes"
+            "inhibited", f"command {blocking_id} is still running and must not be repeated: upgrade after it finishes"
         ) from None
     if context.cancelled.is_set():
         raise HandlerCancelled

@@ -1,4 +1,4 @@
-"""`diag.nvml`: the current state of GPUs. Values that a model lacks are absent; failed reads give their reason."""
+"""`diag.nvml`: the current state of GPUs. Values that a GPU model lacks are absent; failed reads give their reason."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ class DiagNvml:
                 nvml_version=_call_if_supported(nvml, nvml.nvmlSystemGetNVMLVersion),
                 cuda_version=version and f"{version // 1000}.{version % 1000 // 10}",
             )
-            wanted = {nvml.nvmlDeviceGetIndex(handle_of(nvml, uuid)) for uuid in uuids}
-            for index in sorted(wanted) or range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):
+            indexes = {nvml.nvmlDeviceGetIndex(handle_of(nvml, uuid)) for uuid in uuids}
+            for index in sorted(indexes) or range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):
                 result.gpus.append(_GpuReader(nvml, index).diagnosis(processes=processes))
             return result
 

@@ -65,9 +65,9 @@ class GpuReset:
             if context.cancelled.is_set():
                 raise HandlerCancelled
             await context.progress(f"resetting {', '.join(linked.named)}", 100 * len(result.gpus) // len(uuids))
-            done, message = await self._reset(context, linked)
+            was_reset, message = await self._reset(context, linked)
             result.gpus.extend(
-                messages.GpuResetOutcome(uuid=uuid, reset=done, message=message) for uuid in linked.named
+                messages.GpuResetOutcome(uuid=uuid, reset=was_reset, message=message) for uuid in linked.named
             )
         failed = {
             gpu.message: [other.uuid for other in result.gpus if other.message == gpu.message]
@@ -118,18 +118,18 @@ class GpuReset:
 
     def _likely_blockers(self, linked: ResetGroup) -> list[str]:
         """Return the likely causes of a failed reset: the driver resets no GPU that a process has open."""
-        found = []
+        causes = []
         with open_nvml(self._load) as nvml:
             for uuid in linked.named:
                 handle = handle_of(nvml, uuid)
-                pids = set(processes_of(nvml, handle).memory_bytes) | _holders(nvml, handle)
+                pids = set(processes_of(nvml, handle).memory_bytes) | _pids_with_device_open(nvml, handle)
                 if pids:
-                    found.append(f"{uuid} is used by process {describe_processes(pids)}: stop it first")
+                    causes.append(f"{uuid} is used by process {describe_processes(pids)}: stop it first")
         if linked.peers:
-            found.append(
+            causes.append(
                 f"NVLink connects it to {', '.join(linked.peers)}: include them if they must be reset together"
             )
-        return found
+        return causes
 
 
 HANDLER: Handler = GpuReset()
@@ -137,7 +137,7 @@ HANDLER: Handler = GpuReset()
 
 def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) -> list[ResetGroup]:
     """Group the named GPUs that NVLink joins, directly or through other GPUs."""
-    ungrouped, found = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}, []
+    ungrouped, groups = {**{uuid: frozenset({uuid}) for uuid in named}, **ends}, []
     for uuid in named:
         if uuid not in ungrouped:
             continue
@@ -146,8 +146,8 @@ def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) ->
             for other in neighbours:
                 reached |= ungrouped.pop(other)
             group += neighbours
-        found.append(ResetGroup([gpu for gpu in named if gpu in group], [gpu for gpu in group if gpu not in named]))
-    return found
+        groups.append(ResetGroup([gpu for gpu in named if gpu in group], [gpu for gpu in group if gpu not in named]))
+    return groups
 
 
 def _link_ends(nvml: Any) -> dict[str, frozenset[str]]:
@@ -169,7 +169,7 @@ def _link_ends(nvml: Any) -> dict[str, frozenset[str]]:
     return found
 
 
-def _holders(nvml: Any, handle: Any) -> set[int]:
+def _pids_with_device_open(nvml: Any, handle: Any) -> set[int]:
     """Return the processes that have the GPU's device file open. Even an idle one prevents a reset."""
     try:
         device = f"/dev/nvidia{nvml.nvmlDeviceGetMinorNumber(handle)}"

@@ -41,7 +41,7 @@ from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
-# The PATH of fact programs. They inherit nothing from the daemon's environment.
+# The environment of the operator's programs in `facts_dir`. They inherit nothing from the daemon's environment.
 _ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 
 

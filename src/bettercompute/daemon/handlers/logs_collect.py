@@ -89,7 +89,7 @@ HANDLER: Handler = LogsCollect()
 
 
 def _summary(result: messages.LogsCollectResult) -> str:
-    """Return a summary in words, so that a success without any lines is visible."""
+    """Return a summary in words, so that the operator notices a success that found no lines."""
     empty = not result.lines and not result.unreadable
     parts = [f"{result.lines} lines" + (": nothing that matches was logged" if empty else "")]
     parts += ["truncated at the size limit"] if result.truncated else []

@@ -1,7 +1,7 @@
 """`node.reboot`: ask the host to reboot, and wait for the shutdown.
 
-The next process of the daemon proves the reboot by a boot id other than the one in the journal. This process cannot
-prove it, so it only waits after the request. A host that still runs at the command's timeout did not reboot.
+The daemon that starts after the reboot completes the command: it sees that the boot id differs from the one in the
+journal. This process only waits after the request. A host that still runs at the command's timeout did not reboot.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""The evidence in a join request: one class for each attestor that `bcd` supports.
+"""The evidence in a join request: one class for each attestor (a way to prove a machine's identity).
 
 Each fills in its part of the request, and answers the challenge if its attestor sends one. Secrets are sealed:
-encrypted for JoinService and bound to this one certificate request. See docs/joining.md, "Other proofs than a token".
+encrypted for the control plane's JoinService and bound to this one certificate request. See docs/joining.md, "Other
+proofs than a token".
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class SealedEvidence:
 class TpmEvidence:
     """The TPM's attestation of the key that it generated.
 
-    The join token has no secret, and is sealed only to identify its join keys.
+    The join token has no secret. It is still sealed and sent, to show which of the control plane's keys it pins.
     """
 
     token: JoinToken

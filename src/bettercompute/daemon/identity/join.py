@@ -1,9 +1,9 @@
 """Joining with an operator's token.
 
 The key and its certificate request are on disk before anything is sent. After a lost answer, a crash or a deferral the
-daemon sends the same request again and gets the same certificate. The token is sealed to JoinService. The answer is
-accepted only if the join-signing key that the token pins has signed it for this request. Then the identity is stored in
-one step. See docs/joining.md.
+daemon sends the same request again and gets the same certificate. The token is encrypted for the control plane's
+JoinService. The token names a signing key, and the answer is accepted only if that key has signed it for this request.
+Then the identity is stored in one step. See docs/joining.md.
 """
 
 from __future__ import annotations
@@ -114,8 +114,8 @@ async def join(
         issued = await attempt.until_answered(give_up_after_ms=settings.give_up_after_ms)
     except Refused:
         if token.secret == join_token.NO_SECRET:
-            # Tokens without a secret all share one label. Drop the request, or a join with the next token would reuse
-            # it even after its certificate has expired.
+            # The stored request is looked up by `label`, which is the same for all tokens without a secret. Drop it, or
+            # a join with the next token would reuse it even after its certificate has expired.
             await asyncio.to_thread(store.drop_pending, RequestPurpose.JOIN)
         raise
     identity = await asyncio.to_thread(store.install, RequestPurpose.JOIN, request, issued, machine=settings.machine)

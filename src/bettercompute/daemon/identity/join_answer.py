@@ -29,7 +29,7 @@ from bettercompute.protocol.limits import (
 from bettercompute.protocol.statuses import Reason, refuse
 
 ANSWER_BYTES_MAX = MAX_TRUST_BUNDLE_BYTES + MAX_JOIN_BYTES  # a bundle, a chain and some names
-CHALLENGE_BYTES_MAX = 1024  # sealed-secret challenges have 57; any answer must fit in a request of MAX_JOIN_BYTES
+CHALLENGE_BYTES_MAX = 1024  # the answer to a challenge must fit in a request of MAX_JOIN_BYTES
 # A deferral of 0 s would be a busy loop.
 DEFERRAL_MIN_MS = 1_000
 
@@ -58,7 +58,7 @@ def verify_answer(
     pinned_keys: Sequence[ec.EllipticCurvePublicKey],
     held: Trust | None,
 ) -> Issued | Deferred | Challenged:
-    """Return the answer if a pinned join-signing key has signed it for this request. Refuse any other."""
+    """Return the answer if a pinned key has signed it for this request. `held` is the node's current trust bundle."""
     signatures.verify_pinned(answer.signature, pinned_keys, join_response_input(answer.body))
     body = decode_message(messages.JoinResponseBody, answer.body, limit=ANSWER_BYTES_MAX)
     if body.csr_sha256 != hashlib.sha256(request.csr_der).digest():

@@ -1,4 +1,4 @@
-"""Asking JoinService for a certificate, through any gateway, until there is an answer.
+"""Asking the control plane's JoinService for a certificate, through any gateway, until there is an answer.
 
 Every attempt sends the same certificate request. If a deferral or a refusal says when to ask again, the wait is exactly
 that; after other temporary errors it is an exponential backoff with full jitter. `give_up_after_ms` limits the total
@@ -71,7 +71,7 @@ class JoinClaims:
 
 
 class JoinAttempt:
-    """Sends one certificate request until it is answered."""
+    """Sends one certificate request until it is answered. `held` is the node's current trust bundle, if any."""
 
     def __init__(
         self,

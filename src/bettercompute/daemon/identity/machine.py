@@ -40,12 +40,12 @@ def read_machine(root: HostRoot) -> Machine:
 
 def read_boot_id(root: HostRoot, boot_id_file: Path | None) -> str:
     """Return the boot id, from the configured file or the kernel."""
-    where = str(boot_id_file or f"/{_BOOT_ID}")
-    boot_id = _read_line(root, where.lstrip("/"))
+    path = str(boot_id_file or f"/{_BOOT_ID}")
+    boot_id = _read_line(root, path.lstrip("/"))
     if boot_id is None:
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"{where} contains no boot id: set reboot.boot_id_file to a file that changes at each boot",
+            f"{path} contains no boot id: set reboot.boot_id_file to a file that changes at each boot",
         )
     return boot_id
 
@@ -72,13 +72,13 @@ def check_machine(identity: LoadedIdentity, machine: Machine, *, adopt: bool) ->
     if change is MachineChange.NONE:
         return ""
     record = identity.record
-    differs = (
+    differences = (
         f"machine id {record.machine_id} became {machine.machine_id}, "
         f"DMI uuid {record.dmi_uuid} became {machine.dmi_uuid}"
     )
     if change is MachineChange.BOTH and not adopt:
-        raise copied_identity_error(identity.record.node_id, differs)
-    return f"this machine differs from the one that {record.node_id} joined on: {differs}"
+        raise copied_identity_error(identity.record.node_id, differences)
+    return f"this machine differs from the one that {record.node_id} joined on: {differences}"
 
 
 def copied_identity_error(node_id: str, differs: str) -> Refused:
@@ -116,10 +116,10 @@ def _mac_addresses(root: HostRoot) -> list[str]:
     ports = [name for name in hardware if not root.exists(f"{_NET}/{name}/device/physfn")]
     # A bond member reports the bond's address, and has its permanent address in a separate file.
     paths = [f"{_NET}/{name}/{path}" for name in ports for path in ("address", "bonding_slave/perm_hwaddr")]
-    found = sorted({address for path in paths if (address := _read_line(root, path)) is not None})
-    if len(found) > MAC_ADDRESSES_MAX:
-        log.warning("not all hardware addresses are reported", found=len(found), reported=MAC_ADDRESSES_MAX)
-    return found[:MAC_ADDRESSES_MAX]
+    addresses = sorted({address for path in paths if (address := _read_line(root, path)) is not None})
+    if len(addresses) > MAC_ADDRESSES_MAX:
+        log.warning("not all hardware addresses are reported", found=len(addresses), reported=MAC_ADDRESSES_MAX)
+    return addresses[:MAC_ADDRESSES_MAX]
 
 
 def _read_line(root: HostRoot, path: str) -> str | None:

@@ -1,6 +1,6 @@
-"""A node's identity on disk: certificates, key, gateway addresses, and high-water marks.
+"""A node's identity on disk: certificates, key, gateway addresses, and high-water marks against replays.
 
-STATE_DIR/identity.json                the certificate in use, gateway addresses, high-water marks (generation, time)
+STATE_DIR/identity.json                the certificate in use, gateway addresses, highest spec generation and time
 STATE_DIR/identity.d/SERIAL/           node.key  node.pem (leaf first)  trust-bundle.bin  [serving-ca.pem]
 STATE_DIR/identity.d/current           a symlink to SERIAL, for people and tools
 STATE_DIR/identity.d/pending-join/     the key and the request of a Join that has not been answered yet
@@ -136,7 +136,7 @@ class LoadedIdentity:
     def machine_change(self, machine: Machine) -> MachineChange:
         """Compare this machine with the one on which the identity was issued. An unreadable id counts as unchanged."""
         pairs = ((self.record.machine_id, machine.machine_id), (self.record.dmi_uuid, machine.dmi_uuid))
-        changed = sum(1 for current, found in pairs if current is not None and found is not None and current != found)
+        changed = sum(1 for stored, actual in pairs if stored is not None and actual is not None and stored != actual)
         return (MachineChange.NONE, MachineChange.ONE, MachineChange.BOTH)[changed]
 
 
@@ -217,14 +217,16 @@ class IdentityStore:
                 raise damaged_error(
                     str(folder / IDENTITY_FILE), "there is no such file: was it made by `nodes provision`?"
                 )
-            found = _read_identity(self._disk, folder, record, tpm=self.tpm)
-            carried = _carry_marks(record, found.node, self._load_or_none(), found.trust)
-            identity = replace(found, record=replace(carried, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid))
+            imported = _read_identity(self._disk, folder, record, tpm=self.tpm)
+            with_marks = _carry_marks(record, imported.node, self._load_or_none(), imported.trust)
+            identity = replace(
+                imported, record=replace(with_marks, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid)
+            )
             self._write_identity(identity, serving_ca_pem=self._disk.read(folder / SERVING_CA_FILE))
             return identity
 
     def raise_marks(self, *, applied_generation: int = 0, server_time_ms: int = 0) -> IdentityRecord:
-        """Advance the high-water marks for generation and server time. A lower value is ignored."""
+        """Advance the high-water marks for the applied spec generation and server time. A lower value is ignored."""
         with self._lock:
             current = self._load_required().record
             raised = replace(
@@ -254,8 +256,8 @@ class IdentityStore:
     def take_trust(self, signed: bytes) -> AcceptedTrust | None:
         """Verify a relayed trust bundle against the current one and store it. Return None if it is not newer.
 
-        The approver set is stored first. In the other order, a crash in between would lose it, because a bundle that
-        the node already has is not sent again.
+        The bundle's approver set is stored before the bundle. In the other order, a crash in between would lose the
+        set, because a bundle that the node already has is not sent again.
         """
         with self._lock:
             current = self._load_required()
@@ -350,13 +352,13 @@ def _build_identity(
         machine_id=machine.machine_id,
         dmi_uuid=machine.dmi_uuid,
     )
-    newest = issued.trust if current is None else trust.newer_of(current.trust, issued.trust)
-    carried = _carry_marks(record, node, current, newest)
-    return LoadedIdentity(record=carried, node=node, key=key, chain_der=issued.chain_der, trust=newest)
+    newest_trust = issued.trust if current is None else trust.newer_of(current.trust, issued.trust)
+    with_marks = _carry_marks(record, node, current, newest_trust)
+    return LoadedIdentity(record=with_marks, node=node, key=key, chain_der=issued.chain_der, trust=newest_trust)
 
 
 def _carry_marks(
-    record: IdentityRecord, node: NodeIdentity, current: LoadedIdentity | None, newest: Trust
+    record: IdentityRecord, node: NodeIdentity, current: LoadedIdentity | None, newest_trust: Trust
 ) -> IdentityRecord:
     """Return `record` with the previous identity's high-water marks if both belong to the same node.
 
@@ -365,7 +367,7 @@ def _carry_marks(
     """
     same_domain = current is not None and current.node.trust_domain == node.trust_domain
     approvers, _ = trust.enforced_approvers(
-        current.record.approvers if current and same_domain else NO_APPROVERS, newest
+        current.record.approvers if current and same_domain else NO_APPROVERS, newest_trust
     )
     record = replace(record, approvers=approvers)
     if current is None or current.node.spiffe_id != node.spiffe_id:

@@ -1,7 +1,8 @@
 """Keys in this machine's TPM: make them, sign with them, and prove that the TPM has them.
 
 It speaks the few commands of the TPM 2.0 Library Specification, part 3, that a node needs, directly to the kernel's
-device. tpm2-pytss has no wheels: each node would need a compiler and the headers of tpm2-tss to install it.
+device. The library tpm2-pytss is not used because it has no wheels: each node would need a compiler and the headers of
+tpm2-tss to install it.
 
 The parent of each stored key is the storage key of the owner hierarchy. Storage key, endorsement key and attestation
 key are primary keys: the TPM derives them from its seeds when they are needed, so they are never stored on disk. See
@@ -280,7 +281,7 @@ class _Commands:
         try:
             yield
         finally:
-            with suppress(Refused):  # using the session has already ended it
+            with suppress(Refused):  # the TPM itself flushes a session after its use
                 self.run(_FLUSH_CONTEXT, [], _uint32(handle), sessions=[])
 
     def _run(
@@ -292,15 +293,15 @@ class _Commands:
         sessions: list[int] | None = None,
         returns_handle: bool = False,
     ) -> tuple[int, Reader]:
-        used = [_PASSWORD] * len(handles) if sessions is None else sessions
+        auth_sessions = [_PASSWORD] * len(handles) if sessions is None else sessions
         # Each: the session's handle, no nonce, no attributes, no HMAC.
         authorization = b"".join(
-            _uint32(session) + with_size_prefix(b"") + b"\0" + with_size_prefix(b"") for session in used
+            _uint32(session) + with_size_prefix(b"") + b"\0" + with_size_prefix(b"") for session in auth_sessions
         )
-        if used:
+        if auth_sessions:
             authorization = _uint32(len(authorization)) + authorization
         body = _uint32(*handles) + authorization + parameters
-        tag = _TAG_SESSIONS if used else _TAG_NO_SESSIONS
+        tag = _TAG_SESSIONS if auth_sessions else _TAG_NO_SESSIONS
         command = _uint16(tag) + _uint32(_HEADER_BYTES + len(body), code) + body
         try:
             response = self._exchange(command)

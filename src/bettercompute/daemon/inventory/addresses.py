@@ -1,7 +1,7 @@
 """The IPv4 addresses of this machine, from the kernel by netlink (rtnetlink(7)).
 
-The kernel lists an address by its interface index. getifaddrs(3) returns the label of the address instead, such
-as `eth0:1` for one that a failover tool added, and no interface has this name.
+Netlink gives the interface of each address. getifaddrs(3) gives only its label, which need not be an interface's name:
+a failover tool may add an address as `eth0:1`.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ _ADDRESS = struct.Struct("=BBBBI")  # ifaddrmsg: family, prefix length, flags, s
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 _DONE, _ERROR, _NEW_ADDRESS, _GET_ADDRESS = 3, 2, 20, 22
 _REQUEST_DUMP = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
-# IFA_ADDRESS and IFA_LOCAL. On a point-to-point link the first is the peer's address, so the second is preferred.
-_PEER_OR_OWN, _OWN = 1, 2
+# On a point-to-point link IFA_ADDRESS is the peer's address, so IFA_LOCAL is preferred.
+_IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _ANSWER_BYTES = 64 * 1024  # more than the kernel puts into one datagram
 _ANSWER_TIMEOUT_S = 5.0
 
@@ -60,7 +60,7 @@ def parse_answer(datagram: bytes, names: Mapping[int, str]) -> tuple[list[Interf
             continue
         family, prefix_length, _, _, index = _ADDRESS.unpack_from(body)
         attributes = dict(_attributes(body[_ADDRESS.size :]))
-        address = attributes.get(_OWN) or attributes.get(_PEER_OR_OWN, b"")
+        address = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS, b"")
         if family == socket.AF_INET and len(address) == 4 and prefix_length <= 32 and index in names:
             with_prefix = ipaddress.IPv4Interface((address, prefix_length))
             found.append(InterfaceAddress(interface=names[index], address=str(with_prefix)))

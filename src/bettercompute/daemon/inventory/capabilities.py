@@ -1,4 +1,4 @@
-"""The capabilities for Hello, derived from the inventory (docs/protocol.md, "Versions and capabilities")."""
+"""The capabilities that the node announces, from its inventory (docs/protocol.md, "Versions and capabilities")."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def capabilities(
 ) -> list[str]:
     """Return the names for `Hello.capabilities`, sorted. Instance runtimes add their own.
 
-    A WebSocket carries one call, so a node that connects by it opens no tunnels.
+    A node that connects by WebSocket offers no tunnels: each needs its own call, and a WebSocket carries only one.
     """
     found = [names.SCRIPT] if by_websocket else [names.SCRIPT, names.TUNNEL]
     gpus = _gpus(sections)

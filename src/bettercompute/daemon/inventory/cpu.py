@@ -81,19 +81,19 @@ class _Processors:
 
 def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _Processors:
     """Read cpuinfo paragraph by paragraph: with a thousand processors it has more than a megabyte."""
-    found = _Processors()
-    for filled, paragraph in itertools.groupby(cpuinfo, key=bool):
-        if not filled:
+    processors = _Processors()
+    for has_text, paragraph in itertools.groupby(cpuinfo, key=bool):
+        if not has_text:
             continue
         keys = key_values(paragraph, separator=":")
         number = keys.get("processor", "")
         if not number.isdecimal():
             continue  # ARM ends with the board's revision and model
-        found.count += 1
-        found.first = found.first or keys
+        processors.count += 1
+        processors.first = processors.first or keys
         if int(number) in wanted:
-            found.by_number[int(number)] = keys
-    return found
+            processors.by_number[int(number)] = keys
+    return processors
 
 
 def _read_cpu_list(findings: Findings, path: str) -> list[int]:

@@ -17,7 +17,7 @@ from bettercompute.protocol import messages
 BLOCK = "sys/block"
 # sysfs counts 512-byte sectors, whatever the disk's block size.
 SECTOR_BYTES = 512
-# The last patterns match ZFS and network volumes, which belong to guests, and the boot and key partitions of an eMMC.
+# `zd` to `ublkb` are ZFS and network volumes of guests. `mmcblk...` are the boot and key partitions of an eMMC.
 _IGNORED_DEVICES = re.compile(r"(?:loop|ram|zram|dm-|fd|zd|nbd|rbd|drbd|ublkb)\d+|mmcblk\d+(?:boot\d+|rpmb)")
 # The size, in sectors, that an empty optical drive reports.
 _NO_MEDIUM = ("sr", 0x1FFFFF)
@@ -80,12 +80,12 @@ def _device_path(findings: Findings, name: str, names: list[str]) -> str:
     namespace = _NVME_NAMESPACE.fullmatch(name)
     if namespace is None or "/nvme-subsystem/" not in f"/{sysfs_path}":
         return sysfs_path
-    path = re.compile(rf"nvme{namespace[1]}c\d+n{namespace[2]}")
-    paths = [f"{BLOCK}/{other}" for other in names if path.fullmatch(other)]
+    path_pattern = re.compile(rf"nvme{namespace[1]}c\d+n{namespace[2]}")
+    paths = [f"{BLOCK}/{other}" for other in names if path_pattern.fullmatch(other)]
     device = f"{BLOCK}/{name}/device"
     # A kernel that does not list the paths still links the subsystem's controllers.
     controllers = [f"{device}/{entry}" for entry in findings.entries(device) if _NVME_CONTROLLER.fullmatch(entry)]
-    sysfs_paths = sorted(findings.root.device_path(found) for found in paths or controllers)
+    sysfs_paths = sorted(findings.root.device_path(candidate) for candidate in paths or controllers)
     return sysfs_paths[0] if sysfs_paths else sysfs_path
 
 
@@ -175,20 +175,20 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
     A file system is identified by its source, and a btrfs subvolume also by its name. The root is always included, even
     if it is an overlay, a subfolder (as with OSTree), or in memory.
     """
-    found: dict[tuple[str, str], MountPoint] = {}
+    mounts: dict[tuple[str, str], MountPoint] = {}
     root: MountPoint | None = None
     for mount in mount_points(findings.byte_lines(MOUNTINFO)):
         if mount.path == "/":
             root = mount  # the last one hides those before
         elif _is_whole(mount) and not _GUEST_MOUNTS.search(mount.path):
             key = (mount.source, mount.top)
-            if key not in found or mount.path < found[key].path:
-                found[key] = mount
+            if key not in mounts or mount.path < mounts[key].path:
+                mounts[key] = mount
     if root is not None:
         duplicate = (root.source, root.top if root.kind == "btrfs" else "/")
-        found.pop(duplicate, None)
-        found["/", "/"] = root
-    return [entry for mount in found.values() if (entry := _mount(findings, mount)) is not None]
+        mounts.pop(duplicate, None)
+        mounts["/", "/"] = root
+    return [entry for mount in mounts.values() if (entry := _mount(findings, mount)) is not None]
 
 
 def _is_whole(mount: MountPoint) -> bool:

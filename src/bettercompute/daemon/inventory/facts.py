@@ -96,7 +96,7 @@ async def collect_facts(folder: Path, *, run: RunFact) -> CanonicalSection:
 
 
 def store_facts(state_dir: Path, section: CanonicalSection) -> None:
-    """Store the section for the daemon's next start, which must not run programs before its Hello."""
+    """Store the section for the daemon's next start, which must not run programs before it has connected."""
     with tempfile.NamedTemporaryFile(dir=state_dir, prefix=CACHE_FILE, delete=False) as file:
         try:
             file.write(section.body)
@@ -148,17 +148,17 @@ def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
 def _refuse_foreign_writers(path: Path, *, shown: str, is_expected_type: Callable[[int], bool]) -> int:
     """Return the mode of a file or folder of the wanted type that only root or the daemon's user may write."""
     try:
-        found = path.lstat()
+        status = path.lstat()
     except OSError as error:
         raise unreadable(shown, error) from None
-    if not is_expected_type(found.st_mode):
+    if not is_expected_type(status.st_mode):
         raise Unreadable(shown, MALFORMED, "a link or a special file")
-    if found.st_uid not in (0, os.geteuid()):
-        raise Unreadable(shown, PERMISSION_DENIED, f"owned by user {found.st_uid}, not by root or the daemon's user")
-    if found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        mode = stat.S_IMODE(found.st_mode)
+    if status.st_uid not in (0, os.geteuid()):
+        raise Unreadable(shown, PERMISSION_DENIED, f"owned by user {status.st_uid}, not by root or the daemon's user")
+    if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        mode = stat.S_IMODE(status.st_mode)
         raise Unreadable(shown, PERMISSION_DENIED, f"others may write it (mode {mode:04o}): chmod go-w")
-    return found.st_mode
+    return status.st_mode
 
 
 def _parse_facts(content: bytes, name: str) -> Mapping[str, str]:

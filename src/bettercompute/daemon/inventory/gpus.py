@@ -40,14 +40,14 @@ def collect(root: HostRoot) -> messages.GpusInventory:
         findings.gap(NVML, NO_DRIVER, str(error))
     else:
         _from_nvml(findings, section, nvml)
-    known = {gpu.pci_address for gpu in section.gpus}
+    nvml_addresses = {gpu.pci_address for gpu in section.gpus}
     # NVML gives no address for a GPU that has fallen off the bus, but sysfs may still list it.
-    lost = [gpu for gpu in section.gpus if not gpu.pci_address]
+    without_address = [gpu for gpu in section.gpus if not gpu.pci_address]
     for gpu in _pci_gpus(findings):
-        if gpu.pci_address in known:
+        if gpu.pci_address in nvml_addresses:
             continue
-        if lost and findings.root.link_name(f"{PCI}/{gpu.pci_address}/driver") == _NVIDIA_DRIVER:
-            lost.pop(0).pci_address = gpu.pci_address  # NVML numbers GPUs in the order of their addresses
+        if without_address and findings.root.link_name(f"{PCI}/{gpu.pci_address}/driver") == _NVIDIA_DRIVER:
+            without_address.pop(0).pci_address = gpu.pci_address  # NVML numbers GPUs in the order of their addresses
         else:
             section.gpus.append(gpu)
     for gpu in section.gpus:
@@ -66,8 +66,8 @@ def _pci_gpus(findings: Findings) -> list[messages.Gpu]:
         vendor = findings.number(f"{PCI}/{address}/vendor", radix=16) or 0
         class_code = findings.number(f"{PCI}/{address}/class", radix=16) or 0
         headless = class_code >> 8 in _HEADLESS_CLASSES and not address.startswith(_INTEGRATED_BUS)
-        any_display = vendor == NVIDIA and class_code >> 16 == _CLASS_DISPLAY
-        if vendor in _VENDORS and (headless or any_display):
+        nvidia_display = vendor == NVIDIA and class_code >> 16 == _CLASS_DISPLAY
+        if vendor in _VENDORS and (headless or nvidia_display):
             device = findings.number(f"{PCI}/{address}/device", radix=16) or 0
             device_ids.append((vendor, device))
             gpu = messages.Gpu(pci_address=address, vendor=_VENDORS[vendor])

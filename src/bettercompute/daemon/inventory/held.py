@@ -1,4 +1,4 @@
-"""The current inventory of the daemon: its hashes go into Hello, and its sections are sent on request.
+"""The current inventory: its hashes go into a session's Hello message, and its sections are sent on request.
 
 The first collection starts at once, and the first dial waits for it for a short time. If collectors hang, the daemon
 sends Hello without hashes, and later results follow with the next heartbeat.

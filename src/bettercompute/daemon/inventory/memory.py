@@ -20,7 +20,7 @@ _NO_LIMIT_BYTES = 1 << 62
 
 
 def collect(root: HostRoot) -> messages.MemoryInventory:
-    """Return the memory section. Only root may read the SMBIOS table of DIMMs; for other users it is a gap."""
+    """Return the memory section. Only root may read the SMBIOS table of DIMMs; others report it as unreadable."""
     findings = Findings(root)
     meminfo = key_values(findings.expected("proc/meminfo"), separator=":")
     section = messages.MemoryInventory(
@@ -73,7 +73,7 @@ def _huge_pages(findings: Findings, folder: str) -> list[messages.HugePages]:
 def _numa_node(findings: Findings, number: int, block_bytes: int | None) -> messages.NumaNode:
     folder = f"{NODES}/node{number}"
     node = messages.NumaNode(number=number, cpus=findings.optional(f"{folder}/cpulist"))
-    # A distance is a byte of ACPI's SLIT.
+    # A distance is one byte in ACPI's locality table (SLIT), so it has at most three digits.
     distances = fields(findings.optional(f"{folder}/distance"))
     node.distances.extend(int(distance) for distance in distances if distance.isdecimal() and len(distance) <= 3)
     node.huge_pages.extend(_huge_pages(findings, f"{folder}/hugepages"))

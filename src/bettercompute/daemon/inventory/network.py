@@ -88,16 +88,20 @@ def _kind(findings: Findings, name: str) -> str:
     declared = key_values(findings.optional(f"{folder}/uevent"), separator="=").get("DEVTYPE")
     if declared:
         return declared
-    link = findings.number(f"{folder}/type")
+    link_type = findings.number(f"{folder}/type")
     tunnel_flags = findings.number(f"{folder}/tun_flags", radix=16)
     if tunnel_flags is not None:
         return "tap" if tunnel_flags & 0x2 else "tun"
     if findings.root.exists(f"{folder}/device"):
-        return {_LINK_ETHERNET: "ethernet", _LINK_INFINIBAND: "infiniband"}.get(link or 0, "other")
+        return {_LINK_ETHERNET: "ethernet", _LINK_INFINIBAND: "infiniband"}.get(link_type or 0, "other")
     # Unlike a stacked device, a veth has an `iflink` to its peer but no `lower_*` link.
     peer = findings.number(f"{folder}/iflink")
-    lower = any(entry.startswith("lower_") for entry in findings.entries(folder, expected=False))
-    if link == _LINK_ETHERNET and not lower and peer not in (None, 0, findings.number(f"{folder}/ifindex")):
+    has_lower_link = any(entry.startswith("lower_") for entry in findings.entries(folder, expected=False))
+    if (
+        link_type == _LINK_ETHERNET
+        and not has_lower_link
+        and peer not in (None, 0, findings.number(f"{folder}/ifindex"))
+    ):
         return "veth"
     return "virtual"
 

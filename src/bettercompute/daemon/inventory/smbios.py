@@ -115,12 +115,12 @@ def _size_bytes(formatted: bytes) -> int:
 
 def _speed_mts(formatted: bytes) -> int:
     """Return the configured speed in megatransfers per second, the rated one when there is none."""
-    for short, extended in ((0x20, 0x58), (0x15, 0x54)):
-        if len(formatted) < short + 2:
+    for offset, extended_offset in ((0x20, 0x58), (0x15, 0x54)):
+        if len(formatted) < offset + 2:
             continue
-        (speed,) = struct.unpack_from("<H", formatted, short)
-        if speed == _SPEED_IS_EXTENDED and len(formatted) >= extended + 4:
-            (speed,) = struct.unpack_from("<I", formatted, extended)
+        (speed,) = struct.unpack_from("<H", formatted, offset)
+        if speed == _SPEED_IS_EXTENDED and len(formatted) >= extended_offset + 4:
+            (speed,) = struct.unpack_from("<I", formatted, extended_offset)
         if speed not in (0, _SPEED_IS_EXTENDED):
             return int(speed)
     return 0

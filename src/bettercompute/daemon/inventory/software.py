@@ -119,8 +119,8 @@ def _os_release(findings: Findings) -> dict[str, str]:
 
 def _time_zone(findings: Findings) -> str:
     """Return the time zone from the /etc/localtime symlink, or else from /etc/timezone."""
-    _, inside, zone = findings.root.link_target("etc/localtime").partition("zoneinfo/")
-    return zone if inside else findings.optional("etc/timezone")
+    _, separator, zone = findings.root.link_target("etc/localtime").partition("zoneinfo/")
+    return zone if separator else findings.optional("etc/timezone")
 
 
 def _cgroup_version(root: HostRoot) -> int:

@@ -46,7 +46,7 @@ _TPM_VERSIONS = {1: "1.2", 2: "2.0"}
 
 
 def collect(root: HostRoot) -> messages.SystemInventory:
-    """Return the machine's identity. Only root can read serial numbers; for other users they are gaps."""
+    """Return the machine's identity. Only root can read serial numbers; other users report them as unreadable."""
     findings = Findings(root)
     section = messages.SystemInventory(
         hostname=findings.expected("proc/sys/kernel/hostname"),

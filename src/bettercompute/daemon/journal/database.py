@@ -1,9 +1,9 @@
 """The journal's database in SQLite: tables, size limit, check at open, and one transaction per group of writes.
 
 It is synchronous and belongs to one thread (`journal.Journal`). When `apply` has returned, the writes survive a power
-cut. `open` checks the CRC of every row, the row counts, and the commit number against the seal beside the file. After
-any mismatch the journal is set aside and a new one starts under a new id, because an older state that looks valid would
-run commands twice. See docs/delivery.md, "On the node".
+cut. `open` checks the CRC of every row, the row counts, and the commit number against the *seal*, a separate file that
+counts commits. After any mismatch the journal is set aside (renamed) and a new one starts under a new id, because an
+older state that looks valid would run commands twice. See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -112,13 +112,13 @@ class JournalDatabase:
     def set_aside(self, stamp: str) -> str:
         """Preserve the files under other names and close the journal. Return a description of what was done."""
         try:
-            kept = keep_aside(self.path, stamp=stamp)
+            preserved = keep_aside(self.path, stamp=stamp)
             self.close()
             self.path.unlink(missing_ok=True)
         except OSError as error:
             self.close()
             raise self._unavailable(error) from error
-        return "set aside as " + (", ".join(path.name for path in kept) or "nothing")
+        return "set aside as " + (", ".join(path.name for path in preserved) or "nothing")
 
     def close(self) -> None:
         """Close the files."""
@@ -137,7 +137,7 @@ class JournalDatabase:
             self.meta = replace(self.meta, commits=before.commits + 1, **counts)
             self._write_meta()
             self._commit()
-            self._promise()
+            self._write_seal()
         except BaseException as error:
             self.meta = before
             self._roll_back()
@@ -178,7 +178,7 @@ class JournalDatabase:
     def _commit(self) -> None:
         self._connection.execute("COMMIT")
 
-    def _promise(self) -> None:
+    def _write_seal(self) -> None:
         self._seal.write(self.meta.birth, self.meta.commits)
 
     def _roll_back(self) -> None:
@@ -222,19 +222,19 @@ class JournalDatabase:
     def _load(self) -> JournalContents:
         seal = self._seal.read()
         # The seal is created last and atomically. Without one, creation was interrupted or the seal was lost.
-        sealed = self._seal.path.exists()
+        has_seal_file = self._seal.path.exists()
         if not self.path.exists() or not self.path.stat().st_size:  # SQLite would remove the log of an empty database
-            only = [path for path in companion_files(self.path) if path.exists()] == [self.path]
-            raise (JournalUnfinishedError if only else JournalDamagedError)("the database is missing or empty")
+            is_only_file = [path for path in companion_files(self.path) if path.exists()] == [self.path]
+            raise (JournalUnfinishedError if is_only_file else JournalDamagedError)("the database is missing or empty")
         self._connect()
         problem = self._connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         if problem != "ok":
             raise JournalDamagedError(f"SQLite's check says: {problem}")
-        if not sealed and not self._pragma("schema_version"):
+        if not has_seal_file and not self._pragma("schema_version"):
             raise JournalUnfinishedError("it has no tables, and never had a seal: its creation was interrupted")
         found_format = self._pragma("user_version")
-        known = self._connection.execute(_SCHEMA_QUERY).fetchall() == NAMES
-        if found_format > max(READABLE_FORMATS) and not known:
+        schema_matches = self._connection.execute(_SCHEMA_QUERY).fetchall() == NAMES
+        if found_format > max(READABLE_FORMATS) and not schema_matches:
             raise refuse(
                 Reason.INVALID_CONFIG,
                 f"the journal {self.path} has format {found_format}, but this bcd reads {FORMAT}: run the newer bcd "
@@ -242,13 +242,13 @@ class JournalDatabase:
             )
         if found_format not in READABLE_FORMATS:
             raise JournalDamagedError(f"it has format {found_format}, but this bcd reads {FORMAT}")
-        if not known:
+        if not schema_matches:
             raise JournalDamagedError("its table or column names do not match the schema")
         row = self._connection.execute("SELECT * FROM meta WHERE id = 1").fetchone()
         if row is None:
             raise JournalDamagedError("the meta row is missing")
         self.meta = meta = JournalMeta(*self._verify_row("meta", row[1:]))  # type: ignore[arg-type]  # the CRC covers them
-        if seal is None and meta.commits == 0 and not sealed:
+        if seal is None and meta.commits == 0 and not has_seal_file:
             self._seal.create(meta.birth, 0)  # `_create` was interrupted halfway, before any write was confirmed
         elif seal is None or seal[0] != meta.birth:
             raise JournalDamagedError("the seal is missing, damaged or belongs to another journal")
@@ -264,10 +264,12 @@ class JournalDatabase:
         )
         events = sum(1 for _ in self._rows("events"))
         *others, documents = contents.commands, contents.cancelled, contents.processes, contents.documents
-        found = (*map(len, others), events, len(documents))
+        row_counts = (*map(len, others), events, len(documents))
         expected = (meta.commands, meta.cancelled, meta.processes, meta.events, meta.documents)
-        if found != expected:
-            names = ", ".join(f"{name} {n} of {total}" for name, n, total in zip(TABLES, found, expected, strict=True))
+        if row_counts != expected:
+            names = ", ".join(
+                f"{name} {n} of {total}" for name, n, total in zip(TABLES, row_counts, expected, strict=True)
+            )
             raise JournalDamagedError(f"rows are missing: {names}")
         return contents
 
@@ -376,11 +378,11 @@ class JournalDatabase:
             case node_effects.StoreTime(mark_ms, confirmed_ms):
                 self.meta = replace(meta, time_mark_ms=mark_ms, confirmed_ms=confirmed_ms or 0)
             case records.RenewJournal(journal_id):
-                kept = list(self._rows("events", "ORDER BY seq"))
+                event_rows = list(self._rows("events", "ORDER BY seq"))
                 self._delete("events", 0, comparison=">=")
-                for seq, row in enumerate(kept, start=1):
+                for seq, row in enumerate(event_rows, start=1):
                     self._insert("events", (seq, row[1], row[2], 1))
-                self.meta = replace(self.meta, journal_id=journal_id, last_event_seq=len(kept), acked_event_seq=0)
+                self.meta = replace(self.meta, journal_id=journal_id, last_event_seq=len(event_rows), acked_event_seq=0)
             case _:
                 raise AssertionError(f"unknown write {write!r}")
 

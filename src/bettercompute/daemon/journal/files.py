@@ -1,8 +1,8 @@
-"""The journal's files beside its database: the seal, the ballast, and damaged journals that were set aside.
+"""The journal's files beside its database: the seal, the ballast (reserved space), and damaged journals.
 
 One flipped bit in the write-ahead log can cut off the last commits. To SQLite that looks like a crash before them: both
 lead to an older, valid state. The *seal* shows the difference. It is a counter of commits, fsynced after each commit
-and before the commit is reported. A database behind its seal has lost commits. See docs/delivery.md, "On the node";
+and before the caller is answered. A database behind its seal has lost commits. See docs/delivery.md, "On the node";
 docs/daemon.md, "The state folder".
 """
 
@@ -27,7 +27,7 @@ _SEAL_SLOT_BYTES = 4096
 
 
 class Seal:
-    """The counter of reported commits."""
+    """The file that counts the commits which were confirmed to their callers."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -39,17 +39,17 @@ class Seal:
             data = self.path.read_bytes()
         except FileNotFoundError:
             return None
-        found: list[tuple[int, bytes]] = []
+        valid_slots: list[tuple[int, bytes]] = []
         for offset in (0, _SEAL_SLOT_BYTES):
             record = data[offset : offset + _SEAL.size]
             if len(record) < _SEAL.size:
                 continue
             magic, file_id, commits, crc = _SEAL.unpack(record)
             if magic == _SEAL_MAGIC and crc == zlib.crc32(record[:-4]):
-                found.append((commits, file_id))
-        if not found:
+                valid_slots.append((commits, file_id))
+        if not valid_slots:
             return None
-        commits, file_id = max(found)
+        commits, file_id = max(valid_slots)
         return file_id, commits
 
     def create(self, file_id: bytes, commits: int) -> None:
@@ -156,19 +156,19 @@ def keep_aside(database: Path, *, stamp: str) -> list[Path]:
     Call this before SQLite closes the database. Closing then writes only to the file under the old name, and cannot
     remove the preserved WAL, which has a new name.
     """
-    kept = []
+    preserved = []
     for path in companion_files(database):
         if path.exists():
             target = path.with_name(f"{path.name}.damaged-{stamp}")
             if path != database or not _try_copy(path, target):
                 path.rename(target)
-            kept.append(target)
+            preserved.append(target)
     for path in companion_files(database):
         old = sorted(path.parent.glob(f"{path.name}.damaged-*"))
         for extra in old[:-DAMAGED_JOURNALS_MAX]:
             extra.unlink()
     sync_folder(database.parent)
-    return kept
+    return preserved
 
 
 def _try_copy(path: Path, target: Path) -> bool:

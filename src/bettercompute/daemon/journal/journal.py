@@ -3,7 +3,7 @@
 All writes that arrive during a commit share the next one (490 entries/s with one writer, 36,000/s with 64). On a full
 disk or at the size limit, new commands and events are refused. The ballast, a file that reserves space, is freed for
 writes that must succeed. If that is not enough, they wait. The journal checks for room every second. The WAL is
-preallocated, so that cursors and results can be written when other programs have filled the disk. See docs/delivery.md,
+preallocated, so that acks and results can be written when other programs have filled the disk. See docs/delivery.md,
 "On the node".
 """
 
@@ -85,10 +85,10 @@ class Journal:
         self._world = world
         self._loop = asyncio.get_running_loop()
         self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
-        self._waiting: list[_Submission] = []
+        self._waiting_for_room: list[_Submission] = []
         self._with_ballast = False  # False on a disk that never had room for it
         self._accepting = True
-        self._waits_for_room = True
+        self._may_wait = True
         self._recover_at_ms = 0
         self._queue_lock = threading.Lock()
         self._ended = False
@@ -152,7 +152,7 @@ class Journal:
 
     def stop_waiting(self) -> None:
         """Refuse from now on the writes that would wait for room, so that the daemon can stop."""
-        self._waits_for_room = False
+        self._may_wait = False
 
     async def close(self) -> None:
         """Finish the queued writes, end the thread, close the files and release the lock."""
@@ -188,14 +188,14 @@ class Journal:
 
     async def _run_on_loop(self) -> None:
         """Do the work of the thread on the event loop."""
-        running = self._begin()
+        running = self._open_database()
         with contextlib.closing(self._database):  # unlike the thread, this task can be cancelled
             while running:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(None if self._accepting else RECOVERY_INTERVAL_S):
                         await self._wakeup.wait()
                 self._wakeup.clear()
-                running = await asyncio.to_thread(self._turn, block=False)
+                running = await asyncio.to_thread(self._process_batch, block=False)
 
     def _closed_error(self) -> Exception:
         if self.damage and self.failure is None:
@@ -205,11 +205,11 @@ class Journal:
     # From here on: the journal's thread.
 
     def _run(self) -> None:
-        running = self._begin()
+        running = self._open_database()
         while running:
-            running = self._turn(block=True)
+            running = self._process_batch(block=True)
 
-    def _begin(self) -> bool:
+    def _open_database(self) -> bool:
         """Open the database and pass its contents to `open`. Return whether that succeeded."""
         try:
             contents = self._database.open(
@@ -225,10 +225,10 @@ class Journal:
         self._settle(self._opened, contents)
         return True
 
-    def _turn(self, *, block: bool) -> bool:
+    def _process_batch(self, *, block: bool) -> bool:
         """Commit one group of writes and then do the reads. Return whether to continue."""
         submissions, reads, ended = self._gather(block=block)
-        pending = self._waiting + submissions
+        pending = self._waiting_for_room + submissions
         try:
             self._serve(submissions, reads)
         except Exception as error:  # noqa: BLE001 - the callers would wait forever
@@ -247,10 +247,10 @@ class Journal:
             self._recover()
         admitted = self._admit(submissions)
         if admitted:
-            group, self._waiting = self._waiting + admitted, []
+            group, self._waiting_for_room = self._waiting_for_room + admitted, []
             self._commit(group)
-        if not self._waits_for_room:
-            waiting, self._waiting = self._waiting, []
+        if not self._may_wait:
+            waiting, self._waiting_for_room = self._waiting_for_room, []
             self._refuse(waiting)
         for read in reads:
             self._answer(read)
@@ -279,12 +279,12 @@ class Journal:
             try:
                 self._database.apply([write for submission in group for write in submission.writes])
             except JournalFullError as error:
-                self._degrade(error)
+                self._stop_accepting(error)
                 refusable = [submission for submission in group if submission.refusable]
                 self._refuse(refusable)
                 group = [submission for submission in group if not submission.refusable]
                 if not refusable and not self._ballast.free():
-                    self._waiting += group
+                    self._waiting_for_room += group
                     return
             except JournalDamagedError as error:
                 self._abandon(group, error)
@@ -307,10 +307,10 @@ class Journal:
         admitted: list[_Submission] = []
         room_bytes = self._database.room_bytes()
         if self._ballast.room_bytes() < DISK_ROOM_MIN_BYTES:
-            self._degrade(JournalFullError(f"the disk of {self._database.path} is full", disk=True))
+            self._stop_accepting(JournalFullError(f"the disk of {self._database.path} is full", disk=True))
         for submission in submissions:
             if submission.refusable and room_bytes < submission.size_bytes:
-                self._degrade(JournalFullError.at_bound(self._database.path, self._database.limits))
+                self._stop_accepting(JournalFullError.at_bound(self._database.path, self._database.limits))
             if submission.refusable and not self._accepting:
                 self._refuse([submission])
                 continue
@@ -321,9 +321,9 @@ class Journal:
     def _recover(self) -> None:
         """Try the waiting writes again and reserve the ballast. If both succeed, accept new entries again."""
         self._recover_at_ms = self._world.clock.monotonic_ms() + int(RECOVERY_INTERVAL_S * 1000)
-        waiting, self._waiting = self._waiting, []
+        waiting, self._waiting_for_room = self._waiting_for_room, []
         self._commit(waiting)
-        if self._waiting or self.damage:
+        if self._waiting_for_room or self.damage:
             return
         try:
             self._database.apply([])
@@ -334,7 +334,7 @@ class Journal:
             self._accepting = True
             self._report(JournalHealth())
 
-    def _degrade(self, error: JournalFullError) -> None:
+    def _stop_accepting(self, error: JournalFullError) -> None:
         if not self._accepting:
             return
         self._accepting = False
@@ -373,10 +373,10 @@ class Journal:
     def _end(self) -> None:
         with self._queue_lock:
             self._ended = True
-        left: list[_Item] = [*self._waiting]
+        unanswered: list[_Item] = [*self._waiting_for_room]
         while not self._queue.empty():
-            left.append(self._queue.get_nowait())
-        for item in left:
+            unanswered.append(self._queue.get_nowait())
+        for item in unanswered:
             if item is not None:
                 self._settle(item.future, error=self._closed_error())
         self._database.close()

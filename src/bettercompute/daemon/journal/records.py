@@ -44,7 +44,7 @@ class EventEntry:
 
 @dataclass(frozen=True, slots=True)
 class JournalMeta:
-    """The single row of the `meta` table. `commands` to `documents` are row counts, which reveal a lost row."""
+    """The single row of the `meta` table. Fields named after a table are its row count, to reveal a lost row."""
 
     journal_id: str
     birth: bytes
@@ -134,7 +134,7 @@ class JournalContents:
     meta: JournalMeta
     commands: tuple[JournalEntry, ...] = ()
     cancelled: dict[str, int] = field(default_factory=dict)
-    """The ids of commands that were cancelled before their delivery, with the time mark of the cancel."""
+    """The ids of commands that were cancelled before their delivery, with `time_mark_ms` at the time of the cancel."""
     processes: tuple[ProcessMark, ...] = ()
     documents: dict[str, bytes] = field(default_factory=dict)
     set_aside: str = ""
@@ -260,7 +260,7 @@ class PutDocument:
 UNBATCHED_DOCUMENT = "unbatched"
 SPEC_DOCUMENT = "desired-state"
 SPEC_SIGNED_DOCUMENT = "desired-state-signed"
-"""The SHA-256 of the last `SPEC_DOCUMENT` that a command root has signed."""
+"""The SHA-256 of the last `SPEC_DOCUMENT` that came with a valid signature."""
 
 
 def unbatched_body(unbatched: UnbatchedRuns) -> bytes:

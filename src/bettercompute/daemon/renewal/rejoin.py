@@ -2,8 +2,8 @@
 
 The new key and its request are on disk before they are sent. After a crash or a lost answer the daemon sends the same
 request again and gets the same certificate. Each attempt makes a new proof. Its timestamp is the server's time, from a
-refusal or the session, or the host's clock if that is ahead of the stored time mark. Pinned keys and gateway URLs come
-from the expired identity. See docs/joining.md, "Renewal and return".
+refusal or the session, or the host's clock if that is ahead of the last stored server time. Pinned keys and gateway
+URLs come from the expired identity. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ class CertificateRenewal:
 
     def __init__(self, parts: RenewalParts) -> None:
         self._parts = parts
-        self._reported = ReportedServerTime(parts.world.clock)
+        self._reported_time = ReportedServerTime(parts.world.clock)
         self._expired_serial = ""
         """The serial of the certificate that has expired according to a gateway."""
         self._wakeup = asyncio.Event()
@@ -120,7 +120,7 @@ class CertificateRenewal:
             await self._pause_after_success(identity)
 
     async def _pause_after_success(self, identity: LoadedIdentity) -> None:
-        """Wait after a success as long as after a failure.
+        """Pause after a successful renewal, for the same time as before a retry.
 
         If a clock is ahead, here or at a gateway, each new certificate seems due or expired as soon as it is issued.
         Without this wait, the node would renew in a tight loop.
@@ -147,7 +147,7 @@ class CertificateRenewal:
 
     def _delay_after_failure(self, error: BetterComputeError, identity: LoadedIdentity, *, expired: bool) -> int:
         """Return the wait after a failed attempt, and report if only a new token helps."""
-        self._reported.read(error)
+        self._reported_time.read(error)
         if (
             not isinstance(error, CallRefused)
             and isinstance(error, Refused)
@@ -192,7 +192,7 @@ class CertificateRenewal:
             label=identity.record.certificate_serial,
             in_tpm=identity.in_tpm,
         )
-        at_ms = parts.server_time_ms(self._reported.now_ms())
+        at_ms = parts.server_time_ms(self._reported_time.now_ms())
         signing_input = renew_pop_input(csr=pending.csr_der, node_id=identity.record.node_id, client_time_ms=at_ms)
         request = messages.RenewRequest(
             csr=pending.csr_der,

@@ -106,7 +106,7 @@ class IdentityRotator:
         self.present, record = identity, identity.record
         rejoined = record.certificate_serial == self._rejoined_serial
         if rejoined:
-            # JoinService has signed its time for this request, which confirms the clock.
+            # The answer to the join has the server's time and is signed for this request, so that time can be trusted.
             self._driver.confirm_time(record.server_time_mark_ms)
         self._driver.record_event(
             "identity.rejoined" if rejoined else "certificate.renewed",

@@ -51,23 +51,23 @@ class HostSection:
 
     def _reserve(self, entry: messages.HugePageReservation) -> None:
         file = self._file(entry)
-        where = f"huge pages of {_size(entry.size_bytes)}"
+        subject = f"huge pages of {_size(entry.size_bytes)}"
         if entry.HasField("numa_node"):
-            where += f" on NUMA node {entry.numa_node}"
+            subject += f" on NUMA node {entry.numa_node}"
         try:
             if _read(file) == entry.count:
                 return
             file.write_text(f"{entry.count}\n", encoding="ascii")
             reserved = _read(file)
         except OSError as error:
-            raise self._explain_error(error, entry, where=where) from None
+            raise self._explain_error(error, entry, where=subject) from None
         except ValueError:
-            raise SectionFailed("read-failed", f"{where}: {file} does not contain a number") from None
+            raise SectionFailed("read-failed", f"{subject}: {file} does not contain a number") from None
         if reserved != entry.count:
             shortage = "the kernel found no more contiguous memory: free some, or reboot"
             why = shortage if reserved < entry.count else "the others are in use: stop the processes that use them"
             raise SectionFailed(
-                "not-enough-memory", f"{where}: asked for {entry.count}, the host has {reserved}; {why}"
+                "not-enough-memory", f"{subject}: asked for {entry.count}, the host has {reserved}; {why}"
             )
         log.info("huge pages reserved", size_bytes=entry.size_bytes, pages=reserved)
 

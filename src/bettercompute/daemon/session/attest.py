@@ -1,4 +1,4 @@
-"""Signatures of this node: on the results of commands of an attested kind, and on the statement in its status report.
+"""Signatures of this node: on its status reports, and on the results of command kinds marked `attested`.
 
 They are made with the key of the current identity, so that no gateway can forge them. See
 docs/security.md, "Attested results".

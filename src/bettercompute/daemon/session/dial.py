@@ -1,4 +1,4 @@
-"""The connection to a gateway: choosing the URL, dialing with the identity and the pins, sharing one connection.
+"""The connection to a gateway: choosing the URL, dialing with mutual TLS and pinned CAs, sharing one connection.
 
 `session.node.backoff` decides when to dial and whether to use the present connection. The identity is read from disk at
 each dial, so that the next dial uses a renewed certificate. URLs are tried in random order, each once before any is
@@ -122,8 +122,8 @@ class GatewayLink:
     def leave(self) -> None:
         """Make the next call open a new connection. The current one closes after the last tunnel on it has ended.
 
-        So a terminal or a copy outlives a new certificate, a new trust bundle and a drain. A node has at most 16
-        tunnels, and so at most 16 such lingering connections.
+        So a terminal or a file transfer survives a reconnect for a new certificate, a new trust bundle or a gateway's
+        drain. A node has at most 16 tunnels, and so at most 16 such lingering connections.
         """
         if self.connection is not None:
             self.connection.close_when_unused()

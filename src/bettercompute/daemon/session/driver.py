@@ -90,7 +90,7 @@ class Driver:
         self._effects: SessionEffects
         self._inputs: asyncio.Queue[DaemonInput | _NewEvent] = asyncio.Queue()
         self._priority_inputs: deque[DaemonInput] = deque()
-        self._room = asyncio.Event()
+        self._queue_has_room = asyncio.Event()
         self._event_seq = state.last_event_seq
 
     def submit(self, item: DaemonInput) -> None:
@@ -104,8 +104,8 @@ class Driver:
     async def submit_when_room(self, item: DaemonInput) -> None:
         """Wait for room, then queue an input from the gateway. The wait applies backpressure to the stream."""
         while self._inputs.qsize() >= QUEUED_INPUTS_MAX:
-            self._room.clear()
-            await self._room.wait()
+            self._queue_has_room.clear()
+            await self._queue_has_room.wait()
         self.submit(item)
 
     def is_busy(self) -> bool:
@@ -115,7 +115,7 @@ class Driver:
     def advertise(self, advertised: Advertised, authority: CommandAuthority) -> None:
         """Replace what the next Hello claims and who may command the node. Call it only between streams.
 
-        The trust bundle on disk may be newer than that of the last Welcome: a renewal or a re-join brings one, too.
+        `authority` comes from the trust bundle, which a renewal or a re-join may have replaced since the last session.
         """
         self.state = replace(self.state, advertised=advertised, authority=authority)
 
@@ -152,7 +152,7 @@ class Driver:
                 item = await self._inputs.get()
         except TimeoutError:
             return self._effects.tick()
-        self._room.set()
+        self._queue_has_room.set()
         return item
 
     async def _step(self, item: DaemonInput) -> None:
@@ -164,10 +164,10 @@ class Driver:
             # A frame triggered a bug in the daemon. The frame had no effect, so end only the session.
             log.exception("unexpected error while handling a frame")
             effects = (node_effects.EndSession(Reason.BUG, f"{type(error).__name__}: {error}"),)
-        refused = await self._run_all(effects)
+        refused_command_id = await self._run_all(effects)
         self.on_step(item)
-        if refused is not None:
-            await self._step(JournalRefused(refused))
+        if refused_command_id is not None:
+            await self._step(JournalRefused(refused_command_id))
 
     async def _run_all(self, effects: tuple[DaemonEffect, ...]) -> str | None:
         """Run the effects of a step.
@@ -189,7 +189,7 @@ class Driver:
             if not isinstance(effect, JournalWrite):
                 await self._run(effect)
             elif isinstance(effect, node_effects.StoreTime):
-                await self._effects.run(effect)  # identity.json stores the time mark, too
+                await self._effects.run(effect)  # this time is also stored in identity.json
         if renewed:
             await self._renumber(journal_id)
         return None
@@ -214,7 +214,7 @@ class Driver:
                 await self._effects.run(effect)
 
     async def _run_relayed(self, effect: node_effects.ApplyTrust | node_effects.ApplyDesired) -> None:
-        """Apply relayed state. A bug or a full disk ends only the session."""
+        """Apply a relayed trust bundle or desired state. A bug or a full disk ends only the session."""
         try:
             await self._effects.run(effect)
         except JournalDamagedError:

@@ -91,7 +91,7 @@ class EffectRunner:
                 raise AssertionError(f"the driver runs this effect itself: {effect!r}")
 
     async def _store_time(self, mark_ms: int) -> None:
-        """Advance the time mark in identity.json, which outlives the journal."""
+        """Advance the time mark (a lower bound of server time) in identity.json, which outlives the journal."""
         try:
             await asyncio.to_thread(self._parts.identities.raise_marks, server_time_ms=mark_ms)
         except OSError as error:

@@ -61,7 +61,7 @@ class RelayedState:
             # No fault of the gateway: this node may have obtained the same bundle after it sent Hello.
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, "not-newer"))
             return
-        # A new stream on the same connection takes its authority from the identity in memory.
+        # Only a new connection reads the identity from disk. A new stream on this one would still use the old bundle.
         await self._reload_identity()
         version, change = accepted.trust.version, accepted.change
         log.info("a newer trust bundle is in force", version=version, approver_set=change.value)

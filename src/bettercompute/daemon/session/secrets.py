@@ -64,7 +64,7 @@ class SecretClient:
         return await self._fetch(ref, workflow_id=command.workflow_id, step_id=command.command_id, kind=command.kind)
 
     async def fetch_for_unit(self, ref: str, *, unit: str) -> bytes:
-        """Return the value of a reference for a unit of the spec's section `host`. Raises like `fetch`."""
+        """Like `fetch`, for a unit: a field of the spec's `host` section, such as `telemetry`."""
         workflow_id, step_id = HOST_SECRET_FIELDS[unit]
         return await self._fetch(ref, workflow_id=workflow_id, step_id=step_id, kind=intent.DESIRED_STATE)
 

@@ -47,8 +47,8 @@ def start_session(
         hello_nonce=meta.hello_nonce,
         previous_hello_nonce=meta.previous_hello_nonce,
         mark_ms=max(meta.time_mark_ms, record.server_time_mark_ms),
-        # The time mark in identity.json counts as confirmed: it comes from a Join, or is at most an hour ahead of a
-        # confirmed time. It also survives the loss of the journal.
+        # The server time stored in identity.json counts as confirmed (see `session.node.clock`): it comes from a Join,
+        # or is at most an hour ahead of a confirmed time. It also survives the loss of the journal.
         confirmed_ms=max(meta.confirmed_ms, record.server_time_mark_ms) or None,
         full=not journal.health.accepting,
         unbatched=unbatched_of(contents.documents.get(UNBATCHED_DOCUMENT, b"")),

@@ -134,7 +134,7 @@ class SessionStream:
     def after_step(self, _: DaemonInput) -> None:
         """Update the status when a step of the session has made it live."""
         state = self._driver.state
-        # An input that was queued before the stream ended may still leave the session live.
+        # Check the stream too: after it has ended, the phase stays LIVE until the queued `StreamEnded` is processed.
         if self._stream is None or state.phase is not StreamPhase.LIVE or self._status.state == "connected":
             return
         log.info("connected", gateway=self._link.url, epoch=state.epoch, session=state.session_id)

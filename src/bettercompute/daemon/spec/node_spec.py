@@ -55,7 +55,7 @@ class NodeSpec:
             kept=documents.get(SPEC_DOCUMENT, b""),
             signed_sha256=documents.get(SPEC_SIGNED_DOCUMENT, b""),
             write=write,
-            raise_floor=self._raise_floor,
+            raise_floor=self._store_applied_generation,
             sections={
                 "access": self.access,
                 "daemon": self.daemon,
@@ -66,7 +66,7 @@ class NodeSpec:
         self.desired.on_reconcile = self._pass_to_units
 
     def tunnel_access(self) -> messages.AccessSection:
-        """Return the section `access` if a command root has signed it. Otherwise return an empty one.
+        """Return the section `access` if the control plane has signed the spec. Otherwise return an empty one.
 
         A gateway could have forged an unsigned section, with keys of its own.
         """
@@ -88,7 +88,7 @@ class NodeSpec:
         await self._intervals.regularly(lambda: self.daemon.status_interval_s, act)
 
     async def close(self) -> None:
-        """End the units of the section `host`."""
+        """End the units: the background tasks of the section `host`."""
         await asyncio.gather(*(unit.close() for unit in self._units.values()))
 
     def _pass_to_units(self, body: messages.DesiredStateBody) -> None:
@@ -96,12 +96,12 @@ class NodeSpec:
             return
         self._units_generation = body.generation
         host = body.full.host
-        wanted = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
+        fields_in_spec = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
         for name in HOST_SECRET_FIELDS:
-            if name in wanted and name not in self._units:
+            if name in fields_in_spec and name not in self._units:
                 self._units[name] = self._start_unit(name)
         for name, unit in self._units.items():
-            unit.set_desired(host if name in wanted else None)
+            unit.set_desired(host if name in fields_in_spec else None)
 
     def _unit_problems(self) -> list[SectionFailed]:
         return [problem for unit in self._units.values() if (problem := unit.problem) is not None]
@@ -110,5 +110,5 @@ class NodeSpec:
         self._intervals.changed()
         self.on_change()
 
-    async def _raise_floor(self, generation: int) -> None:
+    async def _store_applied_generation(self, generation: int) -> None:
         await asyncio.to_thread(self._identities.raise_marks, applied_generation=generation)

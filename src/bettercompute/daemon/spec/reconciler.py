@@ -1,4 +1,4 @@
-"""The desired state of this node: accepting and storing a generation, and reconciling its sections periodically.
+"""The desired state of this node: accepting and storing each generation (version), and reconciling its sections.
 
 `delivery.desired_state` decides whether a generation is accepted. It is stored in the journal before it has any effect,
 and is enforced offline and after a restart. Once every section has converged, its number is stored in identity.json and
@@ -72,11 +72,11 @@ class DesiredState:
         """The highest generation whose sections all converged. It never decreases, even if the journal is lost."""
         self._owner = owner
         self._write = write
-        self._raise_floor = raise_floor
+        self._store_applied_generation = raise_floor
         self._sections = sections
         self._body = messages.DesiredStateBody.FromString(kept)
         self.signed = hashlib.sha256(kept).digest() == signed_sha256
-        """Whether a command root has signed all of the stored spec. The spec may predate command signing."""
+        """Whether the control plane has signed all of the stored spec. It may date from before signing was enabled."""
         self._due = asyncio.Event()
         names = {"node_id": self._body.node_id, "trust_domain": self._body.trust_domain}
         if recipient_mismatch(owner.node_id, owner.trust_domain, **names) is not None:
@@ -100,7 +100,7 @@ class DesiredState:
 
     @property
     def instances(self) -> messages.InstancesSection:
-        """The instances that the newest spec has on this node, if a command root has signed it."""
+        """The instances that the newest spec has on this node, if the spec is signed."""
         return self._body.full.instances if self.signed else messages.InstancesSection()
 
     def forget_refusal(self) -> None:
@@ -126,7 +126,7 @@ class DesiredState:
             self._refuse(SpecVerdict.BAD_SIGNATURE, body.generation)
             return None
         verdict = self._evaluate(body)
-        # The signature of a patch covers the rest of the spec by its hash.
+        # A signed patch covers the whole spec only if it has the hash of the result, or its base was signed too.
         signed = bool(roots) and (body.HasField("full") or bool(body.spec_sha256) or self.signed)
         if verdict is SpecVerdict.TAKE and body.HasField("patch"):
             body, verdict = self._apply_patch(body)
@@ -174,7 +174,7 @@ class DesiredState:
         converged = all(state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states)
         if converged and body.generation > self.applied_generation:
             try:
-                await self._raise_floor(body.generation)
+                await self._store_applied_generation(body.generation)
             except (BetterComputeError, OSError) as error:
                 # It is not stored, so it is not reported. The next reconciliation tries again.
                 log.warning("the applied generation could not be stored", generation=body.generation, error=str(error))

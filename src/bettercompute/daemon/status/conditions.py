@@ -1,4 +1,4 @@
-"""The node's conditions, and the status report with them, which is sent when something in it changes.
+"""The node's conditions (named problems, such as `JournalFull`) and its status report, sent on each change.
 
 There is no report on a timer, so that an idle fleet does not write to the database of its control plane. The report
 also contains the host's pressure (PSI and CPU steal), and a large change in that triggers one. See docs/daemon.md,
@@ -119,9 +119,9 @@ class StatusReporter:
         """Check the host's pressure each minute, and report a jump."""
         while True:
             await asyncio.sleep(PRESSURE_INTERVAL_S)
-            now = self._meter.read()
-            if pressure_jumped(self._pressure, now):
-                self._pressure = now
+            pressure = self._meter.read()
+            if pressure_jumped(self._pressure, pressure):
+                self._pressure = pressure
                 self.report_soon()
 
     def _report(self) -> None:

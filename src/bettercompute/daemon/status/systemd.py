@@ -52,6 +52,6 @@ class SystemdNotifier:
         # A service manager that does not listen must not stop the service.
         with (
             contextlib.suppress(OSError),
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as out,
+            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender,
         ):
-            out.sendto(message.encode(), self._address)
+            sender.sendto(message.encode(), self._address)

@@ -31,13 +31,13 @@ async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: Acc
     """
     destination = authority_of(request.host, request.port)
     allowed, refusals = [], []
-    for found in await _resolve(request.host, request.port, destination=destination):
+    for resolved in await _resolve(request.host, request.port, destination=destination):
         try:
-            check_tcp(settings, found[1][0], request.port)
+            check_tcp(settings, resolved[1][0], request.port)
         except Refused as refusal:
             refusals.append(refusal)
         else:
-            allowed.append(found)
+            allowed.append(resolved)
     if not allowed:
         raise refusals[0]
     return await _relay(stream, await _connect(allowed, destination=destination))
@@ -52,8 +52,8 @@ async def tunnel_ssh(stream: TunnelStream, request: SshRequest, *, server: str) 
             "tunnel.instance-dial",
         )
     host, _, port = server.rpartition(":")
-    found = await _resolve(host.strip("[]"), int(port), destination=server)
-    return await _relay(stream, await _connect(found, destination=f"the SSH server at {server}"))
+    addresses = await _resolve(host.strip("[]"), int(port), destination=server)
+    return await _relay(stream, await _connect(addresses, destination=f"the SSH server at {server}"))
 
 
 async def _resolve(host: str, port: int, *, destination: str) -> list[_Address]:

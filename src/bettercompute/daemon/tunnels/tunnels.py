@@ -1,8 +1,9 @@
 """Opens tunnels for valid tickets, and ends them.
 
-The gateway only relays tickets, so each is verified here again: its signature against the keys in the signed `access`
-section, and its expiry against the session's time. Invalid tickets are only counted. If the ticket is valid but the
-host denies the request, the tunnel opens and closes with the reason. See docs/tunnels.md, "How a tunnel runs".
+A ticket is the API's signed permission to open one tunnel. The gateway only relays tickets, so each is verified here
+again: its signature against the keys in the signed `access` section, and its expiry against the session's time. Invalid
+tickets are only counted. If the ticket is valid but the host denies the request, the tunnel opens and closes with the
+reason. See docs/tunnels.md, "How a tunnel runs".
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class TunnelParts:
     session: Callable[[], DaemonSession]
     identity: Callable[[], LoadedIdentity]
     access: Callable[[], messages.AccessSection]
-    """Returns the section `access` of a spec that a command root has signed; an empty one if there is none."""
+    """Returns the section `access` of the spec; an empty one unless the control plane has signed the spec."""
     open_request: OpenRequest
     refused: Callable[[str], None]
     """Counts a refused ticket, by reason."""

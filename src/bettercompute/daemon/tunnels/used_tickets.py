@@ -12,8 +12,8 @@ from bettercompute.session.node.clock import BACKWARDS_ALLOWED_MS, STORE_EVERY_M
 
 USED_TICKETS_DOCUMENT: Final = "used-tickets"
 
-# How long an id is kept after its ticket has expired. Session time may step back this far between sessions, which can
-# make an expired ticket valid again.
+# How long an id is kept after its ticket has expired. Session time (the gateway's time) may step back this far between
+# sessions, which can make an expired ticket valid again.
 KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000
 
 

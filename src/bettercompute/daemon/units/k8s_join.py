@@ -49,7 +49,7 @@ class KubernetesJoin:
 
     def __init__(self, parts: UnitParts) -> None:
         self._parts = parts
-        self._refused = parts.journal.contents.documents.get(REFUSED_DOCUMENT, b"")
+        self._refused_token_hash = parts.journal.contents.documents.get(REFUSED_DOCUMENT, b"")
         self._path = ":".join(str(parts.root / folder) for folder in PROGRAM_FOLDERS)
 
     async def apply(self, host: messages.HostSection) -> None:
@@ -64,12 +64,12 @@ class KubernetesJoin:
         cure = f"put the output of `kubeadm token create` into {settings.token_ref}"
         if not _TOKEN.fullmatch(token):
             raise SectionFailed("bad-secret", f"the secret is not a bootstrap token: {cure}")
-        attempt = hashlib.sha256(f"{settings.api_server} {token}".encode()).digest()
-        if attempt != self._refused:
+        token_hash = hashlib.sha256(f"{settings.api_server} {token}".encode()).digest()
+        if token_hash != self._refused_token_hash:
             if await self._join(kubeadm, settings, token=token):
                 return
-            self._refused = attempt
-            await self._parts.journal.write(PutDocument(REFUSED_DOCUMENT, attempt))
+            self._refused_token_hash = token_hash
+            await self._parts.journal.write(PutDocument(REFUSED_DOCUMENT, token_hash))
         raise SectionFailed("token-refused", f"{settings.api_server} has refused the token: {cure}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
@@ -96,8 +96,8 @@ class KubernetesJoin:
 
     async def _join(self, kubeadm: str, settings: messages.KubernetesJoin, *, token: str) -> bool:
         """Return whether the cluster has accepted the token."""
-        found = _VERSION.match((await self._run(kubeadm, "version", "-o", "short")).stdout)
-        version = (int(found[1]), int(found[2])) if found else V1BETA4_SINCE
+        version_match = _VERSION.match((await self._run(kubeadm, "version", "-o", "short")).stdout)
+        version = (int(version_match[1]), int(version_match[2])) if version_match else V1BETA4_SINCE
         config = join_configuration(settings, token=token, version=version)
         secret = token.partition(".")[2].encode()  # the first half is a public id
         outcome = await self._run(kubeadm, "join", "--config", "/dev/fd/0", stdin=config, secrets=(secret,))

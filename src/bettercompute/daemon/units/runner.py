@@ -1,4 +1,4 @@
-"""Runs each unit in a task of its own, because a join takes minutes and the other sections must not wait for it."""
+"""Runs each unit (a field of the spec's `host` section) in its own task, because one may take minutes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bettercompute.daemon.units.unit import Unit, UnitParts
 from bettercompute.delivery.spec_values import unit_faults
 from bettercompute.protocol import messages
 
-# The nodes of a rollout must not reach a cluster or a receiver all at once.
+# The nodes of a rollout must not reach a Kubernetes cluster or a metrics receiver all at once.
 JITTER = 0.1
 
 log = structlog.get_logger("bcd.host")

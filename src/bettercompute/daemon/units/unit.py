@@ -23,14 +23,14 @@ class UnitParts:
     journal: Journal
     run_program: ProgramRunner
     secret: Callable[[str, str], Awaitable[bytes]]
-    """Returns the value of a reference for the unit with this name. Raises `HandlerFailed`."""
+    """Takes a secret reference and the unit's name, and returns the secret. Raises `HandlerFailed`."""
     load: Callable[[], messages.NodeLoad]
     pressure: Callable[[], messages.HostPressure]
     conditions: Callable[[], list[messages.Condition]]
 
 
 class Unit(Protocol):
-    """One field of the `host` section."""
+    """Applies one field of the spec's `host` section, such as `k8s_join`."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Make one attempt. Raises `SectionFailed` or `HandlerFailed`."""
