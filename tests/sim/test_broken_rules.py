@@ -92,7 +92,7 @@ def alter_schema(patch: Patch, sql: str) -> None:
 
 
 def lease_unchecked(patch: Patch) -> None:
-    patch.setattr(fence.LeaseFence, "trusted", lambda self: not self._retired and self._opening > 0)
+    patch.setattr(fence.LeaseFence, "holds", lambda self, term: not self.retired and term == self.lease_term > 0)
     alter_schema(
         patch,
         "CREATE OR REPLACE FUNCTION holds_lease(gateway text, lease_token text) RETURNS boolean LANGUAGE sql STABLE"

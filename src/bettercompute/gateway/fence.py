@@ -54,11 +54,12 @@ class LeaseFence:
 
     def trusted(self) -> bool:
         """Return whether the lease is trusted at this moment."""
-        return not self.retired and self._clock.monotonic_ms() < self._trusted_until_ms
+        return self.holds(self.lease_term)
 
     def holds(self, lease_term: int) -> bool:
         """Return whether a session or a write of this term may still be served."""
-        return lease_term == self.lease_term and lease_term != 0 and self.trusted()
+        in_time = self._clock.monotonic_ms() < self._trusted_until_ms
+        return in_time and not self.retired and lease_term == self.lease_term and lease_term != 0
 
     def admit(self, lease_term: int) -> None:
         """Let this term admit sessions: the sessions and writes of earlier terms have been dropped."""
@@ -66,7 +67,7 @@ class LeaseFence:
 
     def admitting(self) -> bool:
         """Return whether new work may begin: the lease is trusted and nothing of an earlier term is left."""
-        return self._admitting_term == self.lease_term and self.holds(self.lease_term)
+        return self.holds(self._admitting_term)
 
     def tick(self) -> None:
         """Record that the main loop is alive."""
