@@ -1,6 +1,6 @@
 """Encode and decode messages within size limits (docs/protocol.md, "Limits").
 
-The size is checked before parsing and before serializing. Decoding keeps unknown fields, enum values and oneof cases,
+The size is checked before parsing and after serializing. Decoding keeps unknown fields, enum values and oneof cases,
 so a gateway that re-encodes a newer peer's message loses nothing.
 """
 
@@ -48,11 +48,14 @@ def encode_message(message: messages.ProtoMessage, *, limit: int = MAX_FRAME_BYT
     Raises:
         ProtocolError: FRAME_TOO_LARGE above `limit` bytes; INVALID_FRAME if protobuf cannot serialize it.
     """
-    refuse_oversize(message.DESCRIPTOR.name, size_bytes=message.ByteSize(), limit=limit)
     try:
-        return message.SerializeToString()
+        data = message.SerializeToString()
     except (EncodeError, ValueError) as error:
         raise ProtocolError(f"{message.DESCRIPTOR.name} cannot be serialized: {error}") from error
+    # Asking `ByteSize` first would save nothing: protobuf serializes the message to answer it.
+    if len(data) > limit:
+        raise _too_large(message.DESCRIPTOR.name, size_bytes=len(data), limit=limit)
+    return data
 
 
 def decode_message(cls: type[M], data: bytes, *, limit: int = MAX_FRAME_BYTES) -> M:
@@ -61,7 +64,8 @@ def decode_message(cls: type[M], data: bytes, *, limit: int = MAX_FRAME_BYTES) -
     Raises:
         ProtocolError: FRAME_TOO_LARGE above `limit` bytes, without parsing; INVALID_FRAME if the bytes are invalid.
     """
-    refuse_oversize(cls.DESCRIPTOR.name, size_bytes=len(data), limit=limit)
+    if len(data) > limit:
+        raise _too_large(cls.DESCRIPTOR.name, size_bytes=len(data), limit=limit)
     try:
         return cls.FromString(data)
     except (DecodeError, ValueError) as error:
@@ -75,10 +79,14 @@ def refuse_oversize(name: str, *, size_bytes: int, limit: int) -> None:
         ProtocolError: FRAME_TOO_LARGE.
     """
     if size_bytes > limit:
-        raise ProtocolError(
-            f"{name} of {size_bytes} bytes exceeds the limit of {limit}: send less, or split it",
-            code=ProtocolCode.FRAME_TOO_LARGE,
-        )
+        raise _too_large(name, size_bytes=size_bytes, limit=limit)
+
+
+def _too_large(name: str, *, size_bytes: int, limit: int) -> ProtocolError:
+    return ProtocolError(
+        f"{name} of {size_bytes} bytes exceeds the limit of {limit}: send less, or split it",
+        code=ProtocolCode.FRAME_TOO_LARGE,
+    )
 
 
 def canonical_bytes(message: messages.ProtoMessage) -> bytes:
