@@ -291,6 +291,8 @@ NAMES = {
     "pki.trust.TakenTrust": "pki.trust.AcceptedTrust",
     "protocol.envelopes.Purpose": "protocol.envelopes.SignaturePurpose",
     "protocol.frames.says_more": "protocol.frames.has_unknown_fields",
+    "protocol.statuses.parse_attempt": "protocol.statuses.parse_decimal",
+    "protocol.statuses.parse_server_time": "protocol.statuses.parse_decimal",
     "protocol.validation.MOST_BYTES": "protocol.validation.MAX_FIELD_BYTES",
     "protocol.validation.MOST_NUMBERS": "protocol.validation.MAX_FIELD_VALUES",
     "server.app.Role": "server.app.ServerRole",

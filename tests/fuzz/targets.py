@@ -60,9 +60,8 @@ from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import (
     Status,
     decode_grpc_message,
-    parse_attempt,
+    parse_decimal,
     parse_pushback,
-    parse_server_time,
 )
 from bettercompute.protocol.tunnel_requests import ExecRequest
 from bettercompute.protocol.validation import validate_for_store
@@ -165,7 +164,7 @@ def telemetry_headers(data: bytes) -> None:
 def headers(data: bytes) -> None:
     text = _text(data)
     decode_grpc_message(text)
-    for parse in (parse_pushback, parse_attempt, parse_server_time):
+    for parse in (parse_pushback, parse_decimal):
         found = parse(text)
         assert found is None or found >= 0
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from bettercompute.gateway.incarnation import GatewayIncarnation
 from bettercompute.gateway.peers import GatewayPeers
 from bettercompute.gateway.revocation import RevocationFeed
-from bettercompute.protocol.statuses import ATTEMPT_METADATA, parse_attempt
+from bettercompute.protocol.statuses import ATTEMPT_METADATA, parse_decimal
 from bettercompute.session.gateway import admission
 from bettercompute.session.gateway.admission import GatewayCondition, GatewayState
 from bettercompute.session.gateway.hello_records import CertificateFacts
@@ -47,13 +47,15 @@ class GatewayAdmission:
 
     async def admit_session(self, call: ServerCall, certificate: CertificateFacts) -> GatewayIncarnation:
         """Return the incarnation that serves the stream. Raises the refusal, or `CallEnded` if the node disconnects."""
-        attempt = parse_attempt(call.metadata.get(ATTEMPT_METADATA))
-        if admission.may_be_held(self._bucket, self._condition(), attempt=attempt):
+        attempt = parse_decimal(call.metadata.get(ATTEMPT_METADATA))
+        condition = self._condition()
+        if admission.may_be_held(self._bucket, condition, attempt=attempt):
             await self._hold(call)
+            condition = self._condition()
         incarnation = self._incarnation()
         self._bucket, refused = admission.admit_session(
             self._bucket,
-            self._condition(),
+            condition,
             attempt=attempt,
             revocation=self._revocations.notice(certificate.serial),
             locked=self._revocations.locked(certificate.node_id),

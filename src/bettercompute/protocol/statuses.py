@@ -194,22 +194,12 @@ def format_pushback(pushback_ms: int) -> str:
 
 def parse_pushback(text: str | None) -> int | None:
     """Return the delay before the next dial, at most 15 minutes. None: the value is missing, invalid or negative."""
-    number = _parse_decimal(text)
+    number = parse_decimal(text)
     return None if number is None else min(number, MAX_PUSHBACK_MS)
 
 
-def parse_attempt(text: str | None) -> int | None:
-    """Return how often the handshake limit refused this daemon since its last Welcome. None: it did not say."""
-    return _parse_decimal(text)
-
-
-def parse_server_time(text: str | None) -> int | None:
-    """Return the server's time from a refusal, in milliseconds. None: it is missing or invalid."""
-    return _parse_decimal(text)
-
-
-def _parse_decimal(text: str | None) -> int | None:
-    """Return the number in a header, limited to a bigint. None: it does not consist of ASCII digits."""
+def parse_decimal(text: str | None) -> int | None:
+    """Return the number in a header, limited to a bigint. None: it is missing, or not all ASCII digits."""
     if text is None or not text.isascii() or not text.isdigit():
         return None
     significant = text.lstrip("0")

@@ -12,9 +12,8 @@ from bettercompute.protocol.statuses import (
     decode_grpc_message,
     encode_grpc_message,
     format_pushback,
-    parse_attempt,
+    parse_decimal,
     parse_pushback,
-    parse_server_time,
     refuse,
 )
 
@@ -63,15 +62,15 @@ def test_a_pushback_told_is_the_pushback_heard(pushback_ms):
 
 @given(st.text(max_size=30))
 def test_no_text_breaks_the_parsers(text):
-    for parse in (parse_pushback, parse_attempt, parse_server_time):
+    for parse in (parse_pushback, parse_decimal):
         number = parse(text)
         assert number is None or 0 <= number <= MAX_BIGINT
 
 
 def test_attempt_and_server_time_are_plain_decimals():
-    assert (parse_attempt("0"), parse_attempt("3"), parse_attempt(None), parse_attempt("x")) == (0, 3, None, None)
-    assert parse_server_time("1764460800000") == 1_764_460_800_000
-    assert parse_server_time("9" * 25) == MAX_BIGINT
+    assert (parse_decimal("0"), parse_decimal("3"), parse_decimal(None), parse_decimal("x")) == (0, 3, None, None)
+    assert parse_decimal("1764460800000") == 1_764_460_800_000
+    assert parse_decimal("9" * 25) == MAX_BIGINT
 
 
 def test_every_reason_has_one_status_and_a_short_stable_code():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from bettercompute.errors import BetterComputeError
-from bettercompute.protocol.statuses import SERVER_TIME_TRAILER, parse_server_time
+from bettercompute.protocol.statuses import SERVER_TIME_TRAILER, parse_decimal
 from bettercompute.transport.streams import CallRefused
 from bettercompute.world import Clock
 
@@ -24,7 +24,7 @@ class ReportedServerTime:
 
     def read_trailers(self, trailers: Mapping[str, str]) -> bool:
         """Take the time from the trailers of a refusal. Return whether they have one."""
-        server_time_ms = parse_server_time(trailers.get(SERVER_TIME_TRAILER))
+        server_time_ms = parse_decimal(trailers.get(SERVER_TIME_TRAILER))
         self._reported = None if server_time_ms is None else (server_time_ms, self._clock.monotonic_ms())
         return server_time_ms is not None
 
