@@ -11,19 +11,19 @@ from bettercompute.transport.calls import CallEnded
 class Inbox:
     """Queue of received messages with one reader. Flow control bounds it."""
 
-    __slots__ = ("_end", "_ended", "_messages", "_waiter")
+    __slots__ = ("_changed", "_end", "_ended", "_messages")
 
     def __init__(self) -> None:
         self._messages: deque[bytes] = deque()
         self._ended = False
         self._end: CallEnded | None = None
-        self._waiter: asyncio.Future[None] | None = None
+        self._changed = asyncio.Event()
 
     def put(self, message: bytes) -> None:
         """Add a message. Messages after the end are ignored."""
         if not self._ended:
             self._messages.append(message)
-            self._wake()
+            self._changed.set()
 
     def end(self, end: CallEnded | None) -> None:
         """Record the end of the call.
@@ -34,7 +34,7 @@ class Inbox:
         if not self._ended or (self._end is None and end is not None):
             self._ended = True
             self._end = end
-            self._wake()
+            self._changed.set()
 
     async def get(self) -> bytes | None:
         """Return the next message, or None at the normal end. After an abort, it always raises `CallEnded`."""
@@ -43,14 +43,6 @@ class Inbox:
                 if self._end is not None:
                     raise CallEnded(self._end.kind, self._end.message)
                 return None
-            assert self._waiter is None, "a call has only one reader"
-            self._waiter = asyncio.get_running_loop().create_future()
-            try:
-                await self._waiter
-            finally:
-                self._waiter = None
+            self._changed.clear()
+            await self._changed.wait()
         return self._messages.popleft()
-
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
