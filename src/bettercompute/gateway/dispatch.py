@@ -159,14 +159,8 @@ class Dispatcher:
                     self._busy.clear()
                     self._to_dispatch.clear()
                     break
-                if not await self._run_guarded(self._dispatch_once()):
+                if not await self._run_guarded(self._dispatch()):
                     await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
-
-    async def _dispatch_once(self) -> None:
-        if self._busy:
-            await self._put_back_all()
-        if self._to_dispatch:
-            await self._dispatch()
 
     async def _put_back_all(self) -> None:
         """Requeue the refused commands. A command that the store refuses ends only its own session."""
@@ -204,7 +198,9 @@ class Dispatcher:
                 loop.call_later(command.back_off_ms / 1000, session.handle, BackOffOver(row.command))
 
     async def _dispatch(self) -> None:
-        """Dispatch to the sessions of the named nodes. A row that cannot be marked affects only its own node."""
+        """Requeue refused commands, then dispatch to the named nodes. A faulty row affects only its own node."""
+        if self._busy:
+            await self._put_back_all()
         node_ids = list(self._to_dispatch)[:NODES_MAX]
         for node_id in node_ids:
             del self._to_dispatch[node_id]

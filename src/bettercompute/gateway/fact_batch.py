@@ -49,32 +49,28 @@ def merge(facts: Iterable[tuple[str, Fact]], *, draw_id: Callable[[], str]) -> F
     """Merge (node id, fact) pairs, given in arrival order, into a batch. `draw_id` generates outbox ids."""
     batch = FactBatch()
     for node_id, fact in facts:
-        _add(batch, node_id, fact, draw_id)
+        match fact:
+            case CommandFact():
+                _add_command(batch, node_id, fact, draw_id)
+            case EventsFact():
+                # Where two frames hold the same seq, the first one stays.
+                key = (node_id, fact.journal_id)
+                batch.events[key] = {event.seq: event for event in fact.events} | batch.events.get(key, {})
+            case StatusFact():
+                _add_status(batch, node_id, fact)
+            case AppliedGenerationFact():
+                _add_applied(batch, node_id, fact)
+            case InventoryFact():
+                batch.sections[node_id, fact.section] = NewSection(
+                    node_id=node_id,
+                    section=fact.section,
+                    sha256=fact.sha256,
+                    body=fact.body,
+                    collected_at_ms=fact.collected_at_ms or None,
+                )
+            case InventoryHashesFact():
+                batch.hashes[node_id] = {**batch.hashes.get(node_id, {}), **fact.hashes}
     return batch
-
-
-def _add(batch: FactBatch, node_id: str, fact: Fact, draw_id: Callable[[], str]) -> None:
-    match fact:
-        case CommandFact():
-            _add_command(batch, node_id, fact, draw_id)
-        case EventsFact():
-            # Where two frames hold the same seq, the first one stays.
-            key = (node_id, fact.journal_id)
-            batch.events[key] = {event.seq: event for event in fact.events} | batch.events.get(key, {})
-        case StatusFact():
-            _add_status(batch, node_id, fact)
-        case AppliedGenerationFact():
-            _add_applied(batch, node_id, fact)
-        case InventoryFact():
-            batch.sections[node_id, fact.section] = NewSection(
-                node_id=node_id,
-                section=fact.section,
-                sha256=fact.sha256,
-                body=fact.body,
-                collected_at_ms=fact.collected_at_ms or None,
-            )
-        case InventoryHashesFact():
-            batch.hashes[node_id] = {**batch.hashes.get(node_id, {}), **fact.hashes}
 
 
 def _add_command(batch: FactBatch, node_id: str, fact: CommandFact, draw_id: Callable[[], str]) -> None:

@@ -14,6 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 
@@ -93,39 +94,31 @@ class HelloTransactions:
         """Wait until no Hello runs or waits. The caller bounds the wait."""
         await self._idle.wait()
 
-    def admit(self) -> None:
-        """Refuse a Hello if too many are pending."""
+    async def run(
+        self, hello: messages.Hello, *, certificate: CertificateFacts, gateway: GatewayFacts
+    ) -> HelloPlan | RefusedHello:
+        """Commit a Hello and return its plan, or its refusal.
+
+        Raises `Refused` when too many Hellos are pending, or when the database did not commit this one.
+
+        The outcome may be unknown, for instance when the connection broke at COMMIT. Then `uncertain` gets the key of
+        the session, which may exist in the database although its stream is refused.
+        """
         admission.admit_hello(
             pending=self.pending,
             recent_hello_ms=self._median_ms,
             drawn=self._world.dice.uniform(0, 1),
             pending_max=self._pending_max,
         )
-
-    async def run(
-        self, hello: messages.Hello, *, certificate: CertificateFacts, gateway: GatewayFacts
-    ) -> HelloPlan | RefusedHello:
-        """Commit a Hello and return its plan, or its refusal. Raises `Refused` when the database did not commit it.
-
-        The outcome may be unknown, for instance when the connection broke at COMMIT. Then `uncertain` gets the key of
-        the session, which may exist in the database although its stream is refused.
-        """
         self.pending += 1
         self._idle.clear()
         self._metrics.hellos_pending.set(self.pending)
         started_ms = self._world.clock.monotonic_ms()
         written: list[SessionKey] = []
-
-        async def transact(transaction: Transaction) -> HelloPlan | RefusedHello:
-            written.clear()
-            result = await self._transact(transaction, hello, certificate=certificate, gateway=gateway)
-            if isinstance(result, HelloPlan):
-                row = result.row
-                written.append(SessionKey(node_id=result.node_id, session_id=row.session_id, epoch=row.session_epoch))
-            return result
-
+        transact = partial(self._transact, hello=hello, certificate=certificate, gateway=gateway, written=written)
         try:
-            await self._settle_facts(hello.node_id)
+            if self._facts.pending(hello.node_id):
+                await self._settle_facts(hello.node_id)
             return await self._database.retrying(transact)
         except (Unavailable, StatementFailed) as error:
             log.warning("hello not committed", node_id=hello.node_id, error=error.message)
@@ -156,7 +149,10 @@ class HelloTransactions:
         *,
         certificate: CertificateFacts,
         gateway: GatewayFacts,
+        written: list[SessionKey],
     ) -> HelloPlan | RefusedHello:
+        """Make one attempt. Afterwards `written` holds the key of the session that awaits the commit, if any."""
+        written.clear()
         await sessions.lock_for_hello(transaction, lease=self._lease, node_id=certificate.node_id)
         facts = await sessions.read_hello(
             transaction,
@@ -170,6 +166,8 @@ class HelloTransactions:
         if isinstance(decision, HelloRefusal):
             return await self._write_refusal(transaction, certificate.node_id, decision)
         await self._write_plan(transaction, decision, facts)
+        row = decision.row
+        written.append(SessionKey(node_id=decision.node_id, session_id=row.session_id, epoch=row.session_epoch))
         return decision
 
     async def _write_refusal(self, transaction: Transaction, node_id: str, refusal: HelloRefusal) -> RefusedHello:

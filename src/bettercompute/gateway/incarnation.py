@@ -249,8 +249,16 @@ class GatewayIncarnation:
 
     def condition(self, *, room_elsewhere: bool, held: int) -> GatewayCondition:
         """Return the state and load by which a new stream is admitted or refused."""
+        if self.stopping or self.handover.draining:
+            state = GatewayState.DRAINING
+        elif self.fence.admitting():
+            state = GatewayState.SERVING
+        elif self.fence.lease_term == 0:
+            state = GatewayState.STARTING
+        else:
+            state = GatewayState.FENCED if self.fence.retired else GatewayState.NO_LEASE
         return GatewayCondition(
-            state=self._state(),
+            state=state,
             loop_lag_ms=self.loop_lag_ms,
             streams=self.streams,
             streams_max=self._config.streams_max,
@@ -259,15 +267,6 @@ class GatewayIncarnation:
             hellos_max=self._config.pending_hellos_max,
             held=held,
         )
-
-    def _state(self) -> GatewayState:
-        if self.stopping or self.handover.draining:
-            return GatewayState.DRAINING
-        if self.fence.admitting():
-            return GatewayState.SERVING
-        if self.fence.lease_term == 0:
-            return GatewayState.STARTING
-        return GatewayState.FENCED if self.fence.retired else GatewayState.NO_LEASE
 
     def gateway_facts(self, *, peer: Peer, trust_version: int) -> GatewayFacts:
         """Return the facts about this gateway that the rules for a Hello need."""

@@ -17,22 +17,17 @@ WINDOW_S = 0.05
 
 
 class Notifier:
-    """Collects notifications and sends them."""
+    """Collects the commands that have ended and announces them."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._names: dict[str, set[str]] = {}
+        self._ended: set[str] = set()
         self._woken = asyncio.Event()
-
-    def add(self, channel: str, names: Iterable[str]) -> None:
-        """Notify a channel of these names, soon."""
-        self._names.setdefault(channel, set()).update(names)
-        self._woken.set()
 
     def commands_ended(self, command_ids: Iterable[str]) -> None:
         """Notify the clients that wait for these commands, and the controller that publishes events."""
-        self.add(channels.FINISHED, command_ids)
-        self.add(channels.OUTBOX, ("",))
+        self._ended.update(command_ids)
+        self._woken.set()
 
     async def run(self) -> None:
         """Send until cancelled."""
@@ -44,5 +39,6 @@ class Notifier:
     async def notify(self) -> None:
         """Send what has been collected, without waiting for more."""
         self._woken.clear()
-        names, self._names = self._names, {}
-        await notifications.notify(self._database, names)
+        ended, self._ended = self._ended, set()
+        if ended:
+            await notifications.notify(self._database, {channels.FINISHED: ended, channels.OUTBOX: ("",)})

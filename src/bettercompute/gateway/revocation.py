@@ -66,8 +66,10 @@ class RevocationFeed:
     def locked(self, node_id: str) -> Refused | None:
         """Return the refusal of a locked node; None when it is not known to be locked."""
         node = self._nodes.get(node_id)
+        if node is None:
+            return None
         now_ms = self._server_time.now_ms()
-        lock = None if node is None else lock_rules.in_force(node.lock, now_ms=now_ms)
+        lock = lock_rules.in_force(node.lock, now_ms=now_ms)
         if lock is None:
             return None
         return lock_rules.refuse_locked(node_id, lock, now_ms=now_ms, drawn=self._world.dice.uniform(0, 1))

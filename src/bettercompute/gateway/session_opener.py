@@ -82,7 +82,6 @@ class SessionOpener:
         lease_term = incarnation.fence.lease_term
         hello = await _first_frame(call, certificate)
         async with self._pending.turn(call, certificate.node_id):
-            incarnation.hellos.admit()
             result = await incarnation.hellos.run(
                 hello,
                 certificate=certificate,

@@ -89,18 +89,13 @@ def normalise(names: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted({name for name in names if NAME.fullmatch(name)})[:MAX_CAPABILITIES])
 
 
-def labels(names: Iterable[str]) -> dict[str, str]:
-    """Return the system labels for these capabilities. They replace the labels from the previous Hello."""
-    return {LABEL_PREFIX + name: LABEL_VALUE for name in normalise(names)}
+def labels(names: Iterable[str], *, drivers: Iterable[tuple[str, str]] = ()) -> dict[str, str]:
+    """Return the system labels for these capabilities, and for drivers given as (name, version).
 
-
-def driver_labels(versions: Mapping[str, str]) -> dict[str, str]:
-    """Return the system labels for the versions of drivers, by name.
-
-    Labels that no selector could match are dropped.
+    They replace the labels from the previous Hello. Labels that no selector could match are dropped.
     """
-    return {
-        DRIVER_LABEL_PREFIX + name: version
-        for name, version in versions.items()
-        if DRIVER_NAME.fullmatch(name) and DRIVER_VERSION.fullmatch(version)
-    }
+    found = {LABEL_PREFIX + name: LABEL_VALUE for name in normalise(names)}
+    for name, version in dict(drivers).items():
+        if DRIVER_NAME.fullmatch(name) and DRIVER_VERSION.fullmatch(version):
+            found[DRIVER_LABEL_PREFIX + name] = version
+    return found

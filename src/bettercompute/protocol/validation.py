@@ -23,7 +23,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from bettercompute.protocol import limits, messages
 from bettercompute.protocol.frames import ProtocolCode, ProtocolError, refuse_oversize
 
-# Checks one value. `path` names the field in the error, or is None in the fast first pass (see `_check`).
+# Checks one value. `path` names the field in the error, or is None in the fast first pass of `validate_for_store`.
 Path = str | None
 Check = Callable[[Path, Any], None]
 
@@ -102,23 +102,18 @@ def validate_for_store(frame: messages.AgentFrame) -> None:
         ProtocolError: the message names the field, the value and the limit.
     """
     case = frame.WhichOneof("frame")
+    if case is None:
+        return
+    message = getattr(frame, case)
     if case == "events":
-        _check_event_batch(frame.events)
-    elif case == "hello":
-        refuse_oversize("Hello", size_bytes=frame.hello.ByteSize(), limit=limits.MAX_HELLO_BYTES)
-        _check(frame.hello)
-    elif case is not None:
-        _check(getattr(frame, case))
-
-
-def _check(message: messages.ProtoMessage) -> None:
-    """Check a message.
-
-    After an error, check again with field paths, to name the field. Always building the paths would be 20% slower.
-    """
+        _check_event_batch(message)
+        return
+    if case == "hello":
+        refuse_oversize("Hello", size_bytes=message.ByteSize(), limit=limits.MAX_HELLO_BYTES)
     try:
         _check_message(None, message)
     except ProtocolError:
+        # Check again with field paths, to name the field. Always building the paths would be 20% slower.
         _check_message(message.DESCRIPTOR.name, message)
         raise
 

@@ -20,7 +20,7 @@ from bettercompute.store.clock import SteadyTime
 from bettercompute.store.connect import CLIENT_GRACE_MS, ServerConnection, connect_to_primary
 from bettercompute.store.errors import Conflict, translate_errors
 from bettercompute.store.limits import NO_LIMITS, RoleLimits
-from bettercompute.store.statements import Statement, statements
+from bettercompute.store.statements import statements
 from bettercompute.world import Clock, RandomSource
 
 ACQUIRE_TIMEOUT_MS = 5_000
@@ -60,7 +60,9 @@ class Queries:
 
     async def fetch(self, name: str, /, **arguments: Any) -> list[Row]:
         """Run the named statement and return its rows. Raises Bug if the arguments do not match the statement's."""
-        statement = _statement(name)
+        statement = statements().get(name)
+        if statement is None:
+            raise Bug(f"there is no statement {name} in store/queries")
         return await self._run(statement.sql, statement.bind(arguments))
 
     async def fetch_one(self, name: str, /, **arguments: Any) -> Row | None:
@@ -84,7 +86,8 @@ class Transaction(Queries):
 
     def __init__(self, connection: _Connection) -> None:
         self._connection = connection
-        self._after_commit: list[tuple[str, Mapping[str, Any]]] = []
+        self.deferred: list[tuple[str, Mapping[str, Any]]] = []
+        """The statements of `after_commit`, with their arguments."""
 
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
         with translate_errors():
@@ -92,13 +95,7 @@ class Transaction(Queries):
 
     def after_commit(self, name: str, /, **arguments: Any) -> None:
         """Run the named statement on the same connection after the commit. It may get lost, for example in a crash."""
-        self._after_commit.append((name, arguments))
-
-    async def committed(self) -> None:
-        """Run the `after_commit` statements. They are best effort, so temporary errors are ignored."""
-        for name, arguments in self._after_commit:
-            with contextlib.suppress(Unavailable):
-                await self.execute(name, **arguments)
+        self.deferred.append((name, arguments))
 
     async def script(self, sql: str) -> None:
         """Run several statements without arguments, as migrations do."""
@@ -126,7 +123,9 @@ async def _transaction(connection: _Connection) -> AsyncIterator[Transaction]:
         raise
     with translate_errors():
         await opened.commit()
-    await transaction.committed()
+    for name, arguments in transaction.deferred:
+        with contextlib.suppress(Unavailable):  # the commit stands, so the caller must not retry
+            await transaction.execute(name, **arguments)
 
 
 class Database(Queries):
@@ -362,13 +361,6 @@ async def _response_deadline() -> AsyncIterator[None]:
         raise Unavailable(message, reason=Reason.DATABASE) from None
 
 
-def _statement(name: str) -> Statement:
-    try:
-        return statements()[name]
-    except KeyError:
-        raise Bug(f"there is no statement {name} in store/queries") from None
-
-
 async def _warm_up(connection: _Connection, names: Sequence[str]) -> None:
     if not names:
         return
@@ -376,7 +368,7 @@ async def _warm_up(connection: _Connection, names: Sequence[str]) -> None:
     await transaction.start()
     try:
         for name in names:
-            statement = _statement(name)
+            statement = statements()[name]
             await connection.fetch(statement.sql, *[None] * len(statement.arguments))
     finally:
         await transaction.rollback()

@@ -35,8 +35,8 @@ def wants(state: GatewaySession) -> DispatchDemand | None:
             sendable[command.lane].append(command.command_id)
     demands = []
     for key, lane in sorted(state.lanes.items()):
-        free = lane.available
-        if free:
+        free = lane.free
+        if free > 0:
             held = tuple(sendable[key][:free])
             demands.append(LaneDemand(lane=key, free=free, held=held, pending=free - len(held)))
     if not demands:
@@ -99,7 +99,7 @@ def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], 
     for command in sorted(commands, key=attrgetter("seq")):
         handled_ids.add(command.command_id)
         lane = lane_states.get(command.lane)
-        if lane is None or not lane.available:
+        if lane is None or lane.free <= 0:
             held.append(HeldCommand.of(command))
             continue
         lane_states[command.lane] = lanes.on_sent(lane, command.command_id)

@@ -75,7 +75,7 @@ def detect_duplicate(row: SessionRow, claim: HelloIdentity, gateway: GatewayFact
     """Compare a Hello with the previous session. A Hello that a proxy could have forged is never an alternation."""
     forked = has_forked(row.hello_nonce, claim)
     boot_changed = bool(row.boot_id) and claim.boot_id != row.boot_id
-    duplicate = gateway.hello_proven and was_live(row, now_ms=now_ms) and (boot_changed or forked)
+    duplicate = gateway.hello_proven and (boot_changed or forked) and was_live(row, now_ms=now_ms)
     window_start_ms = now_ms - gateway.duplicate_window_ms
     in_window = row.duplicate_since_ms is not None and row.duplicate_since_ms >= window_start_ms
     alternations = row.duplicate_hellos if in_window else 0

@@ -87,13 +87,13 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
     """Record updates as facts, free credits, and put back commands that were refused BUSY."""
     effects: list[GatewayEffect] = []
     new_facts: list[facts.Fact] = []
-    ended: list[str] = []
+    ended: set[str] = set()
     freed = False
     for update in reported:
         if facts.is_busy(update):
-            state, ended = _mark_ended(state, ended), []
-            state, put_back = _requeue_busy(state, update)
-            effects += put_back
+            if update.command_id not in ended:
+                state, put_back = _requeue_busy(state, update)
+                effects += put_back
             continue
         fact = facts.command_fact(update, authenticated=not state.signed_only or update.HasField("signature"))
         if fact is None:
@@ -103,24 +103,16 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
             state = fast_replace(state, busy=busy.on_settled(state.busy, fact.command_id))
         if fact.state in TERMINAL:
             freed = freed or fact.command_id in state.sent
-            ended.append(fact.command_id)
-    state = _mark_ended(state, ended)
+            ended.add(fact.command_id)
+    if ended:
+        state = fast_replace(
+            without(state, ended), ending=state.ending | ended, cancels_told=state.cancels_told - ended
+        )
     if new_facts:
         effects.insert(0, RecordFacts(tuple(new_facts)))
     if freed:
         effects.append(PokeDispatch())
     return state, tuple(effects)
-
-
-def _mark_ended(state: GatewaySession, command_ids: Collection[str]) -> GatewaySession:
-    """Return the state after these commands were reported as ended; their ends are not committed yet."""
-    if not command_ids:
-        return state
-    return fast_replace(
-        without(state, command_ids),
-        ending=state.ending.union(command_ids),
-        cancels_told=state.cancels_told.difference(command_ids),
-    )
 
 
 def _requeue_busy(state: GatewaySession, update: messages.CommandUpdate) -> Outcome:

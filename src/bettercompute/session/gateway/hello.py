@@ -156,8 +156,9 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: du
         results=results,
         replay=replayed,
         events=hello_events.events_to_publish(facts, row, hello, verdict, journal, epoch),
-        capability_labels=capabilities.labels(hello.capabilities)
-        | capabilities.driver_labels({driver.name: driver.version for driver in hello.drivers}),
+        capability_labels=capabilities.labels(
+            hello.capabilities, drivers=[(driver.name, driver.version) for driver in hello.drivers]
+        ),
         inventory_hashes=reported,
         conditions=hello_events.conditions(facts, verdict),
         event_gap=None if gap is None else MissingEvents(*gap),

@@ -55,9 +55,10 @@ def open_session(
     `spec` is needed if `plan.send_spec` is set. `trust`, the bundle of `trust_version`, is needed if `plan.send_trust`
     is set. `server_time_ms` is compute_now() at `now_ms`.
     """
-    offered = spec_to_offer(plan, spec)
+    offered = None
     offered_generation = plan.applied_generation
     if plan.send_spec:
+        offered = spec_to_offer(plan, spec)
         # 0 if the spec could not be read or must not be sent unsigned, so that the poll for specs tries again.
         offered_generation = spec.generation if spec is not None and offered is not None else 0
     frames = opening_frames(plan, offered=offered, trust=trust, server_time_ms=server_time_ms)
