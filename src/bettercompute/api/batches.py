@@ -35,7 +35,7 @@ WAIT_MS_MAX: Final = 30_000
 # How many batches are cached. One of 20,000 commands takes about 8 MB.
 # A client that returns to an evicted batch receives it in full again.
 WATCHES_MAX: Final = 32
-# The fallback poll of unfinished commands: its shortest interval, and its highest rate in rows.
+# The fallback poll of unfinished commands: its shortest interval, and the most rows that it reads per millisecond.
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
 # The page size of the list. It is small because a request counts the commands of every batch that it lists.
@@ -106,7 +106,7 @@ class BatchWatch:
         self._batch_id = batch_id
         self._cursor_prefix = context.world.ids.uuid7()
         self._states: dict[str, CommandStatus] = {}
-        self._open: dict[str, None] = {}
+        self._unfinished: dict[str, None] = {}
         self._ended: list[str] = []
         self._stale: set[str] = set()
         self._polled_at_ms = 0
@@ -120,30 +120,30 @@ class BatchWatch:
     @property
     def all_ended(self) -> bool:
         """Whether all its commands have finished."""
-        return not self._open
+        return not self._unfinished
 
     def doubt(self, command_ids: frozenset[str] | None) -> None:
         """Mark these commands as stale, because they may have finished. None: all unfinished commands."""
         if command_ids is None:
-            self._stale.update(self._open)
+            self._stale.update(self._unfinished)
         else:
             # Before the first read, we do not know which commands belong to the batch.
-            self._stale.update(self._open.keys() & command_ids if self._states else command_ids)
+            self._stale.update(self._unfinished.keys() & command_ids if self._states else command_ids)
 
     async def refresh(self, *, size: int) -> None:
-        """Reread stale commands. Also read new ones if fewer than `size`, the client's count, are cached."""
+        """Reread stale commands. Also look for new ones if the client knows of more (`size`) than are cached."""
         async with self._lock:
             now_ms = self._context.world.clock.monotonic_ms()
             if not self._states:
                 await self._read_new("")
-                self._stale &= self._open.keys()
+                self._stale &= self._unfinished.keys()
                 self._polled_at_ms = now_ms
             elif len(self._states) < size:
                 await self._read_new(max(self._states))
                 if len(self._states) < size:
                     await self._read_new("")
-            if now_ms - self._polled_at_ms >= max(POLL_MS_MIN, len(self._open) // POLL_ROWS_PER_MS):
-                self._stale.update(self._open)
+            if now_ms - self._polled_at_ms >= max(POLL_MS_MIN, len(self._unfinished) // POLL_ROWS_PER_MS):
+                self._stale.update(self._unfinished)
                 self._polled_at_ms = now_ms
             if self._stale:
                 stale_ids = sorted(self._stale)
@@ -160,9 +160,9 @@ class BatchWatch:
             before = self._states.get(state.command_id)
             self._states[state.command_id] = state
             if state.state not in TERMINAL:
-                self._open[state.command_id] = None
-            elif before is None or state.command_id in self._open:
-                self._open.pop(state.command_id, None)
+                self._unfinished[state.command_id] = None
+            elif before is None or state.command_id in self._unfinished:
+                self._unfinished.pop(state.command_id, None)
                 self._ended.append(state.command_id)
 
     def news(self, since: str | None) -> Batch | None:
@@ -192,7 +192,7 @@ class BatchWatch:
             for state in (self._states[command_id] for command_id in command_ids)
         ]
         cursor = f"{self._cursor_prefix}.{len(self._ended)}"
-        return Batch(batch_id=self._batch_id, open=len(self._open), items=items, cursor=cursor)
+        return Batch(batch_id=self._batch_id, open=len(self._unfinished), items=items, cursor=cursor)
 
 
 class BatchBoard:
@@ -270,9 +270,9 @@ async def get_batch(
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
     while True:
         watch = await board.watch(batch_id, size=size)
-        found = watch.news(since)
-        if found is not None:
-            return found
+        update = watch.news(since)
+        if update is not None:
+            return update
         left_ms = deadline_ms - context.world.clock.monotonic_ms()
         if left_ms <= 0 or watch.all_ended:
             return watch.nothing_new()
@@ -292,8 +292,8 @@ async def get_output(
     """Return the output of these commands from the given offsets. Continue from each `next_offset`."""
     await label_scopes.check_batch(context.database, caller, batch_id)
     offsets = {name: int(offset) for name, _, offset in (item.rpartition(":") for item in command)}
-    found = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
-    for kind in {item.kind for item in found}:
+    outputs = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
+    for kind in {item.kind for item in outputs}:
         scripts.check_script_access(KINDS.get(kind), caller)
     return BatchOutput(
         items=[
@@ -303,6 +303,6 @@ async def get_output(
                 next_offset=next_offset(item.pieces, from_offset=offsets[item.command_id]),
                 progress=progress_json(item.progress),
             )
-            for item in found
+            for item in outputs
         ]
     )

@@ -45,14 +45,15 @@ HEADERS_MAX: Final = 100
 PATH_BYTES_MAX: Final = 4 * KIB
 # Room for two such ids as filters, which is more than real queries need.
 QUERY_BYTES_MAX: Final = 8 * KIB
-# Each client that waits for commands holds one slot. At 2 MiB each, their bodies take 1 GiB in total, but only
-# authenticated clients can send them.
+# Each client that waits for commands holds one slot. In the worst case, 512 bodies of 2 MiB take 1 GiB of memory, but
+# only authenticated clients can send them.
 REQUESTS_MAX: Final = 512
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
 # Browsers cannot set headers of a WebSocket, so they name the token as a subprotocol.
 TOKEN_PROTOCOL: Final = "bc.token."  # noqa: S105 - a prefix, not a secret
-# Discard up to this much of a refused body. A connection reset would keep the client from seeing the response.
+# Read and discard up to this much of a refused body. Closing with unread data resets the connection, and the client
+# would not see the response.
 LINGER_BYTES_MAX: Final = 4 * MIB
 LINGER_S: Final = 1
 

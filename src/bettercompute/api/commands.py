@@ -49,7 +49,7 @@ class RunRequest(Body):
     """Send the commands this long from now at the earliest, by the database's clock. Less than `not_after_ms`."""
     not_after_ms: Annotated[int, Field(ge=1, le=MAX_NOT_AFTER_MS)] = DEFAULT_NOT_AFTER_MS
     unbatched: bool = False
-    """For a destructive kind: count against the approver set's hourly allowance of commands without approval."""
+    """For a destructive kind: skip approval. This counts against each node's hourly allowance of such commands."""
     stepwise: bool = False
     """Send each command only when `POST /v1/batches/ID/steps` names it, and not before the run has its approvals."""
 
@@ -231,13 +231,13 @@ async def _selected_node_ids(context: ApiContext, selector: str | None, caller: 
     requirements = (*label_scopes.requirements(caller), *(() if selector is None else selectors.parse(selector)))
     if not requirements:
         return None
-    chosen = await nodes.choose(context.database, requirements, page_size=SELECTED_NODES_MAX + 1)
-    if len(chosen) > SELECTED_NODES_MAX:
+    selected = await nodes.choose(context.database, requirements, page_size=SELECTED_NODES_MAX + 1)
+    if len(selected) > SELECTED_NODES_MAX:
         raise refuse(
             Reason.BAD_REQUEST,
             f"the selector matches more than {SELECTED_NODES_MAX} nodes: select fewer, or list the commands of a batch",
         )
-    return [node.node_id for node in chosen]
+    return [node.node_id for node in selected]
 
 
 @router.get("/commands/{command_id}")

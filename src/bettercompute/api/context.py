@@ -24,11 +24,13 @@ class ApiContext(ServiceContext):
     """The services and settings that all routes of a process share."""
 
     finished: FinishedFeed
+    """Wakes requests that wait for commands, rollouts or events."""
     registry: CollectorRegistry
     """The metrics of this process."""
     join_endpoint: JoinEndpoint
     provisioner: ProvisionService
     site: str
+    """The default site of new nodes."""
     trust: RotationService
     secrets: SecretStore
     tokens: WorkloadTokenIssuer

@@ -17,6 +17,7 @@ from bettercompute.services.doctor.service import CheckResult
 LEVELS = ("ok", "warning", "failed")
 # The exit code of `better-compute doctor` for each of `LEVELS`. The worst level among the checks decides.
 EXIT_CODES = (0, 4, 1)
+# The most checks that one request may name.
 NAMES_MAX = 100
 
 router = APIRouter(prefix="/v1/doctor", tags=["doctor"])

@@ -1,8 +1,8 @@
 """`/v1/events`: fleet events, as pages or as server-sent events that resume from any position.
 
-Positions are assigned after commit, so no event can appear behind a reader's position. Each subscriber reads the table
-from its own position, and buffers at most one page. A client that does not read a page in time is
-disconnected, and may resume.
+An event's position is its sequence number. It is assigned after commit, so a late commit cannot put an event where a
+reader has already passed. Each subscriber reads the table from its own position, and buffers at most one page. A client
+that does not read a page in time is disconnected, and may resume.
 """
 
 from __future__ import annotations
@@ -153,8 +153,8 @@ async def _visible_events(
     """Filter a page by the requested node, if any, and by the caller's current scope."""
     of_node = [event for event in page if node_id in {None, event.node_id}]
     node_ids = {event.node_id for event in of_node if event.node_id is not None}
-    within = await label_scopes.within(context.database, caller, node_ids)
-    return of_node if within is None else [event for event in of_node if event.node_id in within]
+    in_scope = await label_scopes.within(context.database, caller, node_ids)
+    return of_node if in_scope is None else [event for event in of_node if event.node_id in in_scope]
 
 
 def _subscribe(context: ApiContext, after: int, event_filter: EventFilter) -> Response:

@@ -1,7 +1,7 @@
 """Field types for requests: bounded, storable as PostgreSQL text or jsonb, and without control characters in ids.
 
 Every string in a request has one of these types. An unstorable value is thus refused early, while the error can still
-name the field. `problems` catches any value that slips through.
+name the field. `api.problems` catches any value that slips through.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ AGE_PER_READ: Final = 20
 # Beyond that, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
 TAG_CHARACTERS_MAX: Final = 64
-# How many responses are cached. Callers choose the version, and most ask for one of the last few.
+# How many responses are cached. There is one for each version in callers' tags, and most tags are recent.
 ANSWERS_MAX: Final = 16
 # gzip levels. The whole fleet is compressed once for many callers, but a delta serves only a few.
 WHOLE_LEVEL: Final = 5
@@ -68,8 +68,8 @@ class FleetCopy:
         self._tag_prefix = ""
         self._version = 0
         self._nodes: dict[str, FleetNode] = {}
-        self._changed: dict[str, int] = {}
-        self._gone: dict[str, int] = {}
+        self._changed_in_version: dict[str, int] = {}
+        self._deleted_in_version: dict[str, int] = {}
         self._answers: dict[int | None, bytes] = {}
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
@@ -90,13 +90,15 @@ class FleetCopy:
         """Return all nodes within the caller's label scope. A delta would reveal nodes that have left it."""
         async with self._lock:
             await self._refresh()
-            found = list(self._nodes.values())
+            fleet_nodes = list(self._nodes.values())
         scope = (caller.labels or {}).items()
-        label_sets = {text for text in {node.labels for node in found} if scope <= json.loads(text).items()}
-        inside = await label_scopes.within(
-            self._context.database, caller, [node.node_id for node in found if node.labels in label_sets]
+        label_sets = {text for text in {node.labels for node in fleet_nodes} if scope <= json.loads(text).items()}
+        in_scope = await label_scopes.within(
+            self._context.database, caller, [node.node_id for node in fleet_nodes if node.labels in label_sets]
         )
-        return _encoded([node for node in found if inside is None or node.node_id in inside], level=CHANGES_LEVEL)
+        return _encoded(
+            [node for node in fleet_nodes if in_scope is None or node.node_id in in_scope], level=CHANGES_LEVEL
+        )
 
     async def _refresh(self) -> None:
         clock = self._context.world.clock
@@ -105,26 +107,26 @@ class FleetCopy:
             return
         # Nodes with the same labels share one string.
         label_sets: dict[str, str] = {}
-        found = {
+        fleet_nodes = {
             node.node_id: node._replace(labels=label_sets.setdefault(node.labels, node.labels))
             for node in await nodes.fleet(self._context.database)
         }
-        changed = [node_id for node_id, node in found.items() if self._nodes.get(node_id) != node]
-        gone = self._nodes.keys() - found.keys()
-        if not self._tag_prefix or len(self._gone) > GONE_MAX:
+        changed = [node_id for node_id, node in fleet_nodes.items() if self._nodes.get(node_id) != node]
+        gone = self._nodes.keys() - fleet_nodes.keys()
+        if not self._tag_prefix or len(self._deleted_in_version) > GONE_MAX:
             self._tag_prefix = self._context.world.ids.random_bytes(6).hex()
-            self._gone.clear()
+            self._deleted_in_version.clear()
             self._answers.clear()
         if changed or gone:
             self._version += 1
             self._answers.clear()
-            self._changed.update(dict.fromkeys(changed, self._version))
+            self._changed_in_version.update(dict.fromkeys(changed, self._version))
             for node_id in gone:
-                del self._changed[node_id]
-                self._gone[node_id] = self._version
+                del self._changed_in_version[node_id]
+                self._deleted_in_version[node_id] = self._version
             for node_id in changed:
-                self._gone.pop(node_id, None)
-        self._nodes = found
+                self._deleted_in_version.pop(node_id, None)
+        self._nodes = fleet_nodes
         now_ms = clock.monotonic_ms()
         self._stale_at_ms = now_ms + max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms))
 
@@ -132,16 +134,16 @@ class FleetCopy:
         tag = f"{self._tag_prefix}.{self._version}"
         if after is None:
             return _encoded(self._nodes.values(), tag=tag, level=WHOLE_LEVEL)
-        changed = [self._nodes[node_id] for node_id, version in self._changed.items() if version > after]
-        gone = [node_id for node_id, version in self._gone.items() if version > after]
+        changed = [self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > after]
+        gone = [node_id for node_id, version in self._deleted_in_version.items() if version > after]
         return _encoded(changed, tag=tag, gone=gone, whole=False, level=CHANGES_LEVEL)
 
 
 def _encoded(
-    found: Iterable[FleetNode], *, tag: str = "", gone: Iterable[str] = (), whole: bool = True, level: int
+    fleet_nodes: Iterable[FleetNode], *, tag: str = "", gone: Iterable[str] = (), whole: bool = True, level: int
 ) -> bytes:
     label_indexes: dict[str, int] = {}
-    rows = [(*node[:-1], label_indexes.setdefault(node.labels, len(label_indexes))) for node in found]
+    rows = [(*node[:-1], label_indexes.setdefault(node.labels, len(label_indexes))) for node in fleet_nodes]
     head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone)}
     rest = json.dumps({**head, "nodes": rows}, separators=(",", ":"))[1:]
     # The labels come from the database as JSON text, so splice them in without parsing.

@@ -82,8 +82,8 @@ async def undo_drain(
 
 
 async def _detail(context: ApiContext, lease: GatewayLease) -> GatewayDetail:
-    held = await leases.held(context.database, name=lease.name)
-    return GatewayDetail(**_fields(lease), nodes=held.nodes, node_ids=list(held.names), refuses=lease.refuses)
+    connected = await leases.held(context.database, name=lease.name)
+    return GatewayDetail(**_fields(lease), nodes=connected.nodes, node_ids=list(connected.names), refuses=lease.refuses)
 
 
 def _fields(lease: GatewayLease) -> dict[str, Any]:

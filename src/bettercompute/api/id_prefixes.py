@@ -80,32 +80,34 @@ async def _expand(context: ApiContext, caller: Principal, id_kind: IdKind, text:
         )
     if _PREFIX.fullmatch(prefix) is None:
         return prefix if _FULL_ID.fullmatch(prefix) else text
-    found = await id_prefixes.find(context.database, id_kind, beginning=prefix, page_size=CANDIDATES_MAX + 1)
+    matches = await id_prefixes.find(context.database, id_kind, beginning=prefix, page_size=CANDIDATES_MAX + 1)
     visible = [
-        (candidate, about) for candidate, about in found.items() if await _may_see(context, caller, id_kind, candidate)
+        (candidate, description)
+        for candidate, description in matches.items()
+        if await _may_see(context, caller, id_kind, candidate)
     ]
-    if len(found) <= 1 or (len(visible) == 1 and len(found) <= CANDIDATES_MAX):
+    if len(matches) <= 1 or (len(visible) == 1 and len(matches) <= CANDIDATES_MAX):
         return visible[0][0] if visible else text
     if not visible:
         return text
     # One id per line: an id that a terminal breaks over two lines cannot be copied.
-    candidates = "\n".join(f"{candidate}  {about}" for candidate, about in visible[:CANDIDATES_MAX])
-    more = "\nand more" if len(found) > CANDIDATES_MAX else ""
+    candidates = "\n".join(f"{candidate}  {description}" for candidate, description in visible[:CANDIDATES_MAX])
+    more = "\nand more" if len(matches) > CANDIDATES_MAX else ""
     raise refuse(Reason.BAD_REQUEST, f"{prefix} matches several {id_kind}; use a longer prefix:\n{candidates}{more}")
 
 
-async def _may_see(context: ApiContext, caller: Principal, id_kind: IdKind, found: str) -> bool:
+async def _may_see(context: ApiContext, caller: Principal, id_kind: IdKind, full_id: str) -> bool:
     if caller.labels is None:
         return True
     try:
         if id_kind == "commands":
-            await label_scopes.check_command(context.database, caller, found)
+            await label_scopes.check_command(context.database, caller, full_id)
         elif id_kind == "batches":
-            await label_scopes.check_batch(context.database, caller, found)
+            await label_scopes.check_batch(context.database, caller, full_id)
         elif id_kind == "rollouts":
-            await label_scopes.check_rollout(context.database, caller, found)
+            await label_scopes.check_rollout(context.database, caller, full_id)
         elif id_kind == "tunnels":
-            await label_scopes.check_tunnel(context.database, caller, found)
+            await label_scopes.check_tunnel(context.database, caller, full_id)
     except Refused:
         return False
     return True

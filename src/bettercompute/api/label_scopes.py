@@ -15,6 +15,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import commands, nodes, rollouts, tunnels
 from bettercompute.store.database import Queries
 
+# The most nodes that a refusal lists by name.
 SHOWN_MAX = 10
 
 

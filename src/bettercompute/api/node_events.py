@@ -76,10 +76,10 @@ async def list_node_events(
 ) -> NodeEventPage:
     """List the events that a node reported."""
     await label_scopes.check_nodes(context.database, caller, [node_id])
-    place = node_events.NEWEST if before is None else _parse_cursor(before)
+    position = node_events.NEWEST if before is None else _parse_cursor(before)
     if await nodes.get(context.database, node_id=node_id) is None:
         raise await no_node(context.database, [node_id])
-    page = await node_events.page(context.database, node_id=node_id, before=place, page_size=limit)
+    page = await node_events.page(context.database, node_id=node_id, before=position, page_size=limit)
     gaps = await node_events.gaps(context.database, node_id=node_id, page_size=GAPS_SHOWN_MAX)
     last = page[-1].place if len(page) == limit else None
     return NodeEventPage(

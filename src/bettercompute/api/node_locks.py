@@ -105,6 +105,6 @@ async def forget(
 
 
 async def _shape(context: ApiContext, node: Node) -> NodeShape:
-    found = await hosts.read(context.database, [node.node_id])
+    host_by_node = await hosts.read(context.database, [node.node_id])
     now_ms = await controller_runs.now_ms(context.database)
-    return NodeShape(**node_fields(node, host=found.get(node.node_id), now_ms=now_ms))
+    return NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms))

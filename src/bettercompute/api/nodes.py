@@ -102,10 +102,10 @@ async def list_nodes(
     if selector is not None:
         requirements += selectors.parse(selector)
     page = await nodes.list_page(context.database, after=after or "", page_size=limit, requirements=requirements)
-    found = await hosts.read(context.database, [node.node_id for node in page])
+    host_by_node = await hosts.read(context.database, [node.node_id for node in page])
     now_ms = await controller_runs.now_ms(context.database)
     return Page(
-        items=[NodeShape(**node_fields(node, host=found.get(node.node_id), now_ms=now_ms)) for node in page],
+        items=[NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms)) for node in page],
         next=page[-1].node_id if len(page) == limit else None,
     )
 

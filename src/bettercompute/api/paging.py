@@ -58,7 +58,7 @@ class Page(BaseModel, Generic[Item]):
 
 
 def command_state(name: str) -> CommandState:
-    """Return the state with this name, or refuse an unknown name. REJECTED exists only on the wire."""
+    """Return the state with this name, or refuse an unknown name. REJECTED is never stored, so it is refused."""
     stored = {state.name.lower(): state for state in CommandState if state is not CommandState.REJECTED}
     if name.lower() not in stored:
         raise refuse(Reason.BAD_REQUEST, f"state {shown(name)}: one of {', '.join(stored)}")

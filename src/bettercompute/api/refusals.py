@@ -1,4 +1,4 @@
-"""Counts of relayed messages that a node refused, from its last status report."""
+"""How many messages from its gateway a node has refused, according to its last status report."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ class RefusalShape(BaseModel):
     """How often a daemon process refused a message relayed by a gateway."""
 
     what: str
+    """The type of message."""
     reason: str
     count: int
 

@@ -19,7 +19,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import releases
 from bettercompute.store.releases import StoredRelease
 
-# The route reads the body itself, so that it is buffered only for an admin.
+# The upload's body, for OpenAPI. It is not a route parameter, because FastAPI would buffer it before the role check.
 _ARCHIVE: Final = {
     "required": True,
     "content": {"application/gzip": {"schema": {"type": "string", "format": "binary"}}},

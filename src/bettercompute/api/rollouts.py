@@ -65,7 +65,7 @@ class NewRollout(Body):
     not_after_ms: Annotated[int, Field(ge=1, le=MAX_NOT_AFTER_MS)] | None = None
     """How long to wait for offline nodes. Default: one day, or 7 days with a window."""
     unbatched: bool = False
-    """For a destructive kind: count against the approver set's hourly allowance of commands without approval."""
+    """For a destructive kind: skip approval. This counts against each node's hourly allowance of such commands."""
     why: Text = ""
 
 

@@ -64,6 +64,7 @@ class SessionShape(BaseModel):
     trust_version: int
     capabilities: list[str]
     upgrade_only: bool
+    """The daemon is too old for this control plane, and gets no command but an upgrade."""
     peer_address: str | None
     connected_at: str | None
     last_seen_at: str | None
@@ -99,6 +100,7 @@ class NodeShape(BaseModel):
     state_changed_at: str | None
     joined_at: str | None
     tenant_controlled: bool
+    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
     spec_generation: int
     observed_generation: int
     applied_generation: int
@@ -168,7 +170,7 @@ class NodeDetail(NodeShape):
     """The time of the newest status report with a valid signature."""
     refusals: list[RefusalShape]
     load: LoadShape | None
-    """As old as `session.last_seen_at`. None: the session has had no heartbeat."""
+    """The load as of `session.last_seen_at`. None: the session has had no heartbeat."""
     drivers: list[DriverShape] = []
 
 
@@ -363,7 +365,7 @@ def _load(body: bytes | None) -> LoadShape | None:
 
 
 def _attestation_fields(attestation: NodeAttestation | None) -> dict[str, Any]:
-    """Return the verification result of a node's signed statement, and the refusals that the node reports."""
+    """Return the verification result of a node's signed status report, and the refusals that the node reports."""
     return {
         "attestation": "none" if attestation is None else attestation.attestation,
         "attestation_reason": "" if attestation is None else attestation.reason,
@@ -416,7 +418,7 @@ def progress_json(progress: bytes | None) -> dict[str, Any] | None:
 def output_shapes(pieces: Sequence[OutputPiece], *, from_offset: int) -> list[OutputShape]:
     """Return output chunks, each with the size of the gap before it.
 
-    Gaps come from the node's output limit, from ours, or from output written while the node had no session.
+    Gaps come from the node's output limit, from the control plane's, or from output written without a session.
     """
     shapes = []
     for piece in pieces:

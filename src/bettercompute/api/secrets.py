@@ -1,4 +1,4 @@
-"""`/v1/secrets`: the secrets of our own store. No route returns a value."""
+"""`/v1/secrets`: the secrets that the control plane itself stores. No route returns a value."""
 
 from __future__ import annotations
 

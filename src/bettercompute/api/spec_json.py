@@ -40,7 +40,7 @@ def read_spec(value: Mapping[str, Any]) -> messages.NodeSpec:
 
 
 def read_parts(given: Mapping[str, Any]) -> dict[str, messages.NodeSpec | None]:
-    """Return a spec for each named section or unit, and None for one that is to be removed. Raises `Refused`."""
+    """Return a spec for each named section or unit (`host.telemetry`). None means "remove it". Raises `Refused`."""
     parts: dict[str, messages.NodeSpec | None] = {}
     for name, value in given.items():
         section, dot, unit = name.partition(".")
@@ -118,8 +118,8 @@ def _check(descriptor: Descriptor, value: Mapping[str, Any], *, path: str) -> No
         if field.is_repeated and not isinstance(item, list):
             raise _invalid_spec(f"{child} is {shown(item)}: it takes {describe_accepted_values(field)}")
         for index, element in enumerate(items):
-            place = f"{child}[{index}]" if field.is_repeated else child
-            _check_one(field, element, path=place)
+            element_path = f"{child}[{index}]" if field.is_repeated else child
+            _check_one(field, element, path=element_path)
 
 
 def _check_one(field: FieldDescriptor, value: object, *, path: str) -> None:

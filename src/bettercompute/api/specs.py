@@ -30,7 +30,7 @@ from bettercompute.store import specs
 from bettercompute.store.specs import Generation, NewestSpec
 
 Number = Annotated[int, Field(ge=0, le=GENERATION_MAX)]
-_CONVERGENCE: Final = "SECTION_CONVERGENCE_"
+_CONVERGENCE_PREFIX: Final = "SECTION_CONVERGENCE_"
 
 router = APIRouter(prefix="/v1/nodes/{node_id}/spec", tags=["spec"])
 
@@ -266,8 +266,9 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
     generations = newest.generations
     if generations.generation == 0:
         return "none"
+    # After a database restore, the node's generation may be ahead. The spec is then republished with a higher one.
     if generations.observed_generation < generations.generation or overtaken_by(generations) is not None:
-        return "pending"  # if the daemon is ahead, the spec will be republished with a higher generation
+        return "pending"
     if generations.applied_generation >= generations.generation:
         return "applied"
     sections = [state for state in report.sections if state.generation == generations.generation]
@@ -277,7 +278,7 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
 
 def _section(state: messages.SectionState) -> SectionStateShape:
     try:
-        convergence = messages.SectionConvergence.Name(state.convergence).removeprefix(_CONVERGENCE).lower()
+        convergence = messages.SectionConvergence.Name(state.convergence).removeprefix(_CONVERGENCE_PREFIX).lower()
     except ValueError:
         convergence = str(int(state.convergence))
     return SectionStateShape(

@@ -67,7 +67,7 @@ class _PositionedEntry(NamedTuple):
 
     at_ms: int
     source: Source
-    place: Any
+    position: Any
     entry: TimelineEntry
 
 
@@ -92,8 +92,8 @@ async def list_timeline(
     node_commands = await commands.list_page(database, node_ids=[node_id], before=cursor.command, page_size=limit)
     audit_entries = await audit.list_page(database, target=f"node/{node_id}", before=cursor.audit, page_size=limit)
     reported = await node_events.page(database, node_id=node_id, before=cursor.node, page_size=limit)
-    # Merge instead of sorting: each source keeps its own order, so paging skips no entry with a wrong timestamp.
-    found = list(
+    # Merge instead of sorting: each source must keep its order, or its cursor could skip an entry with a wrong time.
+    merged = list(
         islice(
             merge(
                 map(_event, events),
@@ -107,15 +107,16 @@ async def list_timeline(
         )
     )
     more_commands = commands.may_have_next(node_commands, page_size=limit)
-    places = [item.place for item in found]
-    if more_commands and node_commands[-1].command_id in places:
-        # Large results cut the page of commands short. The unread ones may be newer than the entries that follow.
-        del found[places.index(node_commands[-1].command_id) + 1 :]
-    last = {item.source: item.place for item in found}
-    more = len(found) == limit or more_commands
+    positions = [item.position for item in merged]
+    if more_commands and node_commands[-1].command_id in positions:
+        # A page of commands ends early if their results are large. The unread commands may be newer than the other
+        # entries that follow, so end this page at the last command read.
+        del merged[positions.index(node_commands[-1].command_id) + 1 :]
+    last = {item.source: item.position for item in merged}
+    more = len(merged) == limit or more_commands
     return Page(
-        items=[item.entry for item in found if not (item.source == "audit" and item.entry.type in COVERED_BY_EVENTS)],
-        next=_format(cursor._replace(**last)) if found and more else None,
+        items=[item.entry for item in merged if not (item.source == "audit" and item.entry.type in COVERED_BY_EVENTS)],
+        next=_format(cursor._replace(**last)) if merged and more else None,
     )
 
 
@@ -156,17 +157,17 @@ def _reported(event: NodeEvent) -> _PositionedEntry:
     return _positioned(event.occurred_at_ms, "node", event.place, type=event.type, text=text, details=payload)
 
 
-def _positioned(at_ms: int, source: Source, place: Any, **fields: Any) -> _PositionedEntry:
-    return _PositionedEntry(at_ms, source, place, TimelineEntry(at=rfc3339(at_ms), source=source, **fields))
+def _positioned(at_ms: int, source: Source, position: Any, **fields: Any) -> _PositionedEntry:
+    return _PositionedEntry(at_ms, source, position, TimelineEntry(at=rfc3339(at_ms), source=source, **fields))
 
 
 def _parse(text: str) -> _Cursor:
     match = _CURSOR.fullmatch(text)
     if match is None or (match[4] and int(match[4]) > MAX_BIGINT):
         raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next`")
-    place = EventPosition(match[5], int(match[4])) if match[4] else node_events.NEWEST
+    position = EventPosition(match[5], int(match[4])) if match[4] else node_events.NEWEST
     event, command, audit_id = (last_id or outbox.NEWEST for last_id in match.groups()[:3])
-    return _Cursor(event=event, command=command, audit=audit_id, node=place)
+    return _Cursor(event=event, command=command, audit=audit_id, node=position)
 
 
 def _format(cursor: _Cursor) -> str:

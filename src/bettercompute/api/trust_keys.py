@@ -135,9 +135,9 @@ async def list_holders(
     """List nodes with the trust version and the approver set that they hold."""
     bundle = await stored_trust.current(context.database)
     version = 0 if bundle is None else bundle.version
-    found = await stored_approvers.current(context.database)
-    epoch = 0 if found is None else found.approvers.epoch
-    sha256 = b"" if found is None else found.approvers.sha256
+    current_set = await stored_approvers.current(context.database)
+    epoch = 0 if current_set is None else current_set.approvers.epoch
+    sha256 = b"" if current_set is None else current_set.approvers.sha256
     page = await stored_trust.nodes(
         context.database, after=after or "", page_size=limit, version=version, behind_only=behind
     )

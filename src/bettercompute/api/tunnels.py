@@ -59,6 +59,7 @@ class TunnelShape(BaseModel):
     opened_by: str
     why: str
     op: str
+    """The kind of tunnel: `exec`, `tcp` or `ssh`."""
     root: bool
     request: dict[str, Any]
     """The remaining request fields. Environment variables appear by name only."""
@@ -128,9 +129,9 @@ async def list_tunnels(
     page = await tunnels.list_page(
         context.database, before=after or tunnels.NEWEST, page_size=limit, node_id=node_id, open_only=open_only
     )
-    within = await label_scopes.within(context.database, caller, {tunnel.node_id for tunnel in page})
+    in_scope = await label_scopes.within(context.database, caller, {tunnel.node_id for tunnel in page})
     return Page(
-        items=[_shape(tunnel) for tunnel in page if within is None or tunnel.node_id in within],
+        items=[_shape(tunnel) for tunnel in page if in_scope is None or tunnel.node_id in in_scope],
         next=page[-1].tunnel_id if len(page) == limit else None,
     )
 
@@ -219,9 +220,9 @@ async def _read(context: ApiContext, tunnel_id: str) -> TunnelShape:
 
 
 def _shape(tunnel: Tunnel) -> TunnelShape:
-    plain = {name: getattr(tunnel, name) for name in TunnelShape.model_fields if hasattr(tunnel, name)}
+    copied_fields = {name: getattr(tunnel, name) for name in TunnelShape.model_fields if hasattr(tunnel, name)}
     return TunnelShape(
-        **plain,
+        **copied_fields,
         state="open" if tunnel.ended_at_ms is None else "ended",
         started_at=rfc3339(tunnel.started_at_ms),
         ended_at=rfc3339(tunnel.ended_at_ms),

@@ -1,4 +1,4 @@
-"""Validation errors as sentences: the field as the caller knows it, the value, the limit or what is allowed."""
+"""Turn pydantic's validation errors into sentences that name the field, its value and what is allowed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """`better-compute approve BATCH`: review what a batch would do, and sign it.
 
-Everything shown is computed here, from the bytes that the nodes will get; the API could not show one thing and have
+Everything shown is computed here, from the bytes that the nodes will get, so the API cannot show one thing and have
 another signed. See docs/approvals.md.
 """
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec
 
 KEY_VARIABLE = "BETTER_COMPUTE_APPROVER_KEY"
+# The permission bits of group and others.
 OTHERS_MASK = 0o077
 
 KeyFile = Annotated[

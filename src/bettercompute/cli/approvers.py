@@ -21,6 +21,7 @@ from bettercompute.cli.times import dated
 
 app = typer.Typer(no_args_is_help=True, help="Who may approve destructive batches.")
 
+# How much of a key id (`kid`, the public key's SHA-256 in hex) is shown.
 KID_CHARACTERS = 16
 
 Yes = Annotated[bool, typer.Option("--yes", help="Sign without a confirmation prompt.")]
@@ -106,7 +107,7 @@ def sign(
     if target is None:
         output.fail("no approver set is proposed: `pki approvers propose` proposes one", code=2)
     private_key = approver_keys.read(key)
-    approvers = output.run(lambda: _set_of(target))
+    approvers = output.run(lambda: _build_set(target))
     _print_change(sets["current"], target, trust_domain=sets["trust_domain"])
     approver_keys.confirm("Sign this set?", yes=yes)
     signature = signatures.sign(private_key, approvers.signing_input(trust_domain=sets["trust_domain"]))
@@ -167,7 +168,7 @@ def _print_change(before: dict[str, Any] | None, after: dict[str, Any], *, trust
     output.note(f"  each node runs {after['unbatched_per_hour']} an hour without an approval")
 
 
-def _set_of(fields: dict[str, Any]) -> Any:
+def _build_set(fields: dict[str, Any]) -> Any:
     """Build the set from the displayed fields, so that approvers sign what they see, not bytes from the API."""
     from bettercompute.pki import quorum
 

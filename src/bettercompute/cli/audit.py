@@ -13,6 +13,7 @@ from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import local
 
+# The default of --limit.
 SHOWN = 50
 
 

@@ -51,6 +51,7 @@ def main() -> None:
     replace_unencodable_characters()
     if not started.trial:
         sys.exit(run(sys.argv[1:], started))
+    # This release is on trial: an upgrade has just installed it, and is rolled back unless it is confirmed.
     code: object = EXIT_FAILED
     try:
         code = run(sys.argv[1:], started)
@@ -76,8 +77,8 @@ def run(arguments: list[str], started: Launch | None = None) -> int:
         sentence, code = error.message, EXIT_UNAVAILABLE if error.status in _TRANSIENT_STATUSES else EXIT_USAGE
     except OSError as error:
         # An OS error, such as a full disk. Avoid EXIT_USAGE, because systemd would not restart the daemon.
-        where = f"{error.filename}: " if error.filename else ""
-        sentence, code = f"{where}{error.strerror or error}", EXIT_FAILED
+        file_prefix = f"{error.filename}: " if error.filename else ""
+        sentence, code = f"{file_prefix}{error.strerror or error}", EXIT_FAILED
     except KeyboardInterrupt:
         return 130
     if started is not None:
@@ -111,6 +112,7 @@ def node(options: argparse.Namespace) -> int:
     )
 
     async def run_agent() -> bool:
+        """Return True if the agent ended to switch to another release, and False if it was stopped."""
         agent = Agent(parts, config_path=options.config, adopt=options.adopt)
         await agent.run()
         return not agent.stop.is_set()
@@ -211,21 +213,21 @@ def install_unit(options: argparse.Namespace) -> int:
     from bettercompute.system import environment
 
     config_path = None if options.config == DEFAULT_CONFIG else options.config
-    where = units.service_paths("bcd", per_user=options.user, config=config_path, variables=environment())
-    text = units.unit("bcd", where, command=["bettercompute.cli.bcd", "node"])
-    existing = units.installed("bcd", where)
-    for path in units.install("bcd", where, {"bcd": text}):
+    paths = units.service_paths("bcd", per_user=options.user, config=config_path, variables=environment())
+    text = units.unit("bcd", paths, command=["bettercompute.cli.bcd", "node"])
+    existing = units.installed("bcd", paths)
+    for path in units.install("bcd", paths, {"bcd": text}):
         _write(f"{path}\n")
-    if not where.per_user:
+    if not paths.per_user:
         try:
             _write(f"{units.install_accounts('bcd')}\n")
         except Refused as refused:  # an account that is missing must not keep a node from running
             _note(f"{refused.message}. Until then operators' programs run as `nobody`")
     units.compile_byte_code()
-    option = "" if where.config == launcher.default_config() else f" --config {shlex.quote(str(where.config))}"
+    option = "" if paths.config == launcher.default_config() else f" --config {shlex.quote(str(paths.config))}"
     program = shlex.quote(str(units.program("bcd")))
     setup = [] if "bcd" in existing else [f"{program} join{option}"]
-    _note("\n  ".join(["next:", *setup, *units.start_steps(where, ["bcd"], existing=existing)]))
+    _note("\n  ".join(["next:", *setup, *units.start_steps(paths, ["bcd"], existing=existing)]))
     return 0
 
 

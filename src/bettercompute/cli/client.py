@@ -74,7 +74,7 @@ class ApiClient:
     def from_environment(cls, api: str | None) -> ApiClient:
         """Return a client for `--api`, or for what the environment and the profile file say.
 
-        Raises `Refused` where none of them names an address.
+        Raises `Refused` if none of them names an address.
         """
         access = profile.find(environment(), api=api)
         return cls(address=access.address, token=access.token, ca_file=chosen_ca_file() or access.ca_file)

@@ -9,7 +9,7 @@ import typer
 
 from bettercompute.system import environment
 
-# Where `install-units` puts it, and the service reads it.
+# The system service's configuration, as written by `install-units`.
 INSTALLED = Path("/etc/better-compute/config.toml")
 
 

@@ -31,16 +31,16 @@ def migrate(
     """Bring the schema up to this release. Safe to run twice, and while the control plane is running."""
     from bettercompute.store import migrations
 
-    where, applied = output.run(
+    database_label, applied = output.run(
         lambda: _with_dsn(config, lambda dsn: migrations.migrate(dsn, contract=contract), make=True)
     )
     if json:
-        output.print_json({"applied": [migration.name for migration in applied], "database": where})
+        output.print_json({"applied": [migration.name for migration in applied], "database": database_label})
     elif applied:
         names = ", ".join(migration.name for migration in applied)
-        output.console.print(f"applied {names} to {where}", markup=False)
+        output.console.print(f"applied {names} to {database_label}", markup=False)
     else:
-        output.console.print(f"the schema is current in {where}", markup=False)
+        output.console.print(f"the schema is current in {database_label}", markup=False)
 
 
 @app.command()
@@ -48,19 +48,24 @@ def status(config: ConfigFile = None, json: Json = False) -> None:
     """Show which migrations are applied and which are pending. Exit code 1 when the schema is not current."""
     from bettercompute.store import migrations
 
-    where, found = output.run(lambda: _with_dsn(config, migrations.status))
-    pending = [migration.name for migration in found.pending]
-    version = max((item.version for item in found.applied), default=0)
+    database_label, schema = output.run(lambda: _with_dsn(config, migrations.status))
+    pending = [migration.name for migration in schema.pending]
+    version = max((item.version for item in schema.applied), default=0)
     if json:
         output.print_json(
-            {"applied": [item.name for item in found.applied], "pending": pending, "database": where, "schema": version}
+            {
+                "applied": [item.name for item in schema.applied],
+                "pending": pending,
+                "database": database_label,
+                "schema": version,
+            }
         )
     else:
         output.print_facts(
             {
-                "database": where,
+                "database": database_label,
                 "schema": f"{version:04}" if version else "none",
-                "applied": ", ".join(item.name for item in found.applied) or "none",
+                "applied": ", ".join(item.name for item in schema.applied) or "none",
                 "pending": ", ".join(pending) or "none",
             }
         )
@@ -82,10 +87,10 @@ def roles(
     if show:
         typer.echo(store_roles.script(), nl=False)
         return
-    where, _ = output.run(lambda: _with_dsn(config, store_roles.grant))
+    database_label, _ = output.run(lambda: _with_dsn(config, store_roles.grant))
     output.console.print(
-        f"role {store_roles.GATEWAY} has a gateway's privileges in {where}; for each gateway: CREATE ROLE name LOGIN "
-        f"PASSWORD '...' IN ROLE {store_roles.GATEWAY}",
+        f"role {store_roles.GATEWAY} has a gateway's privileges in {database_label}; for each gateway: "
+        f"CREATE ROLE name LOGIN PASSWORD '...' IN ROLE {store_roles.GATEWAY}",
         markup=False,
     )
 

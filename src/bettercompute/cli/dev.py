@@ -49,18 +49,20 @@ def _dev(folder: Path | None, *, config: Path | None, nodes: int, once: bool, js
     from bettercompute.server.dev import dev_database, dev_folder
     from bettercompute.server.logs import configure
 
-    given = load(config)
+    user_config = load(config)
     configure(level="warning")
     # A signal must trigger cleanup even before the event loop has installed its handlers.
     interrupt_by_signals()
-    began = time.monotonic()
+    began_at = time.monotonic()
     with dev_folder(folder) as home:
         _say("starting PostgreSQL", quiet=json)
         with dev_database(home) as dsn:
-            uvloop.run(_run(home, dsn, given=given, nodes=nodes, once=once, json=json, began=began))
+            uvloop.run(_run(home, dsn, user_config=user_config, nodes=nodes, once=once, json=json, began_at=began_at))
 
 
-async def _run(home: Path, dsn: str, *, given: ServerConfig, nodes: int, once: bool, json: bool, began: float) -> None:
+async def _run(
+    home: Path, dsn: str, *, user_config: ServerConfig, nodes: int, once: bool, json: bool, began_at: float
+) -> None:
     from bettercompute.server.dev import dev_stack
     from bettercompute.system import system_world
 
@@ -71,7 +73,7 @@ async def _run(home: Path, dsn: str, *, given: ServerConfig, nodes: int, once: b
         else "starting the control plane",
         quiet=json,
     )
-    async with dev_stack(home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=given) as stack:
+    async with dev_stack(home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=user_config) as stack:
         running = stack.running
         client = ApiClient(address=running.api_url or "", token=running.operator_token or "")
         failure = None
@@ -101,7 +103,7 @@ async def _run(home: Path, dsn: str, *, given: ServerConfig, nodes: int, once: b
                 if not json:
                     await asyncio.to_thread(_show, client, commands)
             if not json:
-                _print_addresses(stack_facts=_facts(running, stack.folder, stack.dsn), began=began)
+                _print_addresses(stack_facts=_facts(running, stack.folder, stack.dsn), began_at=began_at)
             if not once:
                 _say("Ctrl-C stops everything", quiet=json)
                 await stop.wait()
@@ -185,10 +187,10 @@ def _console_link(running: Any) -> str:
     return f"{running.api_url}/console/#token={running.operator_token}"
 
 
-def _print_addresses(*, stack_facts: dict[str, object], began: float) -> None:
+def _print_addresses(*, stack_facts: dict[str, object], began_at: float) -> None:
     output.console.print()
     output.print_facts(stack_facts)
-    output.console.print(f"\nready after {time.monotonic() - began:.1f} s", markup=False)
+    output.console.print(f"\nready after {time.monotonic() - began_at:.1f} s", markup=False)
 
 
 def _say(sentence: str, *, quiet: bool) -> None:

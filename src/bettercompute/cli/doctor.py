@@ -22,20 +22,20 @@ def doctor(
     json: Json = False,
 ) -> None:
     """Check database, gateways, keys and nodes. Exit code 0: all is well, 4: warnings only, 1: something failed."""
-    found = output.run(lambda: ApiClient.from_environment(api).get("/v1/doctor", check=checks or None))
+    report = output.run(lambda: ApiClient.from_environment(api).get("/v1/doctor", check=checks or None))
     if json:
-        output.print_json(found)
+        output.print_json(report)
     else:
         output.print_table(
             ("check", Column(name="level", state=True), Column(name="what", text=True)),
-            [(check["name"], check["level"], check["sentence"]) for check in found["checks"]],
+            [(check["name"], check["level"], check["sentence"]) for check in report["checks"]],
             empty="no checks",
         )
-        for check in found["checks"]:
+        for check in report["checks"]:
             if check["level"] != "ok":
                 _print_cure(check)
-    if found["exit_code"]:
-        raise typer.Exit(found["exit_code"])
+    if report["exit_code"]:
+        raise typer.Exit(report["exit_code"])
 
 
 def _print_cure(check: dict[str, Any]) -> None:

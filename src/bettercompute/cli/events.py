@@ -14,6 +14,7 @@ from bettercompute.cli.options import Api, Json
 from bettercompute.cli.times import local, parse_past
 from bettercompute.delivery.event_sentences import describe_event, style_of
 
+# The default of --limit.
 SHOWN = 50
 # How many past events --follow prints first, so that output appears at once.
 SHOWN_BEFORE = 10
@@ -37,9 +38,9 @@ def events(
     filters: dict[str, Any] = {"node_id": node} | ({} if since is None else _since_query(since))
     if follow:
         if since is None and not json:
-            for event in (before := _newest(client, limit or SHOWN_BEFORE, filters)):
+            for event in (recent := _newest(client, limit or SHOWN_BEFORE, filters)):
                 _print(event, json=False)
-            filters["after"] = before[-1]["position"] if before else None
+            filters["after"] = recent[-1]["position"] if recent else None
         output.run(lambda: _follow(client, filters, json=json))
         return
     everything = limit is None and (json or since is not None)

@@ -28,7 +28,7 @@ from bettercompute.session.tunnels import DATA_BYTES_MAX, TUNNELS_PER_NODE_MAX
 
 LOOPBACK: Final = "127.0.0.1"
 
-_PORTS: Final = re.compile(r"(?:(?P<here>\d+):)?(?:(?P<host>\[[^\]]+\]|[^:\[\]]+):)?(?P<there>\d+)", re.ASCII)
+_PORTS: Final = re.compile(r"(?:(?P<local>\d+):)?(?:(?P<host>\[[^\]]+\]|[^:\[\]]+):)?(?P<remote>\d+)", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +43,9 @@ class Forwarding:
 def parse_forwarding(text: str) -> Forwarding:
     """Parse `5432`, `8080:80`, `8080:10.0.0.5:80` or `8080:[fd00::1]:80`. Refuses everything else."""
     match = _PORTS.fullmatch(text.strip())
-    if match is not None and (match["here"] or not match["host"]):
-        remote_port = int(match["there"])
-        local_port = int(match["here"] or remote_port)
+    if match is not None and (match["local"] or not match["host"]):
+        remote_port = int(match["remote"])
+        local_port = int(match["local"] or remote_port)
         if local_port <= PORT_MAX and 0 < remote_port <= PORT_MAX:
             return Forwarding(local_port, (match["host"] or LOOPBACK).strip("[]"), remote_port)
     raise refuse(
@@ -103,12 +103,12 @@ async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, a
 
 
 def _cannot_listen(error: OSError, address: str, forwarding: Forwarding) -> Exception:
-    where = authority_of(address, forwarding.port)
+    local_address = authority_of(address, forwarding.port)
     if error.errno in {errno.EADDRINUSE, errno.EACCES}:
         why = "another program listens there" if error.errno == errno.EADDRINUSE else "that port requires root"
-        other = f"{10_000 + forwarding.port % 10_000}:{authority_of(forwarding.host, forwarding.host_port)}"
-        return refuse(Reason.BAD_REQUEST, f"{where}: {why}; use another port, as in {other}")
-    return refuse(Reason.BAD_REQUEST, f"{where}: {error.strerror or error}")
+        suggestion = f"{10_000 + forwarding.port % 10_000}:{authority_of(forwarding.host, forwarding.host_port)}"
+        return refuse(Reason.BAD_REQUEST, f"{local_address}: {why}; use another port, as in {suggestion}")
+    return refuse(Reason.BAD_REQUEST, f"{local_address}: {error.strerror or error}")
 
 
 async def _forward_connection(

@@ -21,6 +21,7 @@ app = typer.Typer(no_args_is_help=True, help="The gateways that hold the nodes' 
 POLL_S = 0.5
 # How often to print progress when there is no terminal for a bar.
 LINE_EVERY_S = 5.0
+# The most nodes that a message lists by name.
 NAMED_MAX = 20
 _NO_OTHER_GATEWAY = "no other gateway takes sessions"
 
@@ -71,8 +72,8 @@ def drain(
         gateway = output.run(lambda: client.delete(path_of("gateways", gateway_id, "drain")))
         _say(gateway, "undone", f"{gateway_id} takes sessions again", json=json)
         return
-    alone = not output.run(lambda: _others_take_over(client, gateway_id))
-    if alone and confirmation.should_prompt(yes=force):
+    is_last_gateway = not output.run(lambda: _others_take_over(client, gateway_id))
+    if is_last_gateway and confirmation.should_prompt(yes=force):
         nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
         if nodes:
             confirmation.confirm_nodes(
@@ -80,7 +81,7 @@ def drain(
                 nodes,
             )
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
-    if alone:
+    if is_last_gateway:
         output.note(f"{_NO_OTHER_GATEWAY}: these nodes stay offline until another starts")
     try:
         gateway = output.run(lambda: _wait_until_empty(client, gateway, timeout_s=timeout_s, json=json))
@@ -181,12 +182,12 @@ class _Progress:
         self._bar.stop()
 
     def _show(self, gateway: dict[str, Any]) -> None:
-        # A Hello that was in flight when the drain began may raise the total.
+        # A node that was still connecting when the drain began may raise the total.
         self._total = max(self._total, gateway["nodes"])
         moved = self._total - gateway["nodes"]
         self._bar.update(self._task, completed=moved, total=self._total, tunnels=_tunnels(gateway))
-        at, before = self._last_report
-        if gateway["nodes"] == before:
+        reported_at, reported_nodes = self._last_report
+        if gateway["nodes"] == reported_nodes:
             return
         if self._json:
             output.print_json(
@@ -197,7 +198,7 @@ class _Progress:
                     "tunnels": gateway.get("tunnels", 0),
                 }
             )
-        elif not self._bar.disable or time.monotonic() - at < LINE_EVERY_S:
+        elif not self._bar.disable or time.monotonic() - reported_at < LINE_EVERY_S:
             return
         else:
             tunnels = f"; it has {_tunnels(gateway)}" if _tunnels(gateway) else ""

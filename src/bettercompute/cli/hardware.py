@@ -75,14 +75,14 @@ def describe_gpus(gpus: dict[str, Any]) -> str:
 
 def describe_network(interfaces: Iterable[dict[str, Any]]) -> str:
     """Return the interfaces that have an address, with their speed, and how many others there are."""
-    found = list(interfaces)
-    used = [item for item in found if item.get("addresses")]
+    all_interfaces = list(interfaces)
+    with_address = [item for item in all_interfaces if item.get("addresses")]
     words = [
         f"{item.get('name', '?')} {' '.join(item['addresses'][:2])}"
         + (f" ({_speed(item['speed_mbps'])})" if item.get("speed_mbps") else "")
-        for item in used[:NAMED_MAX]
+        for item in with_address[:NAMED_MAX]
     ]
-    if rest := len(found) - len(words):
+    if rest := len(all_interfaces) - len(words):
         words.append(f"{rest} more" if words else f"{rest} interfaces without an address")
     return ", ".join(words) or "none"
 

@@ -37,25 +37,25 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool) -> None:
     from bettercompute.cli import units
     from bettercompute.system import environment
 
-    where = units.service_paths(NAME, per_user=per_user, config=config, variables=environment())
+    paths = units.service_paths(NAME, per_user=per_user, config=config, variables=environment())
     module = "bettercompute.cli.better_compute"
     commands = {f"{NAME}-{role}": ["serve", "--role", role] for role in roles} or {NAME: ["serve"]}
     texts = {
-        name: units.unit(NAME, where, command=[module, *words], unit_name=name) for name, words in commands.items()
+        name: units.unit(NAME, paths, command=[module, *words], unit_name=name) for name, words in commands.items()
     }
-    existing = units.installed(NAME, where)
-    for path in units.install(NAME, where, texts, user="" if per_user else NAME):
+    existing = units.installed(NAME, paths)
+    for path in units.install(NAME, paths, texts, user="" if per_user else NAME):
         output.console.print(str(path), markup=False)
     units.compile_byte_code()
     program = f"{'' if per_user else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
-    option = f"--config {shlex.quote(str(where.config))}"
-    setup = ["db migrate"] if _has_external_database(where.config) else []
+    option = f"--config {shlex.quote(str(paths.config))}"
+    setup = ["db migrate"] if _has_external_database(paths.config) else []
     if not existing:
         setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
-    steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(where, texts, existing=existing)
+    steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(paths, texts, existing=existing)
     output.note("\n  ".join(["next:", *steps]))
     if "db migrate" not in setup and not existing:
-        output.note(f"if you set database.dsn in {where.config}, run `{NAME} db migrate` first")
+        output.note(f"if you set database.dsn in {paths.config}, run `{NAME} db migrate` first")
 
 
 def _has_external_database(config: Path) -> bool:

@@ -140,14 +140,14 @@ class _LightCommandAdapter(TyperCommand):
 
 
 def _command(name: str, target: Any, *, takes_program: bool) -> Any:
-    # Help without rich's frames: drawing them costs more than everything else that `--help` does.
     if isinstance(target, LightCommand):
         return _LightCommandAdapter(target)
-    holder = typer.Typer(add_completion=False, rich_markup_mode=None)
+    # Help without rich's frames: drawing them costs more than everything else that `--help` does.
+    wrapper_app = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(target, typer.Typer):
-        holder.add_typer(target, name=name, cls=CommandGroup)
+        wrapper_app.add_typer(target, name=name, cls=CommandGroup)
     else:
-        holder.command(name, cls=ProgramCommand if takes_program else None)(target)
-    command = get_group(holder).commands[name]
+        wrapper_app.command(name, cls=ProgramCommand if takes_program else None)(target)
+    command = get_group(wrapper_app).commands[name]
     add_ca_file_option(command)
     return command

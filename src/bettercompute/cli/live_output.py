@@ -17,9 +17,9 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.errors import Unavailable
 
-# Commands per request. The earliest are followed first, and others take their place as they finish.
+# The most commands whose output one request polls. When one finishes, the next in line takes its place.
 FOLLOWED_MAX = 100
-# An unterminated line is cut at this length, rather than held back until the node's output limit.
+# An unterminated line is cut and printed at this length, because its newline may never come.
 LINE_CHARACTERS_MAX = 4_096
 COLOURS = ("cyan", "magenta", "yellow", "blue", "green")
 

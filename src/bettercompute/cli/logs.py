@@ -35,8 +35,8 @@ REASON_AFTER_S = 3.0
 NODE_EVERY_S = 5.0
 # The command's timeout without --follow.
 READ_MS = 5 * 60_000
-# The timeout with --follow. If this process dies without cancelling the command, the timeout frees its slot: a node
-# runs only two commands of the bulk lane at once.
+# The timeout with --follow. If this process dies without cancelling the command, only the timeout ends it. Until then
+# it occupies one of the node's two slots for bulk commands.
 FOLLOW_MS = 2 * 3_600_000
 # The same default as `journalctl --follow`.
 FOLLOWED_LINES = 10
@@ -153,7 +153,7 @@ class _OutputPrinter:
         self._client = client
         self._path = path_of("commands", command_id, "output")
         self._offset = 0
-        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a piece may end within a character
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may span two pieces
 
     def print_new(self, *, final: bool) -> None:
         while (
@@ -179,7 +179,7 @@ def _cancel(client: ApiClient, command_id: str, repeat_request: Callable[[], dic
         path = path_of("commands", command_id or repeat_request()["commands"][0]["id"], "cancel")
         client.post(path, {"reason": "the client stopped reading"})
     except BetterComputeError as error:
-        # Without an id the first request has failed, too, and its error is printed.
+        # Without an id, the request that creates the command failed as well. The caller reports that failure.
         if command_id:
             cure = f"`better-compute commands cancel {command_id}` ends it"
             output.note(f"the node is still reading its logs; {cure}: {error.message}")

@@ -170,13 +170,13 @@ def _print_node(node: dict[str, Any]) -> None:
 
 
 def _health(node: dict[str, Any]) -> dict[str, object]:
-    """Return a node's true and uncertain conditions, and the status of its attestation and its spec."""
+    """Return the node's conditions whose status is not `false`, and the status of its attestation and its spec."""
     facts: dict[str, object] = {}
     for condition in node["conditions"]:
         if condition["status"] != "false":
             status = "" if condition["status"] == "true" else f" ({condition['status']})"
-            about = condition["message"] or condition["reason"] or "holds"
-            facts[condition["type"]] = f"{about}{status}, for {_since(condition['changed_at'])}"
+            detail = condition["message"] or condition["reason"] or "holds"
+            facts[condition["type"]] = f"{detail}{status}, for {_since(condition['changed_at'])}"
     for gap in node["inventory"].get("facts", {}).get("unreadable", ()):
         facts[f"fact file {gap['what']}"] = gap["reason"]
     if not facts:
@@ -221,7 +221,7 @@ def print_load(node: dict[str, Any]) -> None:
 
 
 def print_refusals(refusals: list[dict[str, Any]]) -> None:
-    """Print how often the node refused relayed messages. With an honest gateway this is rare."""
+    """Print how often the node refused a message from its gateway. With an honest gateway this is rare."""
     reasons: dict[str, list[str]] = {}
     for item in refusals:
         reasons.setdefault(item["what"], []).append(f"{item['reason']}, {item['count']} times")
@@ -238,7 +238,8 @@ def print_inventory(inventory: dict[str, Any]) -> None:
 def _print_commands(client: ApiClient, node_id: str) -> None:
     """Print the node's pending and running commands, the newest first."""
     found: dict[str, dict[str, Any]] = {}
-    # The API of the first release takes one state at a time. In this order, a command that advances is not missed.
+    # The first release's API filters by one state at a time. Ask in lifecycle order, so that a command that advances
+    # between two requests is not missed.
     for state in ("pending", "dispatched", "acked", "running"):
         page = output.run(partial(client.get, "/v1/commands", node_id=node_id, state=state, limit=COMMANDS_SHOWN + 1))
         found |= {item["id"]: item for item in page["items"]}
@@ -286,8 +287,8 @@ def events(
             continue
         marker = "  (recovered)" if event["recovered"] else ""
         if output.on_terminal():
-            about = output.one_line(describe_fields(event["payload"]))
-            output.console.print(f"{local(event['at'])}  {event['type']}{marker}  {about}".rstrip(), markup=False)
+            detail = output.one_line(describe_fields(event["payload"]))
+            output.console.print(f"{local(event['at'])}  {event['type']}{marker}  {detail}".rstrip(), markup=False)
             continue
         payload = json_module.dumps(event["payload"], ensure_ascii=False)
         output.console.print(f"{event['at']}  {event['seq']}  {event['type']}{marker}  {payload}", markup=False)
@@ -305,9 +306,9 @@ def label(
     pairs = [change.split("=", 1) for change in changes if "=" in change]
     new_labels = {key.strip(): value.strip() for key, value in pairs}
     removed = [change.removesuffix("-") for change in changes if "=" not in change]
-    wrong = [change for change in changes if "=" not in change and not change.endswith("-")]
-    if wrong:
-        output.fail(f"{wrong[0]!r}: write KEY=VALUE to set a label, KEY- to remove it", code=output.EXIT_USAGE)
+    malformed = [change for change in changes if "=" not in change and not change.endswith("-")]
+    if malformed:
+        output.fail(f"{malformed[0]!r}: write KEY=VALUE to set a label, KEY- to remove it", code=output.EXIT_USAGE)
     answer = output.run(
         lambda: ApiClient.from_environment(api).patch(
             path_of("nodes", node_id, "labels"), {"set": new_labels, "remove": removed}

@@ -93,12 +93,12 @@ def print_table(
     if first is None:
         error_console.print(empty if isinstance(empty, str) else empty(), markup=False)
         return
-    found = chain([first], rest)
+    all_rows = chain([first], rest)
     if not on_terminal():
-        for line in table.separated(found):
+        for line in table.separated(all_rows):
             sys.stdout.write(line + "\n")
         return
-    for text in table.fitted(found, room=None if wide else console.width):
+    for text in table.fitted(all_rows, room=None if wide else console.width):
         console.print(text)
 
 
@@ -160,8 +160,8 @@ def run(action: Callable[[], T]) -> T:
         fail(_with_option_names(error.message), code=exit_code_of(error))
     except OSError as error:
         # The user must fix OS errors: a wrong path, a missing permission, a full disk.
-        where = f"{error.filename}: " if error.filename else ""
-        fail(f"{where}{error.strerror or error}", code=EXIT_USAGE)
+        file_prefix = f"{error.filename}: " if error.filename else ""
+        fail(f"{file_prefix}{error.strerror or error}", code=EXIT_USAGE)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
 

@@ -19,7 +19,7 @@ from bettercompute.text import files, spelling
 KEYS: Final = ("api", "token", "ca_file")
 _SPACES_AND_QUOTES: Final = " \t\r\n'\""
 # Common wrong names for the keys, too different for fuzzy matching.
-_OTHER_NAMES: Final[Mapping[str, str]] = {
+_MISNAMED_KEYS: Final[Mapping[str, str]] = {
     "address": "api",
     "url": "api",
     "endpoint": "api",
@@ -80,7 +80,7 @@ def file_path(variables: Mapping[str, str]) -> Path:
 def _read(path: Path) -> tuple[dict[str, str], str]:
     """Return the file's values, and any problem with its name or its keys."""
     try:
-        found = files.parse_toml(files.read(path))
+        table = files.parse_toml(files.read(path))
     except FileNotFoundError:
         clause = files.missing(path)
         return {}, "" if clause == files.MISSING else clause
@@ -90,14 +90,14 @@ def _read(path: Path) -> tuple[dict[str, str], str]:
         raise _refuse(f"profile file {path}: {error}") from None
     values: dict[str, str] = {}
     problem = ""
-    for name, value in found.items():
+    for name, value in table.items():
         key = name.casefold()
         if not str(value).isprintable():
             raise _refuse(f"profile file {path}: {name} contains a line break or control character: remove it")
         if key in KEYS and not isinstance(value, dict | list):
             values[key] = str(value)
         elif not problem:
-            meant = _OTHER_NAMES.get(key.replace("-", "_"))
+            meant = _MISNAMED_KEYS.get(key.replace("-", "_"))
             hint = f"did you mean {meant}?" if meant else spelling.hint(name, KEYS)
             problem = f"{name} is not a known key; {hint}"
     return values, problem

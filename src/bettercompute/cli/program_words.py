@@ -23,10 +23,10 @@ class ProgramCommand(TyperCommand):
         """Parse the arguments before `--`."""
         dashes_at = args.index("--") if "--" in args else len(args)
         ctx.meta[_KEY] = args[dashes_at + 1 :]
-        own = args[:dashes_at]
-        if self._has_program_option(ctx, own):
+        cli_args = args[:dashes_at]
+        if self._has_program_option(ctx, cli_args):
             ctx.fail(f"-h follows other words: {dashes_hint(ctx.command_path)}; --help shows the help")
-        return super().parse_args(ctx, own)
+        return super().parse_args(ctx, cli_args)
 
     def _has_program_option(self, ctx: Any, args: list[str]) -> bool:
         """Detect a `-h` meant for the program, as in `web-7 df -h`. Printing help and exiting 0 would mislead."""

@@ -23,7 +23,7 @@ _ENDING_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.S
 # A program sets and resets private terminal modes by sequences such as `ESC [ ? 1049 h`.
 _MODES: Final = re.compile(rb"\x1b\[\?([\d;]+)([hl])")
 _SEQUENCE_BYTES_MAX: Final = 32
-# For each mode: its final letter (set or reset) at a shell prompt, and the sequence that restores it.
+# For each mode: its normal state at a shell prompt (`h` is set, `l` is reset), and the sequence that restores it.
 _AT_PROMPT: Final = {
     b"1": (b"l", b"\x1b[?1l\x1b>"),  # cursor keys, and the number pad with them
     b"7": (b"h", b"\x1b[?7h"),  # line wrapping
@@ -54,11 +54,11 @@ class WindowModes:
 
     def __init__(self) -> None:
         self._changed: dict[bytes, bytes] = {}
-        self._rest = b""
+        self._partial_sequence = b""
 
     def watch(self, output: memoryview) -> None:
         """Scan a chunk of output. It may end in the middle of an escape sequence."""
-        text = self._rest + bytes(output)
+        text = self._partial_sequence + bytes(output)
         for found in _MODES.finditer(text):
             for mode in found[1].split(b";"):
                 if mode in _AT_PROMPT:
@@ -67,7 +67,7 @@ class WindowModes:
                     if found[2] != letter:
                         self._changed[mode] = restoring
         start = text.rfind(b"\x1b", max(0, len(text) - _SEQUENCE_BYTES_MAX))
-        self._rest = text[start:] if start >= 0 else b""
+        self._partial_sequence = text[start:] if start >= 0 else b""
 
     def restoring(self) -> bytes:
         """Return the sequences that undo all changes, in reverse order."""
@@ -121,7 +121,7 @@ class RawTerminal:
     def __enter__(self) -> RawTerminal:
         self._saved = termios.tcgetattr(self._keyboard)
         for number in _ENDING_SIGNALS:
-            if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            if signal.getsignal(number) is not signal.SIG_IGN:  # an ignored signal, as under nohup, stays ignored
                 self._handlers[number] = signal.signal(number, self._end)
         self.apply()
         return self

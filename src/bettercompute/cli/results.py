@@ -17,7 +17,9 @@ from bettercompute.text.quoting import describe_fields
 
 ROWS_MAX: Final = 100
 OUTPUT_CHARACTERS_MAX: Final = 1_000
+# The most problems listed in one node's result.
 NAMED_MAX: Final = 5
+# The most unreadable parts listed for one inventory section.
 GAPS_MAX: Final = 2
 
 # Reasons that mean the machine simply lacks this part of the inventory.

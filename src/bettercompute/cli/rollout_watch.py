@@ -1,6 +1,6 @@
 """Follow a rollout from the CLI: the output and result of each node, and the overall outcome.
 
-The control plane drives the rollout. Ctrl-C in the starting command pauses the rollout; a lost terminal does not.
+The control plane drives the rollout. Ctrl-C in the command that started it pauses it; closing the terminal does not.
 """
 
 from __future__ import annotations
@@ -162,12 +162,12 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
         node_by_command.pop(None, None)
         found = client.pages("/v1/commands", batch_id=rollout_id) if node_by_command else iter(())
         commands = [command for command in found if command["id"] in node_by_command]
-        rest = {node["node_id"] for node in nodes} - set(node_by_command.values())
+        without_command = {node["node_id"] for node in nodes} - set(node_by_command.values())
         unable: dict[str, list[str]] = {}
         for node in nodes:
             if node["state"] == "failed" and node["command_id"] is None:
                 unable.setdefault(node["message"], []).append(node["node_id"])
-        return RolloutOutcome(rollout, commands, sorted(rest.difference(*unable.values())), unable)
+        return RolloutOutcome(rollout, commands, sorted(without_command.difference(*unable.values())), unable)
 
     return retry_unavailable(read, until=time.monotonic() + RESTART_S)
 
@@ -176,13 +176,13 @@ def resume_hint(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
     rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
     # After a failed canary, people must know that resuming is not a retry: it sends the change to all the others.
-    rest = (
+    without_command = (
         f" with the {output.pluralize(nodes['waiting'], 'other node')} (--retry-failed includes failed nodes)"
         if nodes["failed"] and nodes["waiting"]
         else ""
     )
     return (
-        f"`better-compute rollouts resume {rollout_id}` continues{rest}, "
+        f"`better-compute rollouts resume {rollout_id}` continues{without_command}, "
         f"`better-compute rollouts cancel {rollout_id}` ends it"
     )
 

@@ -21,6 +21,7 @@ from bettercompute.cli.times import local, relative
 app = typer.Typer(no_args_is_help=True, help="Apply changes to many nodes, a few at a time.")
 
 SPEC_BYTES_MAX: Final = 2 << 20
+# The most nodes that a message lists by name.
 NAMED_MAX: Final = 3
 
 Rollout = Annotated[str, typer.Argument(metavar="ROLLOUT", help="Its id, or a unique prefix.")]

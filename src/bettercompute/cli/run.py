@@ -44,6 +44,7 @@ WAIT_MS = 10_000
 LIVE_WAIT_MS = 500
 # The poll interval while the run awaits approval.
 APPROVAL_WAIT_MS = 2_000
+# The most nodes that a message lists by name.
 NAMED_MAX = 10
 # The API's reason code for an unknown route.
 NO_ROUTE = "http"
@@ -65,7 +66,7 @@ class RunOptions:
     soak: str | None = None
     window: str | None = None
     unbatched: bool = False
-    """Count against the approver set's hourly allowance of commands without approval."""
+    """Skip approval. This counts against each node's hourly allowance of unapproved destructive commands."""
     dry_run: bool = False
     detach: bool = False
     yes: bool = False
@@ -202,7 +203,7 @@ def begin(
     if body.get("not_before_ms"):
         output.note(_delay_sentence(body["not_before_ms"]))
     if run_options.is_rollout:
-        rollout = output.run(lambda: _unless_too_old(lambda: begin_rollout(client, body, run_options)))
+        rollout = output.run(lambda: _if_rollouts_supported(lambda: begin_rollout(client, body, run_options)))
         return (
             _begin_client_driven(client, body, run_options)
             if rollout is None
@@ -244,7 +245,7 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
     return rollout
 
 
-def _unless_too_old(request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
+def _if_rollouts_supported(request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
     """Return the response to a rollout request, or None if the control plane is too old to have rollouts."""
     try:
         return request()
@@ -317,7 +318,7 @@ def resume(
     client = output.run(lambda: ApiClient.from_environment(api))
     limits = {"max_concurrency": max_concurrency, "max_failures": max_failures}
     path = path_of("rollouts", batch, "resume")
-    rollout = output.run(lambda: _unless_too_old(lambda: client.post(path, limits)))
+    rollout = output.run(lambda: _if_rollouts_supported(lambda: client.post(path, limits)))
     if rollout is not None:
         _follow(client, rollout, json=json)
         return
@@ -353,10 +354,10 @@ def _drive(started: StartedRun, *, json: bool) -> None:
 
 def _follow(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     """Wait for a rollout to end, and print the outcome."""
-    ended = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json)))
-    _print_commands(ended.commands, json=json)
-    ended.print_rest()
-    if not ended.succeeded:
+    outcome = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json)))
+    _print_commands(outcome.commands, json=json)
+    outcome.print_rest()
+    if not outcome.succeeded:
         raise typer.Exit(output.EXIT_FAILED)
 
 
@@ -371,11 +372,11 @@ def _print_commands(commands: list[dict[str, Any]], *, json: bool) -> None:
 def stop_waiting(client: ApiClient, state: Run) -> None:
     """Print how to find a run's commands after the CLI stops waiting. They keep running."""
     if state.batch_id:
-        rest = stop_rest(client, state, within_s=STOP_S)
+        cancel_message = stop_rest(client, state, within_s=STOP_S)
         output.note(
             f"stopped waiting; the commands keep running: better-compute commands list --batch {state.batch_id}"
             + (f"; {output.pluralize(len(state.not_asked), 'node')} not asked" if state.not_asked else "")
-            + (f"; {rest}" if rest else "")
+            + (f"; {cancel_message}" if cancel_message else "")
         )
 
 
@@ -386,13 +387,16 @@ def report_unstarted(client: ApiClient, state: Run) -> None:
             f"{state.failed} failed and {len(state.waiting)} did not answer; "
             f"{output.pluralize(len(state.not_asked), 'node')} not asked: {_name_list(state.not_asked)}"
         )
-        rest = stop_rest(client, state)
-        if rest:
-            output.note(rest)
+        cancel_message = stop_rest(client, state)
+        if cancel_message:
+            output.note(cancel_message)
 
 
 def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> list[dict[str, Any]]:
-    """Return each command's final state, or its current state if the node did not answer by the deadlines."""
+    """Return each command's final state, or its current state if the node did not answer by the deadlines.
+
+    `made` is the response to `POST /v1/commands`.
+    """
     state = Run(kind=made["kind"])
     state.add(made)
     return _proceed(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet)

@@ -44,7 +44,7 @@ from bettercompute.text import files
 CONTENT_BYTES_MAX: Final = (1 << 20) - (16 << 10)
 # The exit code if the program on a single node did not run to completion, as with ssh and `exec`.
 EXIT_NOT_RUN: Final = 255
-# Once no command has finished for this long, skip those that their nodes have not accepted.
+# Once no command has finished for this long, cancel the commands that no node has acknowledged.
 BEGINS_WITHIN_S: Final = 10.0
 # After this long without an update, print the nodes that are still running.
 STRAGGLERS_AFTER_S: Final = 30.0
@@ -52,7 +52,7 @@ STRAGGLERS_AFTER_S: Final = 30.0
 STOPS_WITHIN_S: Final = 15.0
 # The long-poll timeout. The quiet periods above are checked this often.
 NEWS_WAIT_MS: Final = 2_000
-# For how many skipped commands the reason is fetched. Each costs one request.
+# Fetch the reason for at most this many skipped commands. Each costs one request.
 EXPLAINED_MAX: Final = 50
 NOT_CONNECTED: Final = "its node is not connected"
 STOPPING: Final = "stopping the programs; press Ctrl-C again to stop waiting"
@@ -145,7 +145,7 @@ def script(
         "payload": _payload(
             words,
             file=file,
-            given=given,
+            input_file=given,
             variables=[*map(_variable, environment or ()), *map(_secret, secret or ())],
             directory=directory,
         ),
@@ -184,18 +184,18 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
         return read_outcome(client, watch.rollout)
 
     try:
-        ended = output.run(follow)
+        outcome = output.run(follow)
     except typer.Exit:
         output.note(f"stopped watching; the rollout continues: better-compute rollouts watch {batch_id}")
         raise
     report = Report({})
-    _report(client, iter(ended.commands), report, json=json)
-    ended.print_rest()
+    _report(client, iter(outcome.commands), report, json=json)
+    outcome.print_rest()
     if interrupted:
         return EXIT_INTERRUPTED
     if not report.answered:
         return output.EXIT_UNAVAILABLE
-    return 0 if ended.succeeded else output.EXIT_FAILED
+    return 0 if outcome.succeeded else output.EXIT_FAILED
 
 
 def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Report, *, json: bool) -> None:
@@ -213,12 +213,12 @@ class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
     def __init__(self, started: StartedRun, *, waits: bool) -> None:
-        self._begun = started
+        self._started = started
         self._client = started.client
         self._state = started.state
-        self._waits = waits or started.state.needs_approval
+        self._expects_delay = waits or started.state.needs_approval
         """Whether commands are expected to wait (for nodes, a start time or approval). If so, none is skipped."""
-        self._left_out: dict[str, str] = {}
+        self._skip_reasons: dict[str, str] = {}
         self._last_result_at = time.monotonic()
         self._interrupted = False
         self._has_skipped = self._listed_stragglers = False
@@ -235,7 +235,7 @@ class _RunFollower:
                 lambda: self._client.get(path_of("commands", command_id)), until=time.monotonic() + RESTART_S
             )
         )
-        failure = describe_failure(command, left_out=self._left_out)
+        failure = describe_failure(command, left_out=self._skip_reasons)
         if live is None or not live.has_printed:
             [command] = output.run(lambda: list(with_live_output(self._client, [command])))
         if json:
@@ -255,7 +255,7 @@ class _RunFollower:
     def print_all(self, *, json: bool) -> int:
         """Follow the programs of many nodes, print a report, and return the exit code."""
         self._follow(live=None, quiet=json)
-        state, report = self._state, Report(self._left_out)
+        state, report = self._state, Report(self._skip_reasons)
         unreleased = {state.held[node] for node in state.not_asked if node in state.held}
         pages = output.each(self._client.pages("/v1/commands", batch_id=state.batch_id))
         ended = (command for command in (pages if state.batch_id else ()) if command["id"] not in unreleased)
@@ -276,13 +276,13 @@ class _RunFollower:
                     self._has_skipped = False
                     bar(node_id, state)
 
-                following = partial(proceed, live=live, progress=progress, wait_ms=NEWS_WAIT_MS)
+                wait_for_results = partial(proceed, live=live, progress=progress, wait_ms=NEWS_WAIT_MS)
                 try:
-                    following(self._begun, on_silence=self._on_silence)
+                    wait_for_results(self._started, on_silence=self._on_silence)
                 except KeyboardInterrupt:
                     self._interrupted = True
                     self._cancel()
-                    following(replace(self._begun, rolling=None))
+                    wait_for_results(replace(self._started, rolling=None))
 
         try:
             output.run(follow)
@@ -295,8 +295,8 @@ class _RunFollower:
         output.note(STOPPING)
         state = self._state
         state.gives_up_at = min(state.gives_up_at, time.monotonic() + STOPS_WITHIN_S)
-        if rest := stop_rest(self._client, state, within_s=STOP_S):
-            output.note(rest)
+        if cancel_message := stop_rest(self._client, state, within_s=STOP_S):
+            output.note(cancel_message)
             state.approval = "refused"
         if state.batch_id:
             self._client.post(path_of("batches", state.batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
@@ -304,7 +304,7 @@ class _RunFollower:
     def _on_silence(self) -> None:
         """After a quiet period, skip nodes that have not started. After a longer one, list those still running."""
         silent_s = time.monotonic() - self._last_result_at
-        if silent_s >= BEGINS_WITHIN_S and not self._waits and not self._has_skipped:
+        if silent_s >= BEGINS_WITHIN_S and not self._expects_delay and not self._has_skipped:
             self._has_skipped = True
             self._skip_unstarted()
         if (
@@ -334,7 +334,7 @@ class _RunFollower:
             if node_id is not None:
                 is_away = node_id in state.away and unacked.get(command_id) == "pending"
                 default_reason = NOT_CONNECTED if is_away else "its node does not answer"
-                self._left_out[command_id] = reasons.get(command_id, default_reason)
+                self._skip_reasons[command_id] = reasons.get(command_id, default_reason)
                 state.failed += 1
 
     def _pending_reason(self, command_id: str) -> str:
@@ -359,7 +359,7 @@ def _payload(
     words: Sequence[str],
     *,
     file: str | None,
-    given: str | None,
+    input_file: str | None,
     variables: Sequence[dict[str, str]],
     directory: str,
 ) -> dict[str, Any]:
@@ -374,15 +374,15 @@ def _payload(
             f"{words[0]!r} is a single argument, and no shell is used: split it up, or write -- sh -c {words[0]!r}",
             code=output.EXIT_USAGE,
         )
-    if file == "-" and given == "-":
+    if file == "-" and input_file == "-":
         output.fail("standard input is either the script or the program's input: name a file for one of them", code=2)
     payload: dict[str, Any] = {"argv": list(words)}
     left_bytes = CONTENT_BYTES_MAX
     if file is not None:
         payload["script"] = _script_text(file)
         left_bytes -= len(payload["script"].encode())
-    if given is not None:
-        payload["input"] = base64.b64encode(_read(given, option="--input", limit_bytes=left_bytes)).decode()
+    if input_file is not None:
+        payload["input"] = base64.b64encode(_read(input_file, option="--input", limit_bytes=left_bytes)).decode()
     if directory:
         payload["directory"] = directory
     if variables:

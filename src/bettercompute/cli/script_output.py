@@ -20,6 +20,7 @@ from bettercompute.cli.hardware import describe_bytes
 from bettercompute.cli.node_names import fold
 from bettercompute.errors import Unavailable
 
+# A command's failure reason when its program exited with a non-zero code.
 EXIT_CODE: Final = "exit-code"
 SHELL_EXIT_CODES: Final[Mapping[str, int]] = {"no-program": 127, "not-executable": 126}
 # The total number of output lines shown on a terminal, and the minimum for each output.
@@ -44,8 +45,8 @@ class Stream:
 
 def stream_of(command: Mapping[str, Any], name: str) -> Stream:
     """Return `stdout` or `stderr` of a command's result."""
-    found = (command["result"] or {}).get(name, {})
-    return Stream(base64.b64decode(found.get("data", "")), int(found.get("dropped_bytes", 0)))
+    fields = (command["result"] or {}).get(name, {})
+    return Stream(base64.b64decode(fields.get("data", "")), int(fields.get("dropped_bytes", 0)))
 
 
 def exit_code_of(command: Mapping[str, Any]) -> int | None:
@@ -74,10 +75,10 @@ def describe_failure(command: Mapping[str, Any], *, left_out: Mapping[str, str])
 def print_streams(command: Mapping[str, Any]) -> None:
     """Copy one program's stdout and stderr to the matching local streams."""
     for name, stream in (("stdout", sys.stdout), ("stderr", sys.stderr)):
-        found = stream_of(command, name)
-        if found.dropped_bytes:
-            _note_dropped(found.dropped_bytes, what=f"{name} ")
-        write_bytes(found.data, stream)
+        captured = stream_of(command, name)
+        if captured.dropped_bytes:
+            _note_dropped(captured.dropped_bytes, what=f"{name} ")
+        write_bytes(captured.data, stream)
 
 
 def write_bytes(data: bytes, stream: Any) -> None:
@@ -106,12 +107,12 @@ def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> I
                     before.data + base64.b64decode(piece["data_base64"]), before.dropped_bytes + piece["dropped_bytes"]
                 )
     for command in commands:
-        found = written.get(command["id"])
-        if found is None:
+        live_output = written.get(command["id"])
+        if live_output is None:
             yield command
         else:
-            kept = {"data": base64.b64encode(found.data).decode(), "dropped_bytes": found.dropped_bytes}
-            yield command | {"result": {"stdout": kept}}
+            stdout = {"data": base64.b64encode(live_output.data).decode(), "dropped_bytes": live_output.dropped_bytes}
+            yield command | {"result": {"stdout": stdout}}
 
 
 class LiveStreams:

@@ -94,7 +94,7 @@ def reseal(api: Api = None) -> None:
 
 
 def _path(name: str) -> str:
-    """Return the API path for a secret's name or reference. The API validates any name that fits in a path."""
+    """Return the API path for a secret's name or reference. Further checks of the name are left to the API."""
     name = name.strip().removeprefix("secret://")
     if "/" in name or not name.strip("."):
         output.fail(

@@ -65,9 +65,9 @@ def herd(
     if outcome.bugs:
         output.fail(f"an internal error was logged: {outcome.bugs[0]}", code=output.EXIT_SOFTWARE)
     if outcome.all_connected_s is None:
-        left = nodes - outcome.samples[-1].connected
+        unconnected = nodes - outcome.samples[-1].connected
         output.fail(
-            f"{left} of {nodes} nodes had no session after an hour: raise max_streams or the number of gateways"
+            f"{unconnected} of {nodes} nodes had no session after an hour: raise max_streams or the number of gateways"
         )
 
 

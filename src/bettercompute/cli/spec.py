@@ -23,6 +23,7 @@ app = typer.Typer(no_args_is_help=True, help="Desired state of nodes.")
 
 SPEC_BYTES_MAX = 2 << 20
 POLL_S = 0.5
+# The states that end a wait. `parked`: the node cannot apply the spec.
 SETTLED = frozenset({"applied", "parked", "replaced"})
 
 Generation = Annotated[int | None, typer.Option(min=1, help="An older generation. Default: the newest.")]
@@ -100,11 +101,11 @@ def diff(
     """Show what differs between two generations, or between the newest and a spec that is not set yet."""
     if against is not None and to_generation is not None:
         output.fail("give --to or --against, not both", code=output.EXIT_USAGE)
-    other = None if against is None else read_object(against, name="--against", limit_bytes=SPEC_BYTES_MAX)
+    draft = None if against is None else read_object(against, name="--against", limit_bytes=SPEC_BYTES_MAX)
     client = output.run(lambda: ApiClient.from_environment(api))
     before, after = output.run(
         lambda: _read_both_sides(
-            client, node_id, from_generation=from_generation, to_generation=to_generation, other=other
+            client, node_id, from_generation=from_generation, to_generation=to_generation, draft=draft
         )
     )
     changes = differences(before["spec"], after["spec"])
@@ -161,13 +162,13 @@ def _read_both_sides(
     *,
     from_generation: int | None,
     to_generation: int | None,
-    other: dict[str, Any] | None,
+    draft: dict[str, Any] | None,
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     nothing: dict[str, Any] = {"generation": 0, "spec": {}}
     after = client.get(_path(node_id), generation=to_generation)
-    if other is not None:
+    if draft is not None:
         before = after if from_generation is None else client.get(_path(node_id), generation=from_generation)
-        validated = client.put(_path(node_id), {"spec": other, "dry_run": True})
+        validated = client.put(_path(node_id), {"spec": draft, "dry_run": True})
         return before, {"generation": None, "spec": validated["spec"]}
     if from_generation is None:
         older = client.get(f"{_path(node_id)}/history", before=max(1, after["generation"]), limit=1)["items"]

@@ -122,10 +122,10 @@ class Table:
             if widths and room is not None and all(line[index] == "-" for line in cells):
                 continue
             width = max(cell_len(text) for text in chain([column.name], (line[index] for line in cells)))
-            left = width if room is None else room - used - GAP * bool(widths)
-            if width > left and column.text and left >= TEXT_CELLS_MIN:
-                width = left
-            if width <= left or not widths:
+            free_width = width if room is None else room - used - GAP * bool(widths)
+            if width > free_width and column.text and free_width >= TEXT_CELLS_MIN:
+                width = free_width
+            if width <= free_width or not widths:
                 widths[index] = width
                 used += width + GAP * (len(widths) > 1)
         return _Layout(widths)

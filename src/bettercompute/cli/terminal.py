@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 # Each of these variables makes rich treat a pipe as a terminal.
-_AS_TERMINAL = ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE")
+_FORCE_TERMINAL_VARIABLES = ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE")
 
 
 class Terminal:
@@ -42,7 +42,7 @@ class Terminal:
         """Print like rich, but never send a text's control characters to the terminal."""
         shown = [printable(item, keep="\t\n") if isinstance(item, str) else item for item in objects]
         stream = sys.stderr if self._stderr else sys.stdout
-        plain = not stream.isatty() and not any(environment().get(name) for name in _AS_TERMINAL)
+        plain = not stream.isatty() and not any(environment().get(name) for name in _FORCE_TERMINAL_VARIABLES)
         if plain and all(isinstance(item, str) for item in shown):
             stream.write(" ".join(shown) + end)
         else:

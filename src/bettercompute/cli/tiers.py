@@ -1,4 +1,4 @@
-"""Display names for the tiers of destructiveness."""
+"""Display names for tiers, which classify destructive commands by what they affect."""
 
 from __future__ import annotations
 

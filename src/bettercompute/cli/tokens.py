@@ -62,9 +62,9 @@ def create(
     """Create a join token and print it once: the secret, the gateway's address and the keys to trust."""
     machine = {"dmi_uuid": machine_uuid, "serial": machine_serial, "mac_addresses": machine_mac}
     machine_fields = {name: value for name, value in machine.items() if value}
-    wrong = [text for text in label or () if "=" not in text]
-    if wrong:
-        output.fail(f"--label {wrong[0]!r}: write KEY=VALUE", code=output.EXIT_USAGE)
+    malformed = [text for text in label or () if "=" not in text]
+    if malformed:
+        output.fail(f"--label {malformed[0]!r}: write KEY=VALUE", code=output.EXIT_USAGE)
     body = {
         "site": site,
         "role": role,

@@ -142,7 +142,7 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
 
 
 def installed(name: str, paths: ServicePaths) -> dict[str, Path]:
-    """Return the unit files of a program by service name, including those of single roles."""
+    """Return the unit files of a program by service name, including per-role units such as `better-compute-api`."""
     return {path.stem: path for path in sorted(paths.units.glob(f"{name}*.service"))}
 
 
