@@ -60,14 +60,17 @@ def serve(
     destructive: Collection[str] = (),
     kind: str = DEFAULT_KIND,
 ) -> None:
-    """Serve until SIGTERM or SIGINT. Invalid arguments end the program with an error message."""
+    """Serve until SIGTERM or SIGINT. Invalid arguments end the program with an error message.
+
+    `destructive` names the methods that may need an approval before they run.
+    """
 
     async def main() -> None:
         serving = asyncio.create_task(
             serve_async(driver, socket=socket, name=name, version=version, destructive=destructive, kind=kind)
         )
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(signal_number, serving.cancel)
         with contextlib.suppress(asyncio.CancelledError):
             await serving
 
@@ -151,7 +154,7 @@ class _Method:
                 "change the annotation, or begin the method's name with _"
             ) from None
         self._required = [parameter.name for parameter in named if parameter.default is parameter.empty]
-        self._takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+        self._accepts_extra_arguments = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
     def arguments(self, input_json: str) -> dict[str, Any]:
         """Return the arguments for an input. Raises `Failed` with all of its problems."""
@@ -167,7 +170,7 @@ class _Method:
                     problems += [
                         f"{'.'.join(map(str, (name, *item['loc'])))}: {item['msg']}" for item in error.errors()
                     ]
-            elif not self._takes_any:
+            elif not self._accepts_extra_arguments:
                 problems.append(f"{shown(name)} is unknown (it takes {', '.join(self._types) or 'nothing'})")
         if problems:
             raise Failed("bad-input", "; ".join(problems))

@@ -51,6 +51,7 @@ class SystemIds:
     def uuid7(self) -> str:
         """Return a new UUIDv7; a second one within a millisecond, or after a clock step back, still sorts later."""
         entropy = int.from_bytes(os.urandom(10), "big")
+        # The milliseconds and a 12-bit counter, which starts at a random value in its lower half.
         stamp = (time.time_ns() // 1_000_000 << 12) | (entropy >> 64 & 0x7FF)
         self._last = stamp = max(stamp, self._last + 1)
         value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | (entropy & (1 << 62) - 1)

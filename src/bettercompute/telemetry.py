@@ -1,4 +1,4 @@
-"""Every metric, log field and published event name, in one place: what operators' dashboards and alerts rely on."""
+"""The names of metrics and published events. Operators' dashboards and alerts rely on them."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ class Clock(Protocol):
     """A wall clock, which may jump, and a monotonic clock, which includes suspended time."""
 
     def now_ms(self) -> int:
-        """Return the host's wall clock in Unix milliseconds: for log lines and proofs, never for durations."""
+        """Return the host's wall clock in Unix milliseconds: for timestamps, never for durations."""
         ...
 
     def monotonic_ms(self) -> int:

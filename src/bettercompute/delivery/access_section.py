@@ -19,7 +19,7 @@ EXEC_ENVIRONMENT: Final = ("TERM", "LANG", "LC_ALL", "LC_CTYPE", "COLORTERM", "T
 
 
 def open_section() -> messages.AccessSection:
-    """Return the section of a node for which no operator has set one: the control plane allows everything."""
+    """Return the default section, which allows every kind of tunnel. It applies if no operator has set one."""
     return messages.AccessSection(ops=TUNNEL_OPS, exec_environment=EXEC_ENVIRONMENT)
 
 

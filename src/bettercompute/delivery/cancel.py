@@ -44,7 +44,7 @@ class DaemonCancel(StrEnum):
     ANSWER_CANCELLED = "answer-cancelled"
     """The id was remembered by an earlier cancel: answer the same."""
     FINISH = "finish"
-    """An earlier process left the command and it does not run: end it as cancelled."""
+    """An earlier daemon process accepted the command and never finished it: end it as cancelled."""
     STOP = "stop"
     """The command runs: stop it between two actions. It may still finish normally."""
     RESEND = "resend"

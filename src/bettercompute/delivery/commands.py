@@ -46,7 +46,7 @@ class Move(StrEnum):
     FAIL = "fail"
     """By a resume rule, `nodes forget` or `commands abandon`."""
     CANCEL = "cancel"
-    """By a resume rule: kind-not-allowed, or a cancel whose journal is lost."""
+    """By a resume rule: the node may not run this kind, or it lost its journal while a cancel was requested."""
 
 
 _IN_FLIGHT_MOVES: Mapping[Move, CommandState] = {

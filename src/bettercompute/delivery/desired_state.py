@@ -1,6 +1,6 @@
 """Desired state: which generation the gateway offers, and whether the daemon accepts it.
 
-A generation is a whole NodeSpec, stored and signed as bytes. A patch has one section, its base and the new generation.
+A generation is a whole NodeSpec, stored and signed as bytes. A patch replaces one section of a base generation.
 The gateway relays the stored bytes and never re-encodes them. Generations only rise. Outside its journal, the daemon
 records the highest one that it has applied, so a restored disk or a lying gateway cannot bring back an older spec. See
 docs/delivery.md, "Inventory and desired state".
@@ -96,7 +96,7 @@ class SpecVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldSpec:
-    """The daemon's spec and generations when a desired state arrives."""
+    """The daemon's state when a desired state arrives. A generation is observed once read, applied once in effect."""
 
     node_id: str
     trust_domain: str
@@ -156,8 +156,8 @@ def known_at_hello(*, generation: int, spec_sha256: bytes, observed_generation: 
     """Return the generation that a daemon has read, according to its Hello and the database.
 
     After a database restore, a daemon may hold a different spec under the node's current generation number. It would
-    ignore the current spec as already read. So treat the daemon as one generation ahead, which has the spec published
-    again under a higher number.
+    ignore the current spec as already read. So treat the daemon as one generation ahead. Then the control plane
+    publishes the spec again under a higher number.
     """
     conflicting = 0 < generation == observed_generation and held_sha256 and spec_sha256 and held_sha256 != spec_sha256
     return observed_generation + 1 if conflicting else observed_generation

@@ -33,9 +33,9 @@ class Cursor:
 
 def cursor_at_hello(*, row_acked_seq: int, first_unacked_seq: int, last_seq: int) -> Cursor:
     """Return the position at Hello. `first_unacked_seq` 0: the journal has no events, so unacked ones are lost."""
-    first_held = first_unacked_seq or last_seq + 1
-    if first_held > row_acked_seq + 1:
-        return Cursor(acked_seq=first_held - 1, gap=(row_acked_seq + 1, first_held - 1))
+    first_in_journal = first_unacked_seq or last_seq + 1
+    if first_in_journal > row_acked_seq + 1:
+        return Cursor(acked_seq=first_in_journal - 1, gap=(row_acked_seq + 1, first_in_journal - 1))
     return Cursor(acked_seq=row_acked_seq, gap=None)
 
 
@@ -70,5 +70,5 @@ def checked_batch(fact: EventsFact, *, journal_id: str, next_seq: int) -> int:
 
 def batch_to_send(*, acked_seq: int, sent_seq: int, last_seq: int) -> tuple[int, int] | None:
     """Return the last sent seq and the last one of the next batch; None: no event is due, or the window is full."""
-    through = min(last_seq, sent_seq + BATCH_EVENTS_MAX, acked_seq + WINDOW_EVENTS)
-    return (sent_seq, through) if through > sent_seq else None
+    through_seq = min(last_seq, sent_seq + BATCH_EVENTS_MAX, acked_seq + WINDOW_EVENTS)
+    return (sent_seq, through_seq) if through_seq > sent_seq else None

@@ -1,6 +1,6 @@
 """Facts: reports of daemons, as values for the database.
 
-A fact is true whichever session carried it, so it has no epoch. The gateway writes facts of many nodes in one batch,
+A fact is stored even if its session has been replaced. The gateway writes facts of many nodes in one batch,
 and one daemon must not make it fail. So `protocol.validation` refuses values that the database cannot store before a
 frame becomes a fact: NUL in text, numbers past bigint, sizes past their bound. See docs/delivery.md, "Facts".
 """

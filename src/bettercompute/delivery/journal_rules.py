@@ -100,7 +100,7 @@ def forgettable(
 
 
 def may_remember_cancel(command_id: str, *, cancelled: int) -> bool:
-    """Return whether the journal keeps the id of a cancel for an unknown command.
+    """Return whether the journal keeps the id of a cancel for an unknown command. It has `cancelled` such ids now.
 
     Cancels are not signed. Without a bound a gateway could fill the journal, and the node would answer BUSY for a week.
     """

@@ -7,7 +7,7 @@ docs/delivery.md, "Commands".
 
 free = min(credits, free as reported) - (sent on this stream - received as reported)
 
-An abandoned command is also stopped on its node, because it would keep its credit until its timeout.
+A command that an operator abandons is also stopped on its node. Otherwise it would keep its credit until its timeout.
 """
 
 from __future__ import annotations
@@ -94,10 +94,10 @@ def resynchronize(lane: GatewayLane, *, free: int, received: int) -> GatewayLane
     the daemon claims to have received more commands than were sent, it gains no credits.
     """
     in_transit = max(0, lane.sent - received)
-    exact = min(lane.credits, free) - in_transit
+    corrected = min(lane.credits, free) - in_transit
     if free == 0:
-        exact = min(exact, lane.credits - len(lane.holders))
-    return lane if exact == lane.free else replace(lane, free=exact)
+        corrected = min(corrected, lane.credits - len(lane.holders))
+    return lane if corrected == lane.free else replace(lane, free=corrected)
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,9 @@ class WaitingFacts:
     state: CommandState
     signed: bool
     held_back: bool
+    """The command is in flight and waits to be sent again."""
     busy_count: int
+    """How often the node has refused it as BUSY."""
     cancel_requested: bool
     not_before_ms: int | None
     """The earliest time for dispatch."""
@@ -104,7 +106,7 @@ class WaitingFacts:
     abandoned: tuple[Holder, ...] = ()
     """Commands of this session that an administrator abandoned: they may still hold a credit on the node."""
     led_by: str | None = None
-    """The user who drives its approved rolling run, if its step is not released yet."""
+    """The user who drives its approved rolling run, while the run has not reached this command yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,8 +153,8 @@ def _expired(facts: WaitingFacts) -> str | None:
 def _not_before(facts: WaitingFacts) -> str | None:
     # The stored `not_before` is also used to delay a command for approvals, a rolling step or a back-off. In those
     # cases, report only the delay that the user requested.
-    held = facts.approval is not None or facts.led_by is not None or facts.busy_count
-    left_ms = ((facts.asked_not_before_ms if held else facts.not_before_ms) or 0) - facts.now_ms
+    delayed_internally = facts.approval is not None or facts.led_by is not None or facts.busy_count
+    left_ms = ((facts.asked_not_before_ms if delayed_internally else facts.not_before_ms) or 0) - facts.now_ms
     delay = f"it will not be sent for another {describe_time_left(left_ms)}" if left_ms > 0 else None
     if facts.led_by is None or facts.approval is not None:
         return delay
@@ -269,7 +271,7 @@ def _with_session(rule: Rule) -> Rule:
     return lambda facts: None if facts.gateway_id is None or not facts.gateway_live else rule(facts)
 
 
-def _while_held(rule: Rule) -> Rule:
+def _while_held_back(rule: Rule) -> Rule:
     """Apply a rule only to a command that is held back."""
     return _with_session(lambda facts: rule(facts) if facts.held_back else None)
 
@@ -298,5 +300,5 @@ _IN_FLIGHT: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.CANCEL, _cancel),
     (WaitingFor.HELD_BACK, _with_session(_held_back)),
-    *((wait, _while_held(rule)) for wait, rule in _SESSION_RULES),
+    *((wait, _while_held_back(rule)) for wait, rule in _SESSION_RULES),
 )

@@ -119,11 +119,11 @@ def check_label_key(key: str) -> None:
 
 
 class _Parser:
-    """Parses from left to right; `at` is the index of the next character."""
+    """Parses a selector from left to right."""
 
     def __init__(self, text: str) -> None:
         self._text = text
-        self._at = 0
+        self._position = 0
 
     def selector(self) -> tuple[Requirement, ...]:
         self._skip_spaces()
@@ -132,8 +132,8 @@ class _Parser:
             if len(requirements) == REQUIREMENTS_MAX:
                 raise self._refuse(f"more than {REQUIREMENTS_MAX} requirements")
             requirements.append(self._requirement())
-        if self._at < len(self._text):
-            is_colon = self._text[self._at] == ":"
+        if self._position < len(self._text):
+            is_colon = self._text[self._position] == ":"
             raise self._refuse("= is expected, as in gpu=h100" if is_colon else "a comma or the end is expected")
         return tuple(requirements)
 
@@ -145,10 +145,10 @@ class _Parser:
             return Requirement(key=key, values=(self._value(key),), negated=True)
         if self._take("==") or self._take("="):
             return Requirement(key=key, values=(self._value(key),))
-        list_match = _LIST.match(self._text, self._at)
+        list_match = _LIST.match(self._text, self._position)
         if list_match is None:
             return Requirement(key=key, values=None)
-        self._at = list_match.end()
+        self._position = list_match.end()
         values = {self._value(key)}
         while self._take(","):
             values.add(self._value(key))
@@ -158,36 +158,36 @@ class _Parser:
 
     def _key(self) -> str:
         self._skip_spaces()
-        match = _KEY.match(self._text, self._at)
+        match = _KEY.match(self._text, self._position)
         if match is None or len(match[0]) > KEY_CHARACTERS_MAX:
             raise self._refuse("a label key is expected, as in gpu=h100 or site!=x")
-        self._at = match.end()
+        self._position = match.end()
         self._skip_spaces()
         return match[0]
 
     def _value(self, key: str) -> str:
         self._skip_spaces()
-        match = _VALUE.match(self._text, self._at)
+        match = _VALUE.match(self._text, self._position)
         assert match is not None, "the pattern also matches an empty string"
         if len(match[0]) > VALUE_CHARACTERS_MAX:
             raise self._refuse(f"a value has at most {VALUE_CHARACTERS_MAX} characters")
-        self._at = match.end()
+        self._position = match.end()
         self._skip_spaces()
         return match[0].lower() if key in NODE_FIELDS and NODE_FIELDS[key].is_lower_case else match[0]
 
     def _take(self, token: str) -> bool:
-        if not self._text.startswith(token, self._at):
+        if not self._text.startswith(token, self._position):
             return False
-        self._at += len(token)
+        self._position += len(token)
         self._skip_spaces()
         return True
 
     def _skip_spaces(self) -> None:
-        match = _SPACE.match(self._text, self._at)
+        match = _SPACE.match(self._text, self._position)
         assert match is not None, "the pattern also matches an empty string"
-        self._at = match.end()
+        self._position = match.end()
 
     def _refuse(self, expected: str) -> Refused:
-        rest = self._text[self._at : self._at + 20]
+        rest = self._text[self._position : self._position + 20]
         found = ascii(rest) if rest else "the end of the selector"
-        return refuse(Reason.BAD_REQUEST, f"selector, character {self._at + 1}: {expected}; found {found}")
+        return refuse(Reason.BAD_REQUEST, f"selector, character {self._position + 1}: {expected}; found {found}")

@@ -32,7 +32,7 @@ class NewGeneration:
     patch_body: bytes = b""
     patch_signature: bytes = b""
     signed_under: str | None = None
-    """The command root of the signer; None: unsigned."""
+    """The SHA-256 that identifies the signer's root certificate; None: unsigned."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +79,7 @@ def compose(
     of: SpecContext,
     signer: IntentSigner | None = None,
 ) -> NewGeneration:
-    """Return the bytes of a generation, signed if there is a signer. `before` is the stored body.
+    """Return the bytes of a generation, signed if there is a signer. `before` is the previous generation.
 
     Raises `ProtocolError` FRAME_TOO_LARGE for a spec over its bound.
     """
@@ -96,7 +96,7 @@ def compose(
             changed=changed,
             signed_under=None if signer is None else signer.root_sha256,
         )
-    patch = _patch(spec, section=changed[0], base_generation=before.generation, of=of)
+    patch = _patch(spec, section=changed[0], base_generation=before.generation, context=of)
     return NewGeneration(
         generation=of.generation,
         body=body,
@@ -114,18 +114,18 @@ def _signature(body: bytes, signer: IntentSigner | None) -> bytes:
     return b"" if signer is None else signer.sign_desired_state(body)
 
 
-def _body(spec: messages.NodeSpec, of: SpecContext) -> messages.DesiredStateBody:
+def _body(spec: messages.NodeSpec, context: SpecContext) -> messages.DesiredStateBody:
     return messages.DesiredStateBody(
-        node_id=of.node_id,
-        trust_domain=of.trust_domain,
-        generation=of.generation,
-        issued_at_ms=of.issued_at_ms,
+        node_id=context.node_id,
+        trust_domain=context.trust_domain,
+        generation=context.generation,
+        issued_at_ms=context.issued_at_ms,
         spec_sha256=spec_sha256(spec),
     )
 
 
-def _patch(spec: messages.NodeSpec, *, section: str, base_generation: int, of: SpecContext) -> bytes:
-    body = _body(spec, of)
+def _patch(spec: messages.NodeSpec, *, section: str, base_generation: int, context: SpecContext) -> bytes:
+    body = _body(spec, context)
     body.patch.base_generation = base_generation
     body.patch.section = section
     body.patch.field_number = messages.NodeSpec.DESCRIPTOR.fields_by_name[section].number

@@ -22,7 +22,7 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 # interval only to watch a few nodes.
 STATUS_INTERVAL_MS_MIN: Final = 10_000
 STATUS_INTERVAL_MS_MAX: Final = 86_400_000
-# A collection takes a second of one core. More than one a minute would show in the host's load.
+# Collecting the inventory takes a second of one core. More than one a minute would show in the host's load.
 INVENTORY_INTERVAL_MS_MIN: Final = 60_000
 INVENTORY_INTERVAL_MS_MAX: Final = 7 * 86_400_000
 VERSION_CHARS_MAX: Final = 64

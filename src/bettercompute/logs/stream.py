@@ -69,12 +69,14 @@ class _LossyWriter(io.RawIOBase):
         return len(data)
 
     def _try_write(self, data: bytes) -> bool:
-        left = memoryview(data)
+        unwritten = memoryview(data)
         try:
-            while left:
+            while unwritten:
                 if self._may_stall and not self._poll.poll(0 if self._lost_writes else STALLED_MS):
                     return False
-                left = left[os.write(self._descriptor, left[:_READY_BYTES] if self._may_stall else left) :]
+                unwritten = unwritten[
+                    os.write(self._descriptor, unwritten[:_READY_BYTES] if self._may_stall else unwritten) :
+                ]
         except OSError:
             return False
         return True

@@ -149,8 +149,8 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
             ),
             CommandKind(
                 name=UPGRADE_KIND,
-                # It transfers a file, so it uses the bulk lane. An upgrade-only session runs nothing else that could
-                # delay it.
+                # It transfers a file, so it uses the bulk lane. A daemon that is too old for the protocol gets no
+                # other commands, so nothing can delay its upgrade.
                 lane=messages.LANE_BULK,
                 retry_safe=True,
                 self_terminating=True,

@@ -88,7 +88,7 @@ MAX_BIGINT = 2**63 - 1
 MAX_TIME_MS = 253_402_300_799_999
 HELLO_NONCE_BYTES = 16
 SHA256_BYTES = 32
-# An uncompressed P-256 point: 0x04, x, y.
+# An ephemeral public key, as an uncompressed P-256 point: 0x04, x, y.
 EPK_BYTES = 65
 # r || s of ES256.
 SIGNATURE_BYTES = 64
@@ -106,7 +106,7 @@ DEFAULT_NOT_AFTER_MS = 24 * 3_600_000
 MAX_NOT_AFTER_MS = 7 * 24 * 3_600_000
 # The longest pushback (a retry delay requested by the server) that a daemon obeys.
 MAX_PUSHBACK_MS = 15 * 60_000
-# The longest command timeout. One above the longest delivery deadline is a mistake.
+# The longest command timeout. A timeout longer than the longest delivery deadline is surely a mistake.
 MAX_TIMEOUT_MS = MAX_NOT_AFTER_MS
 
 

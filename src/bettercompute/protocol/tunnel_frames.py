@@ -1,4 +1,4 @@
-"""Encode and decode the plain `TunnelFrame`s between the command line and the API.
+"""Encode and decode the unencrypted `TunnelFrame`s between the command line and the API.
 
 Written by hand, because importing protobuf takes as long as everything else that `better-compute exec` does before the
 program runs. The tests compare it with the generated code.
@@ -75,6 +75,7 @@ def decode_frame(message: bytes) -> Frame | None:
     for number, value in _fields(memoryview(message)):
         if isinstance(value, int):
             continue
+        # The field numbers of `TunnelFrame`.
         match number:
             case 1:
                 frame = Opened(_text(dict(_fields(value)).get(1, b"")))

@@ -18,6 +18,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 
 # A ticket carries the request, and a ticket has at most 64 KiB.
 REQUEST_BYTES_MAX: Final = 32 * KIB
+# Limit for `why`, the user's stated reason for opening the tunnel.
 WHY_CHARS_MAX: Final = 1_000
 # The most rows or columns of a terminal: the largest value that TIOCSWINSZ accepts.
 TERMINAL_SIZE_MAX: Final = 65_535

@@ -1,6 +1,6 @@
 """Command handling of a FakeDaemon. Its `FakeBehaviour` replaces the handlers, and it has no journal on disk.
 
-Credits, lanes and the answers to a duplicate, to an unknown cancel and to a lane without credits are those of bcd
+It follows the rules of bcd for lanes and their credits, for duplicate commands, and for cancels of unknown commands
 (`delivery.lanes`, `session.node.commands`). The updates of one loop iteration share a frame if the gateway supports
 batches.
 """
@@ -38,7 +38,10 @@ class AcceptedCommand:
 
 
 class FakeCommands:
-    """The commands of one FakeDaemon. `tell` sends updates, and drops them while there is no session."""
+    """The commands of one FakeDaemon.
+
+    `levers` holds the scripted answers. `tell` sends updates, and drops them while there is no session.
+    """
 
     def __init__(
         self,

@@ -2,8 +2,8 @@
 
 It speaks the protocol as bcd does, follows its `FakeBehaviour`, and is small enough to run thousands in one process.
 
-Its session follows the production rules (`session.node.state_machine`): Hello and its nonces, Welcome as a barrier,
-server time, heartbeats, events and their window, silence, drain, back-off and pushback. `dial` chooses between sockets
+Its session follows the production rules (`session.node.state_machine`): Hello and its nonces, waiting for Welcome,
+server time, heartbeats, events and their acks, timeouts, drain, back-off and pushback. `dial` chooses between sockets
 and memory. This table lists all differences from bcd.
 
 | matter | bcd | FakeDaemon |
@@ -114,6 +114,7 @@ class FakeDaemon:
         self.levers = levers or FakeBehaviour()
         self.sections = dict(sections or {})
         self.endings: deque[StreamResult] = deque(maxlen=ENDINGS_KEPT)
+        """How the latest streams and failed dials ended."""
         self.warnings: deque[node_effects.Warn] = deque(maxlen=WARNINGS_KEPT)
         self.conditions: dict[str, node_effects.SetCondition] = {}
         self.received: Counter[str] = Counter()
@@ -206,7 +207,7 @@ class FakeDaemon:
         self.hang_up()
 
     def record_events(self, happened: Iterable[tuple[str, str]]) -> None:
-        """Journal events, as type and JSON payload, and send them as their window allows."""
+        """Journal events, each a type and a JSON payload, and send as many as the limit on unacked events allows."""
         for kind, payload_json in happened:
             event_id = self._world.ids.uuid7()
             self.events.append(event_id, kind, payload_json=payload_json, at_ms=self._session_time_ms())
@@ -283,7 +284,7 @@ class FakeDaemon:
         self.endings.append(ended)
         if ended.status is not None and not ended.welcomed:
             self.refusals += 1
-        outcome = self._step(
+        effects = self._step(
             StreamEnded(
                 jitter=min(self._world.dice.uniform(0, 1), 1 - 1e-9),
                 status=ended.status,
@@ -292,7 +293,7 @@ class FakeDaemon:
                 message=ended.message,
             )
         )
-        [wait] = [effect for effect in outcome if isinstance(effect, WaitThenDial)]
+        [wait] = [effect for effect in effects if isinstance(effect, WaitThenDial)]
         return wait if self.levers.redials else None
 
     def _stop_timer(self) -> None:
@@ -335,7 +336,7 @@ class FakeDaemon:
 
     def _step(self, event: DaemonInput) -> tuple[DaemonEffect, ...]:
         was_live = self.live
-        self.state, outcome = node_state_machine.step(self.state, event, self._world.clock.monotonic_ms())
+        self.state, effects = node_state_machine.step(self.state, event, self._world.clock.monotonic_ms())
         if self.live and not was_live:
             self._welcomed = True
             self.welcomes += 1
@@ -343,12 +344,12 @@ class FakeDaemon:
             self.commands.lanes = dict(self.state.lanes)
             self.commands.upgrade_only = self.state.upgrade_only
             self._outgoing.update_batches = self.state.update_batches
-        for effect in outcome:
+        for effect in effects:
             self._run_effect(effect)
         self._wake_waiters()
         if self.live and not was_live and self._timer is not None:
             self._schedule()
-        return outcome
+        return effects
 
     def _run_effect(self, effect: DaemonEffect) -> None:
         match effect:
@@ -370,8 +371,8 @@ class FakeDaemon:
             case node_effects.ApplyDesired(desired):
                 if self.tunnels is not None:
                     self.tunnels.take_spec(desired)
-                held, report = read_desired(desired, self.profile, before=self.state.advertised.applied_generation)
-                self._step(held)
+                spec_held, report = read_desired(desired, self.profile, before=self.state.advertised.applied_generation)
+                self._step(spec_held)
                 self._step(StatusChanged(report))
             case node_effects.OpenTunnel(opening) if self.tunnels is not None and self._connection is not None:
                 self.tunnels.take(opening, self._connection)
@@ -407,8 +408,8 @@ class FakeDaemon:
             proto_min=self.profile.proto_min,
             proto_max=self.profile.proto_max,
         )
-        advertised, held = self._advertised(Advertised()), empty_journal(journal_id)
-        state, _ = node_state_machine.start(facts, advertised, held, now_ms=self._world.clock.monotonic_ms())
+        advertised, journal = self._advertised(Advertised()), empty_journal(journal_id)
+        state, _ = node_state_machine.start(facts, advertised, journal, now_ms=self._world.clock.monotonic_ms())
         self.commands.process_id = facts.process_id
         return state
 
@@ -424,8 +425,8 @@ class FakeDaemon:
         if not self._waiters:
             return
         waiting, self._waiters = self._waiters, []
-        for holds, waiter in waiting:
-            if not waiter.done() and not holds():
-                self._waiters.append((holds, waiter))
+        for condition, waiter in waiting:
+            if not waiter.done() and not condition():
+                self._waiters.append((condition, waiter))
             elif not waiter.done():
                 waiter.set_result(None)

@@ -18,15 +18,15 @@ def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = stre
 
     The keys are read once and not at each dial, because a thousand FakeDaemons share one processor.
     """
-    known = target
+    current_target = target
     prepared = streams.prepare(target)
 
     async def dial() -> Connection:
-        nonlocal known, prepared
-        connection = await streams.dial(known, world=world, limits=limits, prepared=prepared)
-        if known.serving_ca_pem is None:
-            known = replace(known, serving_ca_pem=connection.serving_ca_pem)
-            prepared = streams.prepare(known)
+        nonlocal current_target, prepared
+        connection = await streams.dial(current_target, world=world, limits=limits, prepared=prepared)
+        if current_target.serving_ca_pem is None:
+            current_target = replace(current_target, serving_ca_pem=connection.serving_ca_pem)
+            prepared = streams.prepare(current_target)
         return connection
 
     return dial

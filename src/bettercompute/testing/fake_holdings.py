@@ -89,7 +89,10 @@ def section_of(name: str, body: bytes) -> messages.InventorySection:
 def read_desired(
     desired: messages.DesiredState, profile: Profile, *, before: int
 ) -> tuple[SpecHeld, messages.StatusReport]:
-    """Apply a desired state, and return it with a report. Sections count as converged unless the profile lacks them."""
+    """Pretend to apply a desired state. Return the new generations and a status report.
+
+    Sections count as converged unless the profile lacks them. If it lacks one, the applied generation stays `before`.
+    """
     body = messages.DesiredStateBody.FromString(desired.body)
     spec = body.full if body.HasField("full") else body.patch.spec
     sections = []

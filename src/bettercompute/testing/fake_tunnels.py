@@ -90,7 +90,7 @@ def refusing(reason: TunnelReason, message: str = "refused by the host") -> Fake
 
 
 class FakeTunnels:
-    """All tunnels of one FakeDaemon."""
+    """All tunnels of one FakeDaemon. `play` returns the handler for the next tunnel."""
 
     def __init__(
         self,
@@ -108,10 +108,10 @@ class FakeTunnels:
         self.open: set[FakeTunnel] = set()
         self._node_id = node_id
         self._node_key = node_key
-        self._handler = play
+        self._current_handler = play
         self._time_ms = time_ms
         self._world = world
-        self._used: set[str] = set()
+        self._used_tunnel_ids: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def take_spec(self, desired: messages.DesiredState) -> None:
@@ -145,20 +145,20 @@ class FakeTunnels:
         except Refused as refused:
             self.refused.append(refused.message)
             return
-        if ticket.tunnel_id in self._used:
+        if ticket.tunnel_id in self._used_tunnel_ids:
             self.refused.append(TICKET_USED)
             return
-        self._used.add(ticket.tunnel_id)
-        play = self._handler()
-        if play is None:
+        self._used_tunnel_ids.add(ticket.tunnel_id)
+        handler = self._current_handler()
+        if handler is None:
             return
         if len(self.open) >= TUNNELS_PER_NODE_MAX:
-            play = refusing(TunnelReason.TOO_MANY, f"{TUNNELS_PER_NODE_MAX} tunnels are open: end one")
+            handler = refusing(TunnelReason.TOO_MANY, f"{TUNNELS_PER_NODE_MAX} tunnels are open: end one")
         # The gateway, or whatever a test has put in its place, may be gone at any moment.
         with contextlib.suppress(BetterComputeError):
-            await self._serve(await connection.call(service.TUNNEL), ticket, opening.ticket, play)
+            await self._serve(await connection.call(service.TUNNEL), ticket, opening.ticket, handler)
 
-    async def _serve(self, call: ClientCall, ticket: Ticket, compact_ticket: str, play: FakeTunnelHandler) -> None:
+    async def _serve(self, call: ClientCall, ticket: Ticket, compact_ticket: str, handler: FakeTunnelHandler) -> None:
         key = self._world.ids.random_bytes(KEY_BYTES)
         opened = offer_key(
             key, ticket=ticket, compact_ticket=compact_ticket, node_key=self._node_key, now_ms=self._time_ms()
@@ -168,7 +168,7 @@ class FakeTunnels:
         try:
             call.send(messages.TunnelFrame(opened=opened).SerializeToString())
             await call.drained()
-            closed = await play(tunnel)
+            closed = await handler(tunnel)
             if closed is not None:
                 await tunnel.send(messages.TunnelFrame(closed=closed))
                 call.half_close()

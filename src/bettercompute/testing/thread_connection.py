@@ -34,7 +34,7 @@ class _DrivenLoop(asyncio.SelectorEventLoop):
             _set_running_loop(None)
 
     def _turn(self) -> None:
-        self._run_once()  # type: ignore[attr-defined]  # `run_forever` needs five loop iterations per response
+        self._run_once()  # type: ignore[attr-defined]  # private, but much cheaper than `run_forever`
 
 
 class ThreadConnection:

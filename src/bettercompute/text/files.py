@@ -25,7 +25,7 @@ MISSING: Final = "there is no such file"
 
 _UTF8: Final = "utf-8"
 # Longer marks come first, because the mark of UTF-32 begins with that of UTF-16.
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, _UTF8),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -51,9 +51,10 @@ def read(path: Path, *, limit_bytes: int = TEXT_BYTES_MAX) -> str:
 
 def decode(data: bytes, *, line_ends: bool = True) -> str:
     """Return the text without a byte-order mark, and with `\\n` line ends if `line_ends` is set."""
-    encoding, start = next(((name, len(mark)) for mark, name in _MARKS if data.startswith(mark)), (_UTF8, 0))
+    encoding, start = next(((name, len(mark)) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), (_UTF8, 0))
     if not start and b"\0" in data[:64]:
         # Text contains no NUL. PowerShell and some editors write UTF-16 without a byte-order mark.
+        # There, every second byte of ASCII text is NUL.
         half = len(data) // 2
         encoding = (
             "utf-16-le" if data[1::2].count(0) > half // 2 else "utf-16-be" if data[::2].count(0) > half // 2 else _UTF8
@@ -77,7 +78,7 @@ def decode(data: bytes, *, line_ends: bool = True) -> str:
 
 
 def missing(path: Path) -> str:
-    """Return the clause for a missing file. Mention a file that Windows saved with another name."""
+    """Return the error text for a missing file. Mention a file whose name differs only by `.txt`."""
     for other in (path.with_name(path.name + ".txt"), path.with_name(path.name.removesuffix(".txt"))):
         if other != path and other.exists():
             return f"{MISSING}, but {other.name} exists: rename it, or use that name"
@@ -173,7 +174,7 @@ _JSON_CAUSES: Final = {
 
 
 def _typographic(line: str) -> str:
-    """Return a clause about a word processor's character in a line, or an empty string."""
+    """Return the error text for a typographic quote or space in a line, or an empty string."""
     quote = next((letter for letter in line if letter in _QUOTES), "")
     if quote:
         return f"{quote} is a typographic quote: write a plain one"

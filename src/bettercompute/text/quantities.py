@@ -91,7 +91,7 @@ def format_duration(duration_ms: int) -> str:
 
 
 def format_age(age_ms: int | None) -> str:
-    """Return an age in its largest whole unit: `42s`, `3m`, `5h`, `2d`; a dash for None."""
+    """Return an age in the largest unit that fits at least twice: `42s`, `3m`, `5h`, `2d`; a dash for None."""
     if age_ms is None:
         return "-"
     for name, unit_ms in (("d", _DAY_MS), ("h", _HOUR_MS), ("m", _MINUTE_MS)):

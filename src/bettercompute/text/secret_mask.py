@@ -1,6 +1,6 @@
 """Replace secrets in a program's output by `***`, even if a secret spans two chunks.
 
-It guards against `env` and `set -x`, not against people: a program can always print a secret in another form. Each line
+It catches accidents such as `env` and `set -x`. A program can still print a secret in another encoding. Each line
 of a secret is matched separately, because terminals and logs change line ends.
 """
 
@@ -20,25 +20,25 @@ class SecretMask:
     def __init__(self, secrets: Iterable[bytes]) -> None:
         lines = {line for secret in secrets for line in secret.splitlines() if len(line) >= LINE_BYTES_MIN}
         self._lines = sorted(lines, key=len, reverse=True)
-        self._held = b""
+        self._held_back = b""
 
     def feed(self, piece: bytes) -> bytes:
         """Return the masked output that can be released now."""
         if not self._lines:
             return piece
-        text = self._held + piece
-        certain = min(_partial_match_start(line, text) for line in self._lines)
+        text = self._held_back + piece
+        safe_end = min(_partial_match_start(line, text) for line in self._lines)
         # Never split a complete secret. Bound the search, because one like 00000000 overlaps itself endlessly in a run
         # of zeros.
-        earliest = certain - sum(map(len, self._lines))
-        while certain > earliest and (cut := self._split_secret_start(text, certain)) is not None:
-            certain = cut
-        self._held = text[certain:]
-        return self._masked(text[:certain])
+        earliest = safe_end - sum(map(len, self._lines))
+        while safe_end > earliest and (cut := self._split_secret_start(text, safe_end)) is not None:
+            safe_end = cut
+        self._held_back = text[safe_end:]
+        return self._masked(text[:safe_end])
 
     def finish(self) -> bytes:
         """Return the output that was held back, at the end of the stream."""
-        rest, self._held = self._held, b""
+        rest, self._held_back = self._held_back, b""
         return self._masked(rest)
 
     def _split_secret_start(self, text: bytes, end: int) -> int | None:

@@ -11,9 +11,9 @@ NEAR = 0.55
 
 def nearest(name: str, known: Iterable[str], *, near: float = NEAR) -> str | None:
     """Return the known name that is most similar to `name`, or None. Case, `-`, `_` and spaces are ignored."""
-    plain = {_normalize(each): each for each in known}
-    found = get_close_matches(_normalize(name), plain, n=1, cutoff=near)
-    return plain[found[0]] if found else None
+    by_normal_form = {_normalize(each): each for each in known}
+    found = get_close_matches(_normalize(name), by_normal_form, n=1, cutoff=near)
+    return by_normal_form[found[0]] if found else None
 
 
 def hint(name: str, known: Iterable[str], *, what: str = "keys", near: float = NEAR) -> str:

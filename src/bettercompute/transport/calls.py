@@ -27,6 +27,7 @@ class EndKind(StrEnum):
     CONNECTION_LOST = "connection-lost"
     GOING_AWAY = "going-away"
     ENHANCE_YOUR_CALM = "enhance-your-calm"
+    """HTTP/2's error for a peer that causes excessive load."""
     PROTOCOL = "protocol"
     PING_TIMEOUT = "ping-timeout"
     NOT_HTTP2 = "not-http2"
@@ -38,6 +39,7 @@ class EndKind(StrEnum):
     CERTIFICATE_REFUSED = "certificate-refused"
     TLS = "tls"
     UNPROVEN = "unproven"
+    """Over a WebSocket, the gateway did not prove its identity."""
 
 
 class CallEnded(Unavailable):
@@ -263,8 +265,8 @@ class Connection(Protocol):
     ) -> bytes:
         """Send one message and return the answer.
 
-        A status other than OK raises `Refused`, or `Unavailable` for UNAVAILABLE, with the reason and the pushback from
-        the trailers. A timeout raises `Refused` with DEADLINE_EXCEEDED.
+        A status other than OK raises `Refused`, with the reason and the retry delay from the trailers.
+        A timeout raises `Refused` with DEADLINE_EXCEEDED.
         """
         ...
 

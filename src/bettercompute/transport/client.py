@@ -173,8 +173,8 @@ def parse_gateway_url(url: str) -> tuple[str, int]:
         host, port = parts.hostname, parts.port
     except ValueError as error:
         raise DialFailed(DialKind.BAD_TARGET, f"gateway_url {url!r} is malformed: {error}") from error
-    plain = parts.path in ("", "/") and not parts.query and not parts.fragment and parts.username is None
-    if parts.scheme != "https" or not host or not plain:
+    only_authority = parts.path in ("", "/") and not parts.query and not parts.fragment and parts.username is None
+    if parts.scheme != "https" or not host or not only_authority:
         raise DialFailed(DialKind.BAD_TARGET, f"gateway_url {url!r} is not of the form https://host:port")
     return host_of_url(host), port or DEFAULT_PORT
 
@@ -191,11 +191,11 @@ class _Dial:
         self._tls = TlsDial(host, port, name=self._name, environment=target.environment, limits=limits)
 
     async def run(self, prepared: ssl.SSLContext | None) -> SocketConnection:
-        cached = self._target.serving_ca_pem
+        cached_ca_pem = self._target.serving_ca_pem
         context = prepared or prepare(self._target)
-        if cached is not None and context is not None:
+        if cached_ca_pem is not None and context is not None:
             try:
-                return await self.connect(cached, context)
+                return await self.connect(cached_ca_pem, context)
             except DialFailed as failure:
                 # The CA may have a new certificate for the same key. Fetch it once.
                 if failure.kind is not DialKind.PIN_MISMATCH:

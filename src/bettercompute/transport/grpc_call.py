@@ -1,6 +1,6 @@
 """One gRPC call without I/O: parses messages, encodes status and metadata as headers, and tracks the lifecycle.
 
-Described in docs/protocol.md, "Transport". One table has the lifecycle for both ends, and the tests try every pair of
+Described in docs/protocol.md, "Transport". The table `LIFECYCLE` serves both ends, and the tests try every pair of
 state and input.
 """
 

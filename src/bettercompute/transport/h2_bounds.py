@@ -179,6 +179,7 @@ class StreamWindow(WindowManager):
     per round trip, which would halve a tunnel's throughput.
     """
 
+    # An update is due after 1/SHARE of the window.
     SHARE = 4
 
     def _maybe_update_window(self) -> int | None:

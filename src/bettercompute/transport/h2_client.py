@@ -28,6 +28,7 @@ class H2Client(H2Core):
         self._authority = authority
         self._scheme = scheme
         self.going_away: str | None = None
+        """Why the connection accepts no new calls. None: it accepts them."""
 
     def open_call(self, path: str, metadata: Mapping[str, str]) -> int:
         """Open a call and return its stream id. Raises `CallEnded` if the connection accepts no new calls."""

@@ -65,7 +65,7 @@ class CallRecord:
     credited_ahead: int = 0
     # Bytes of complete messages that the application has not consumed.
     unread: int = 0
-    # Memory: received bytes that are not consumed.
+    # Received bytes that are still in memory: `unread`, and those of an incomplete message.
     held: int = 0
     # The headers of the answer. Client only.
     http_status: str = ""
@@ -89,9 +89,9 @@ class H2Core:
         self._h2 = FastPathH2(client_side=self._client_side, limits=limits, now_ms=now_ms)
         self._calls: dict[int, CallRecord] = {}
         self._sendable: dict[int, CallRecord] = {}
-        self._held = 0
+        self._held_bytes = 0
         # Shared with other connections. Counts only anonymous clients.
-        self._allowance = allowance
+        self._anonymous_budget = allowance
         self._is_anonymous = False
         self._h2.open()
 
@@ -206,11 +206,11 @@ class H2Core:
             del self._sendable[stream_id]  # until the peer opens its flow-control window
             return 1
         data = self._take(call, room)
-        last = self._client_side and call.ending is not None and not call.outbound
-        self._h2.send_data(stream_id, data, end_stream=last)
-        if last:
+        ends_request = self._client_side and call.ending is not None and not call.outbound
+        self._h2.send_data(stream_id, data, end_stream=ends_request)
+        if ends_request:
             call.advance(CallInput.WE_END)
-        if last or (not call.outbound and call.ending is None):
+        if ends_request or (not call.outbound and call.ending is None):
             del self._sendable[stream_id]
         return len(data)
 
@@ -298,7 +298,7 @@ class H2Core:
                 call,
                 refuse(
                     Reason.OVERLOADED,
-                    f"the connection holds {self._held} bytes of messages unread or incomplete; the limit is "
+                    f"the connection holds {self._held_bytes} bytes of messages unread or incomplete; the limit is "
                     f"{self.limits.held_bytes_max}, and anonymous clients also share a limit: send less at once",
                 ),
             )
@@ -325,18 +325,18 @@ class H2Core:
 
     def _reserve_memory(self, call: CallRecord, size: int) -> bool:
         call.held += size
-        self._held += size
-        if self._allowance is not None and self._is_anonymous:
-            self._allowance.used += size
-            if self._allowance.used > self._allowance.bytes_max:
+        self._held_bytes += size
+        if self._anonymous_budget is not None and self._is_anonymous:
+            self._anonymous_budget.used += size
+            if self._anonymous_budget.used > self._anonymous_budget.bytes_max:
                 return False
-        return self._held <= self.limits.held_bytes_max
+        return self._held_bytes <= self.limits.held_bytes_max
 
     def _release_memory(self, call: CallRecord, size: int) -> None:
         call.held -= size
-        self._held -= size
-        if self._allowance is not None and self._is_anonymous:
-            self._allowance.used -= size
+        self._held_bytes -= size
+        if self._anonymous_budget is not None and self._is_anonymous:
+            self._anonymous_budget.used -= size
 
     def _on_reset(self, call: CallRecord, event: h2.events.StreamReset) -> None:
         call.advance(CallInput.RESET)
@@ -346,9 +346,10 @@ class H2Core:
             ErrorCodes.ENHANCE_YOUR_CALM: EndKind.ENHANCE_YOUR_CALM,
             ErrorCodes.CANCEL: EndKind.CANCELLED,
         }.get(code or ErrorCodes.INTERNAL_ERROR, EndKind.RESET)
-        end = "the peer" if event.remote_reset else "this end"
+        reset_by = "the peer" if event.remote_reset else "this end"
         self._drop(
-            call, CallLost(call.stream_id, kind, f"{end} reset the call: {code.name if code else event.error_code}")
+            call,
+            CallLost(call.stream_id, kind, f"{reset_by} reset the call: {code.name if code else event.error_code}"),
         )
 
     def _drop(self, call: CallRecord, event: Event | None) -> None:
@@ -365,10 +366,10 @@ class H2Core:
     def _on_goaway(self, event: h2.events.ConnectionTerminated) -> None:
         why = (event.additional_data or b"").decode("utf-8", "replace")
         if event.error_code != ErrorCodes.NO_ERROR:
-            calm = event.error_code == ErrorCodes.ENHANCE_YOUR_CALM
+            is_abuse = event.error_code == ErrorCodes.ENHANCE_YOUR_CALM
             name = event.error_code.name if isinstance(event.error_code, ErrorCodes) else str(event.error_code)
             text = f"the peer ended the connection: {name}{': ' + why if why else ''}"
-            self._end(EndKind.ENHANCE_YOUR_CALM if calm else EndKind.PROTOCOL, text)
+            self._end(EndKind.ENHANCE_YOUR_CALM if is_abuse else EndKind.PROTOCOL, text)
             return
         text = why or "the peer is going away"
         self.events.append(GoingAway(text))

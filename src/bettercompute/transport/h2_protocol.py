@@ -241,7 +241,7 @@ class H2Protocol(asyncio.BufferedProtocol):
         self._tick_handle = self._loop.call_later(delay_ms / 1000, self._tick)
 
     def _tick(self) -> None:
-        # Count ticks, not time: if this process was suspended for minutes, the peer was not silent.
+        # Count ticks, not time: otherwise a suspend of this process would look like a silent peer.
         if self._pings_unanswered >= self._limits.pings_unanswered_max:
             self.lose(EndKind.PING_TIMEOUT, f"the peer answered none of {self._pings_unanswered} PINGs")
             return

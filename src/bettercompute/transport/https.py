@@ -63,10 +63,10 @@ def explain(error: BaseException, *, cure: str) -> str | None:
     """
     cause = error
     while not isinstance(cause, ssl.SSLError):
-        before = cause.__cause__ or cause.__context__
-        if before is None:
+        underlying = cause.__cause__ or cause.__context__
+        if underlying is None:
             return None
-        cause = before
+        cause = underlying
     if not isinstance(cause, ssl.SSLCertVerificationError):
         if cause.reason in _NOT_TLS:
             return "it does not speak TLS on this port: write http:// if that is intended, or use another port"

@@ -154,7 +154,7 @@ async def connect_through(sock: socket.socket, *, proxy: Proxy, host: str, port:
     where = authority_of(proxy.host, proxy.port)
     reply = bytearray()
     while b"\r\n\r\n" not in reply:
-        # A gateway sends nothing before its client does, so data after the reply show a broken proxy.
+        # This cannot swallow TLS data, because a gateway sends nothing before its client does.
         piece = await loop.sock_recv(sock, PROXY_REPLY_BYTES_MAX + 1 - len(reply))
         reply += piece
         if not piece or len(reply) > PROXY_REPLY_BYTES_MAX:

@@ -45,7 +45,7 @@ class Listener:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
         self._links: set[ServerProtocol] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._handshake_tasks: set[asyncio.Task[None]] = set()
         self._calls: set[asyncio.Task[None]] = set()
 
     @property
@@ -72,9 +72,9 @@ class Listener:
             await asyncio.wait(self._calls, timeout=wait_s)
         for task in list(self._calls):
             task.cancel()
-        for task in list(self._tasks):
+        for task in list(self._handshake_tasks):
             task.cancel()
-        await asyncio.gather(*self._calls, *self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._calls, *self._handshake_tasks, return_exceptions=True)
         links = list(self._links)
         for link in links:
             link.close_for_shutdown()
@@ -117,10 +117,10 @@ class Server(Listener):
         self._world = world
         self._admit = admit
         self._buffer = read_buffer()
-        self._anonymous = 0
-        self._allowance = MemoryBudget(limits.anonymous_held_bytes_max)
+        self._anonymous_count = 0
+        self._anonymous_budget = MemoryBudget(limits.anonymous_held_bytes_max)
         self._handshakes = HandshakeQueue(limits=limits, start=self._start_handshake)
-        self._paused: asyncio.TimerHandle | None = None
+        self._accept_retry: asyncio.TimerHandle | None = None
         bound_stdlib_tls(self._loop)
         self._loop.add_reader(listener.fileno(), self._accept)
 
@@ -137,7 +137,7 @@ class Server(Listener):
     @property
     def anonymous_count(self) -> int:
         """Return the number of connections without a client certificate."""
-        return self._anonymous
+        return self._anonymous_count
 
     @property
     def waiting_count(self) -> int:
@@ -151,9 +151,9 @@ class Server(Listener):
 
     def _stop_accepting(self) -> None:
         self.accepting = False
-        if self._paused is not None:
-            self._paused.cancel()
-            self._paused = None
+        if self._accept_retry is not None:
+            self._accept_retry.cancel()
+            self._accept_retry = None
         if self._listener.fileno() >= 0:
             self._loop.remove_reader(self._listener.fileno())
             self._listener.close()
@@ -174,7 +174,7 @@ class Server(Listener):
                     "transport.accept-failed", error=str(error), cure="raise the limit of open files (ulimit -n)"
                 )
                 self._loop.remove_reader(self._listener.fileno())
-                self._paused = self._loop.call_later(ACCEPT_PAUSE_S, self._accept_again)
+                self._accept_retry = self._loop.call_later(ACCEPT_PAUSE_S, self._accept_again)
                 return
             address = (_plain_address(name[0]), int(name[1]))
             full = len(self._links) + self._handshakes.in_handshake >= self._limits.connections_max
@@ -185,20 +185,20 @@ class Server(Listener):
             self._handshakes.add(sock, address)
 
     def _accept_again(self) -> None:
-        self._paused = None
+        self._accept_retry = None
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def _start_handshake(self, sock: socket.socket, address: tuple[str, int]) -> None:
         task = self._loop.create_task(self._handshake(sock, address))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._handshake_tasks.add(task)
+        task.add_done_callback(self._handshake_tasks.discard)
 
     async def _handshake(self, sock: socket.socket, address: tuple[str, int]) -> None:
         link = ServerProtocol(
             world=self._world,
             limits=self._limits,
             buffer=self._buffer,
-            allowance=self._allowance,
+            allowance=self._anonymous_budget,
             peer=Peer(*address),
             opened=self._on_link_opened,
             closed=self._on_link_closed,
@@ -254,8 +254,8 @@ class Server(Listener):
         self._links.add(link)
         if link.peer.certificate_chain:
             return
-        self._anonymous += 1
-        if self._anonymous > self._limits.anonymous_connections_max:
+        self._anonymous_count += 1
+        if self._anonymous_count > self._limits.anonymous_connections_max:
             link.refuse(
                 f"{self._limits.anonymous_connections_max} connections without a certificate are open: try again later"
             )
@@ -263,7 +263,7 @@ class Server(Listener):
     def _on_link_closed(self, link: ServerProtocol) -> None:
         self._links.discard(link)
         if not link.peer.certificate_chain:
-            self._anonymous -= 1
+            self._anonymous_count -= 1
 
 
 async def run_handler(handler: Handler, call: ServerCall) -> None:

@@ -101,14 +101,14 @@ def reloading_context(load: Callable[[], ServerSecrets]) -> Callable[[], ssl.SSL
 
     It creates a new one when `load` returns other secrets.
     """
-    held: tuple[ServerSecrets, ssl.SSLContext] | None = None
+    cached: tuple[ServerSecrets, ssl.SSLContext] | None = None
 
     def context() -> ssl.SSLContext:
-        nonlocal held
+        nonlocal cached
         secrets = load()
-        if held is None or held[0] != secrets:
-            held = secrets, server_context(secrets)
-        return held[1]
+        if cached is None or cached[0] != secrets:
+            cached = secrets, server_context(secrets)
+        return cached[1]
 
     return context
 

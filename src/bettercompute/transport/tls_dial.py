@@ -17,7 +17,7 @@ from bettercompute.transport.tls_errors import PIN_MISMATCH, explain_tls_error
 
 @contextlib.asynccontextmanager
 async def dialing(where: str, *, timeout_s: float) -> AsyncIterator[None]:
-    """Bound a dial, and name the server in each failure."""
+    """Apply a timeout to a dial, and name the server in each failure."""
     try:
         async with asyncio.timeout(timeout_s):
             yield
@@ -52,8 +52,8 @@ class TlsDial:
             if (pinned := tls.find_pinned(protocol.chain, pin=pin)) is not None:
                 return pinned
         issuer = tls.issuer_of(protocol.chain)
-        shown = f"; the certificate shown was issued by {issuer}" if issuer else ""
-        raise DialFailed(DialKind.PIN_MISMATCH, PIN_MISMATCH + shown)
+        issuer_note = f"; the certificate shown was issued by {issuer}" if issuer else ""
+        raise DialFailed(DialKind.PIN_MISMATCH, PIN_MISMATCH + issuer_note)
 
     async def start(
         self,

@@ -1,4 +1,4 @@
-"""Explain TLS failures: map OpenSSL's error names to a `DialKind` and a sentence with the cure."""
+"""Explain TLS failures: map OpenSSL's error names to a `DialKind` and a message that says how to fix them."""
 
 from __future__ import annotations
 

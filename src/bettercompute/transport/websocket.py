@@ -65,7 +65,7 @@ class _HttpCall:
         self._send = send
         self._clock = clock
         self._last_heard_ms = clock.monotonic_ms()
-        self._end: tuple[int, str, Mapping[str, str]] | None = None
+        self._final_status: tuple[int, str, Mapping[str, str]] | None = None
 
     @property
     def last_heard_ms(self) -> int:
@@ -98,21 +98,21 @@ class PostCall(_HttpCall):
     @property
     def ended(self) -> bool:
         """Return whether the call has its status."""
-        return self._end is not None
+        return self._final_status is not None
 
     @property
     def succeeded(self) -> bool:
         """Return whether the call was answered with OK."""
-        return self._end is not None and self._end[0] == Status.OK
+        return self._final_status is not None and self._final_status[0] == Status.OK
 
     async def serve(self, handler: Handler) -> None:
         """Run the handler and send its answer."""
         await run_handler(handler, self)
-        assert self._end is not None, "run_handler finishes every call"
+        assert self._final_status is not None, "run_handler finishes every call"
         if self.succeeded:
             status, headers, body = HTTPStatus.OK, {"content-type": websocket.MESSAGE_TYPE}, self._answer
         else:
-            status, headers, body = http_answer(*self._end)
+            status, headers, body = http_answer(*self._final_status)
         headers["content-length"] = str(len(body))
         await self._send({"type": "http.response.start", "status": status.value, "headers": encode_headers(headers)})
         await self._send({"type": "http.response.body", "body": body})
@@ -146,20 +146,20 @@ class PostCall(_HttpCall):
 
     def send(self, message: bytes) -> None:
         """Keep the answer until the status is known."""
-        if self._end is not None:
+        if self._final_status is not None:
             raise CallEnded(EndKind.FINISHED, "the call was finished here")
         self._answer = message
 
     def finish(self, status: int, message: str = "", trailers: Mapping[str, str] = NO_METADATA) -> None:
         """End the call. Only the first status counts."""
-        self._end = self._end or (status, message, trailers)
+        self._final_status = self._final_status or (status, message, trailers)
 
     def abort(self, error: BetterComputeError) -> None:
         """End the call with the status of `error`."""
         self.finish(error.status, error.message, refusal_trailers(error))
 
     async def drained(self) -> None:
-        """Return at once: the answer is sent after the handler."""
+        """Return at once: the answer is sent after the handler returns."""
 
     async def wait_closed(self) -> None:
         """Return at once: only the handler ends such a call."""
@@ -206,7 +206,7 @@ class WebSocketCall(_HttpCall):
     @property
     def ended(self) -> bool:
         """Return whether nothing more can be sent."""
-        return self._end is not None or self._lost.is_set()
+        return self._final_status is not None or self._lost.is_set()
 
     async def serve(self, handler: Handler) -> None:
         """Run the handler, then wait until its queued messages and its final status are sent."""
@@ -241,7 +241,7 @@ class WebSocketCall(_HttpCall):
         return message
 
     async def _accept(self) -> None:
-        if self._end is not None:
+        if self._final_status is not None:
             raise CallEnded(EndKind.FINISHED, "the call was finished here")
         headers = encode_headers(self.accept_headers())
         try:
@@ -275,7 +275,9 @@ class WebSocketCall(_HttpCall):
     def send(self, message: bytes) -> None:
         """Queue a message."""
         if self.ended:
-            raise CallEnded(EndKind.CONNECTION_LOST if self._end is None else EndKind.FINISHED, "the call has ended")
+            raise CallEnded(
+                EndKind.CONNECTION_LOST if self._final_status is None else EndKind.FINISHED, "the call has ended"
+            )
         queued_bytes, queued_messages = self._queued_bytes, len(self._outbox)
         try:
             check_outbound(message, queued_bytes=queued_bytes, queued_messages=queued_messages, limits=self._limits)
@@ -288,8 +290,8 @@ class WebSocketCall(_HttpCall):
 
     def finish(self, status: int, message: str = "", trailers: Mapping[str, str] = NO_METADATA) -> None:
         """End the call after the queued messages. Only the first status counts."""
-        if self._end is None:
-            self._end = status, message, trailers
+        if self._final_status is None:
+            self._final_status = status, message, trailers
             self._write_soon()
 
     def abort(self, error: BetterComputeError) -> None:
@@ -324,8 +326,8 @@ class WebSocketCall(_HttpCall):
                 message = self._outbox.popleft()
                 await self._send({"type": "websocket.send", "bytes": prefix(message) + message})
                 self._queued_bytes = max(0, self._queued_bytes - len(message))
-            if self._end is not None:
-                await self._send_end(*self._end)
+            if self._final_status is not None:
+                await self._send_end(*self._final_status)
                 self._closed.set()
         except (OSError, RuntimeError):
             # The client is gone. uvicorn raises RuntimeError after it has closed a connection for a protocol violation.

@@ -223,7 +223,7 @@ class WebSocketClientCall(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._reader = MessageReader(limit=limits.message_bytes_max)
         self._inbox = Inbox()
-        self._held_bytes = 0
+        self._unread_bytes = 0
         self._upgrade_sent = False
         self._waiting: deque[bytes] = deque()
         """Messages held back until the gateway is authenticated."""
@@ -231,7 +231,7 @@ class WebSocketClientCall(asyncio.Protocol):
         self._writable.set()
         self._ended = asyncio.Event()
         self._lost: CallEnded | None = None
-        self._ping: asyncio.TimerHandle | None = None
+        self._ping_timer: asyncio.TimerHandle | None = None
 
     # The caller's side
 
@@ -244,8 +244,8 @@ class WebSocketClientCall(asyncio.Protocol):
         """Return the next message. None: the answer is complete. Raises `CallEnded` if the call was aborted."""
         message = await self._inbox.get()
         if message is not None:
-            self._held_bytes -= len(message)
-            if self._held_bytes <= STREAM_WINDOW_BYTES // 2 and not self._transport.is_closing():
+            self._unread_bytes -= len(message)
+            if self._unread_bytes <= STREAM_WINDOW_BYTES // 2 and not self._transport.is_closing():
                 self._transport.resume_reading()
         return message
 
@@ -301,7 +301,7 @@ class WebSocketClientCall(asyncio.Protocol):
         failure = self._protocol.handshake_exc or self._protocol.parser_exc
         if failure is not None:
             self._lose(EndKind.PROTOCOL, f"the WebSocket failed: {failure}")
-        elif self._held_bytes > STREAM_WINDOW_BYTES:
+        elif self._unread_bytes > STREAM_WINDOW_BYTES:
             self._transport.pause_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -360,7 +360,7 @@ class WebSocketClientCall(asyncio.Protocol):
                 self._lose(EndKind.PROTOCOL, refusal.message)
                 return
             for message in messages:
-                self._held_bytes += len(message)
+                self._unread_bytes += len(message)
                 self._inbox.put(message)
         elif isinstance(event, Frame) and event.opcode is Opcode.TEXT:
             self._lose(EndKind.PROTOCOL, "the gateway sent a text message")
@@ -389,7 +389,7 @@ class WebSocketClientCall(asyncio.Protocol):
     # Keep-alive
 
     def _schedule_ping(self) -> None:
-        self._ping = asyncio.get_running_loop().call_later(self._limits.ping_interval_ms / 1000, self._send_ping)
+        self._ping_timer = asyncio.get_running_loop().call_later(self._limits.ping_interval_ms / 1000, self._send_ping)
 
     def _send_ping(self) -> None:
         silent_ms = self._world.clock.monotonic_ms() - self.last_heard_ms
@@ -416,8 +416,8 @@ class WebSocketClientCall(asyncio.Protocol):
     def _finish(self, end: CallEnded | None) -> None:
         self._inbox.end(end)
         self._ended.set()
-        if self._ping is not None:
-            self._ping.cancel()
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
 
 
 class _Download(WebSocketClientCall):

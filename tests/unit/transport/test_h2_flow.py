@@ -108,7 +108,7 @@ def test_everything_arrives_whatever_the_pieces(up: list[int], down: list[int], 
         assert arrived == up[: len(arrived)]
         assert got.get(("c", stream_id), []) == down
     assert [event.status for event in pair.client_events if isinstance(event, PeerEnded)] == [0] * calls
-    assert pair.server._held == pair.client._held == 0
+    assert pair.server._held_bytes == pair.client._held_bytes == 0
     assert pair.client.call_count == pair.server.call_count == 0
 
 
@@ -140,7 +140,7 @@ def test_an_unread_stream_stops_at_its_window_and_blocks_no_other():
     for _ in range(100):
         pair.client.send(slow, bytes(10_000))
     pair.carry()
-    assert pair.server._held <= STREAM_WINDOW_BYTES
+    assert pair.server._held_bytes <= STREAM_WINDOW_BYTES
     pair.client.send(good, b"here")
     pair.carry()
     assert MessageReceived(good, b"here") in pair.server_events
@@ -169,7 +169,7 @@ def test_incomplete_messages_are_bounded_per_connection():
     refused = [event for event in pair.client_events if isinstance(event, PeerEnded)]
     assert refused
     assert {event.trailers["x-bc-reason"] for event in refused} == {"overloaded"}
-    assert pair.server._held <= DEFAULT_LIMITS.held_bytes_max
+    assert pair.server._held_bytes <= DEFAULT_LIMITS.held_bytes_max
 
 
 def test_strangers_share_one_allowance_and_give_it_back():
@@ -206,7 +206,7 @@ def test_data_for_a_call_that_has_ended_is_credited_to_the_connection():
     wire.server.receive(late, now_ms=0)
     manager = wire.server._h2._inbound_flow_control_window_manager
     assert manager.current_window_size + manager._bytes_processed == before
-    assert wire.server._held == 0
+    assert wire.server._held_bytes == 0
 
 
 @pytest.mark.parametrize("reader_consumes", [False, True])

@@ -447,7 +447,7 @@ async def test_clients_that_vanish_leave_nothing(start: Start, raw: Raw):
     for client in clients:
         await client.close()
     await until(lambda: server.connection_count == 0 and server.call_count == 0)
-    assert server._allowance.used == 0
+    assert server._anonymous_budget.used == 0
 
 
 def refuses_calls(connection: Connection) -> bool:

@@ -176,7 +176,7 @@ class BcdNode:
             self.failure = f"{type(error).__name__}: {error}"
             reason = error.reason if isinstance(error, BetterComputeError) else ""
             if reason == Reason.REVOKED:
-                self.token = ""  # its node was revoked since: only a new token helps
+                self.token = ""  # the node was revoked after this token was made, so it needs a new one
             if reason == FolderLock.HELD and self.parts.rules is not None:
                 self.parts.rules.met["second-daemon-refused"] += 1
         self.disk = None  # the daemon has closed its journal
@@ -236,8 +236,8 @@ class BcdNode:
         assert process is not None
         chain: tuple[bytes, ...] = ()  # a joining node has none yet
         if identity is not None:
-            found = x509.load_pem_x509_certificates(identity.certificate_chain_pem)
-            chain = tuple(certificate.public_bytes(Encoding.DER) for certificate in found)
+            parsed_chain = x509.load_pem_x509_certificates(identity.certificate_chain_pem)
+            chain = tuple(certificate.public_bytes(Encoding.DER) for certificate in parsed_chain)
         gateway = target.url.removeprefix("https://").partition(":")[0]
         return await self.parts.dial(
             gateway, node_id=self.node_id, machine=self.name, process=process, clock=clock, chain=chain
@@ -260,8 +260,9 @@ class BcdNode:
     def _release_folder(self) -> None:
         """Release the folder as the kernel does after a kill, and keep the journal's files unchanged."""
         if self.disk is None:
-            return  # it had not opened the folder, and a second daemon may have
+            return  # this daemon has not opened the folder, so any lock belongs to a second daemon
         (self.state_dir / "lock").unlink(missing_ok=True)
+        # Closing lets SQLite checkpoint its files, which a kill would not. So save them and put them back.
         files = {path: path.read_bytes() for path in self.state_dir.glob(f"{DATABASE_NAME}*")}
         self.disk.close()
         self.disk = None

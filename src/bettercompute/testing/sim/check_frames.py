@@ -65,8 +65,8 @@ class DurabilityRules:
 
     def copied(self, disk: str, *, of: str) -> None:
         """Record that a disk begins as a copy of another one."""
-        known = self._disks.setdefault(of, _Durable())
-        self._disks[disk] = _Durable(set(known.started), set(known.ended), set(known.event_ids))
+        original = self._disks.setdefault(of, _Durable())
+        self._disks[disk] = _Durable(set(original.started), set(original.ended), set(original.event_ids))
 
     def wrote(self, disk: str, writes: Sequence[Write]) -> None:
         """Record a commit to a disk."""
@@ -99,19 +99,19 @@ class DurabilityRules:
         match frame.WhichOneof("frame"):
             case "hello":
                 for update in frame.hello.done_results:
-                    self._update(node_id, update, machine=machine)
-                self._generation(
+                    self._check_update(node_id, update, machine=machine)
+                self._check_generations(
                     machine, observed=frame.hello.observed_generation, applied=frame.hello.applied_generation
                 )
             case "status":
-                self._generation(
+                self._check_generations(
                     machine, observed=frame.status.observed_generation, applied=frame.status.applied_generation
                 )
             case "update":
-                self._update(node_id, frame.update, machine=machine)
+                self._check_update(node_id, frame.update, machine=machine)
             case "updates":
                 for update in frame.updates.updates:
-                    self._update(node_id, update, machine=machine)
+                    self._check_update(node_id, update, machine=machine)
             case "events":
                 durable = self._durable(machine)
                 reported = {event.event_id for event in frame.events.events}
@@ -123,7 +123,7 @@ class DurabilityRules:
         disk = self._disk_of.get(machine)
         return None if disk is None else self._disks[disk]
 
-    def _update(self, node_id: str, update: messages.CommandUpdate, *, machine: str) -> None:
+    def _check_update(self, node_id: str, update: messages.CommandUpdate, *, machine: str) -> None:
         command_id, state = update.command_id, update.state
         durable = self._durable(machine)
         if durable is not None:
@@ -139,15 +139,15 @@ class DurabilityRules:
         row = self._ledger.row("commands", command_id)
         late = row is None or row["state"] >= TERMINAL_FROM
         end = End(machine, state, self._monotonic_ms(), late, update.reason)
-        for before in reported:
-            same_journal = before.machine == machine and self._journal_lost_ms.get(node_id, -1) < before.at_ms
-            if same_journal and before.state != state:
+        for earlier in reported:
+            same_journal = earlier.machine == machine and self._journal_lost_ms.get(node_id, -1) < earlier.at_ms
+            if same_journal and earlier.state != state:
                 self._violations.add(
-                    "a node reports one outcome per command", f"{command_id}: {before}, and then {end}"
+                    "a node reports one outcome per command", f"{command_id}: {earlier}, and then {end}"
                 )
         reported.append(end)
 
-    def _generation(self, machine: str, *, observed: int, applied: int) -> None:
+    def _check_generations(self, machine: str, *, observed: int, applied: int) -> None:
         before = self._generations.get(machine, (0, 0))
         if observed < before[0] or applied < before[1]:
             text = f"{machine} reported {before} (observed, applied), and then {(observed, applied)}"

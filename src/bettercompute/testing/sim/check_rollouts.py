@@ -59,10 +59,12 @@ class RolloutRules:
 
     def _check_end(self, rollout: Values) -> Iterator[tuple[str, str]]:
         self._frames.met[f"rollout-{rollout['state']}"] += 1
-        self._frames.met.update("rollout-turn-missed" for row in self._commands(rollout) if self._is_void(row))
+        self._frames.met.update(
+            "rollout-turn-missed" for row in self._commands(rollout) if self._expired_unstarted(row)
+        )
         for node in self._nodes(rollout):
             attempts = self._attempts(rollout, node["subject"])
-            if len(attempts) > 1:  # a command that was considered void has begun after all
+            if len(attempts) > 1:  # a command that seemed to have expired has begun after all
                 yield "no node gets the command twice", str(attempts)
             elif not attempts and node["reason"] != "node-forgotten":
                 yield "every node gets the command", str(node)
@@ -70,9 +72,11 @@ class RolloutRules:
                 yield "a node has succeeded only if its command has", f"{node}: {attempts}"
 
     def _attempts(self, rollout: Values, node_id: str) -> list[Values]:
-        return [row for row in self._commands(rollout) if row["node_id"] == node_id and not self._is_void(row)]
+        return [
+            row for row in self._commands(rollout) if row["node_id"] == node_id and not self._expired_unstarted(row)
+        ]
 
-    def _is_void(self, command: Values) -> bool:
+    def _expired_unstarted(self, command: Values) -> bool:
         """Return whether a command expired without its node ever starting it."""
         late = command["state"] == CommandState.EXPIRED or command["reason"] == "rejected-expired"
         return late and not self._frames.has_begun(command["id"])
@@ -90,4 +94,5 @@ def _is_active(command: Values) -> bool:
 
 
 def _counts_as_failure(node: Values) -> bool:
+    """Return whether a node counts against the failure limit. Resuming a rollout forgives earlier failures."""
     return node["state"] == "failed" and not node["forgiven"]

@@ -33,7 +33,7 @@ class FaultableServices:
 
     def __init__(self, services: GatewayServices, *, away: Callable[[], bool]) -> None:
         self._services = services
-        self._away = away
+        self._is_down = away
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
         """Join, or refuse if the services are down."""
@@ -51,7 +51,7 @@ class FaultableServices:
         return await self._services.trust_bundle()
 
     def _check_available(self) -> None:
-        if self._away():
+        if self._is_down():
             raise refuse(Reason.UNAVAILABLE, "the services behind the gateway cannot be reached")
 
 
@@ -113,9 +113,9 @@ class Cluster:
         host.starts += 1
         host.stopping = asyncio.Event()
         process = host.process = self.new_process(f"{host.name}#{host.starts}")
-        process.spawn(self._gateway(host, process))
+        process.spawn(self._run_gateway(host, process))
 
-    async def _gateway(self, host: GatewayHost, process: SimulatedProcess) -> None:
+    async def _run_gateway(self, host: GatewayHost, process: SimulatedProcess) -> None:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=GATEWAY_LIMITS)
         services_database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
@@ -159,9 +159,9 @@ class Cluster:
         """Start a worker's process."""
         host.starts += 1
         process = host.process = self.new_process(f"{host.name}#{host.starts}")
-        process.spawn(self._worker(host, process))
+        process.spawn(self._run_worker(host, process))
 
-    async def _worker(self, host: WorkerHost, process: SimulatedProcess) -> None:
+    async def _run_worker(self, host: WorkerHost, process: SimulatedProcess) -> None:
         world = make_world(f"{self._seed} {process.name}", clock=host.clock)
         database = SimulatedDatabase(self._server, dice=world.dice, client=process.name, limits=SERVER_LIMITS)
         signing = await self._signing(world)

@@ -46,11 +46,13 @@ class SimulationContext:
     cluster: Cluster
     registrar: Registrar
     ledger: Ledger
+    """A copy of the committed rows, in memory."""
     violations: Violations
     transactions: TransactionRules
     frames: FrameRules
     rollouts: RolloutRules
     operator: Database
+    """The simulated operator's connections to the database."""
     operator_process: SimulatedProcess
     world: World
     node_parts: SimulatedNodeParts
@@ -118,7 +120,7 @@ class SimulationContext:
             return "belongs to a forgotten node"
         if node_row["revoked_at"] is not None:
             return "was revoked"
-        # Only a copied disk may lead to a quarantine.
+        # A quarantine is expected only after a disk was copied. Any other is a bug, so do not repair it.
         copied = node.node_id in self.frames.copied
         if copied and node_row["quarantined_at"] is not None:
             return "was quarantined because of its clone"
@@ -129,7 +131,7 @@ class SimulationContext:
             return "was revoked"
         if row["not_after"] <= self.server.now_ms():
             return "has expired"
-        # Only a copy of the disk may renew and so replace the certificate of the original.
+        # A clone that renews supersedes the original's certificate. Without a clone that is a bug, so do not repair it.
         return "was superseded by that of its copy" if copied and row["superseded_at"] is not None else ""
 
     def database_restored(self) -> None:

@@ -49,13 +49,13 @@ def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
 def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:
     for node in context.nodes:
         row = context.ledger.row("node_sessions", node.node_id)
-        state = context.ledger.row("nodes", node.node_id)
+        node_row = context.ledger.row("nodes", node.node_id)
         if not node.live or row is None or row["gateway_id"] is None:
             yield "every reachable node is connected", f"{node.node_id} is not ({row}; {node.why})"
-        elif state is None or state["state"] != "connected":
-            yield "every reachable node is connected", f"{node.node_id} has a session, and its state is {state}"
-        elif state["applied_generation"] < state["spec_generation"]:
-            yield "every node reaches its desired state", f"{node.node_id}: {state}"
+        elif node_row is None or node_row["state"] != "connected":
+            yield "every reachable node is connected", f"{node.node_id} has a session, and its state is {node_row}"
+        elif node_row["applied_generation"] < node_row["spec_generation"]:
+            yield "every node reaches its desired state", f"{node.node_id}: {node_row}"
         if not node.idle:
             yield "everything is acked", f"{node.node_id} waits for acks: {node.owed}"
 
@@ -71,21 +71,21 @@ def _commands(context: SimulationContext) -> Iterator[tuple[str, str]]:
 
 
 def _events(context: SimulationContext) -> Iterator[tuple[str, str]]:
-    """Every event in a journal must be stored, under its seq or, after a rollback of the journal, an earlier one."""
-    stored: dict[tuple[str, str], set[int]] = {}
-    ids: set[tuple[str, str]] = set()
+    """Yield the journaled events that are not stored. A rollback renumbers events, so also look for their ids."""
+    stored_seqs: dict[tuple[str, str], set[int]] = {}
+    stored_ids: set[tuple[str, str]] = set()
     for (node_id, journal_id, seq), row in context.ledger.rows["node_events"].items():
-        stored.setdefault((node_id, journal_id), set()).add(seq)
-        ids.add((node_id, row["event_id"]))
+        stored_seqs.setdefault((node_id, journal_id), set()).add(seq)
+        stored_ids.add((node_id, row["event_id"]))
     for (node_id, journal_id, first), row in context.ledger.rows["node_event_gaps"].items():
-        stored.setdefault((node_id, journal_id), set()).update(range(first, row["last_seq"] + 1))
+        stored_seqs.setdefault((node_id, journal_id), set()).update(range(first, row["last_seq"] + 1))
     for node in context.nodes:
         journal_id, last = node.journal
         sent = context.frames.sent_events.get((node.node_id, journal_id), {})
         missing = [
             seq
-            for seq in sorted(set(range(1, last + 1)) - stored.get((node.node_id, journal_id), set()))
-            if (node.node_id, sent.get(seq)) not in ids
+            for seq in sorted(set(range(1, last + 1)) - stored_seqs.get((node.node_id, journal_id), set()))
+            if (node.node_id, sent.get(seq)) not in stored_ids
         ]
         if missing:
             yield "every journaled event is stored", f"{node.node_id} {journal_id}: {missing} of {last}"

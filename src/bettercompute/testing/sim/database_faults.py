@@ -40,34 +40,34 @@ async def database_silent(context: SimulationContext, for_s: float) -> None:
 async def database_slow(context: SimulationContext, for_s: float) -> None:
     """Multiply the latency of the database by 100."""
     state = context.server.state
-    before = state.latency_s
+    normal_latency_s = state.latency_s
     context.log(f"the database is slow, for {for_s:.1f} s")
-    state.latency_s = lambda: 100 * before()
+    state.latency_s = lambda: 100 * normal_latency_s()
     await asyncio.sleep(for_s)
-    state.latency_s = before
+    state.latency_s = normal_latency_s
 
 
 async def lost_commits(context: SimulationContext, for_s: float) -> None:
     """Close a share of the connections at their COMMIT, some before it and some after it. Clients cannot know which."""
     state = context.server.state
-    before = state.fate
+    normal_fate = state.fate
     share = context.rng.uniform(0.02, 0.3)
     rng = context.rng
 
     def fate(client: str) -> str:
         if client == context.operator_process.name or rng.random() >= share:
-            return before(client)
+            return normal_fate(client)
         context.faults["commit-of-unknown-outcome"] += 1
         return rng.choice([Fate.LOST_BEFORE, Fate.LOST_AFTER])
 
     context.log(f"{share:.0%} of the commits have an unknown outcome, for {for_s:.1f} s")
     state.fate = fate
     await asyncio.sleep(for_s)
-    state.fate = before
+    state.fate = normal_fate
 
 
 async def database_clock_step(context: SimulationContext, for_s: float) -> None:
-    """Step the database's clock and later back, within the backward step that daemons tolerate."""
+    """Step the database's clock, and later undo it. Both steps are small enough for daemons to accept."""
     if context.database_clock.wall_offset_ms:
         return
     step_ms = int(context.rng.uniform(-BACKWARDS_ALLOWED_MS, BACKWARDS_ALLOWED_MS))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 class Fate:
-    """The outcome of a transaction, chosen before it begins."""
+    """Whether a transaction's connection survives, or is lost just before or just after the COMMIT."""
 
     FINE = "fine"
     LOST_BEFORE = "lost-before-commit"

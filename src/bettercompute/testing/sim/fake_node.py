@@ -32,6 +32,7 @@ class FakeNode:
     process: SimulatedProcess | None = None
     daemon: FakeDaemon | None = None
     untried: list[str] = field(default_factory=list)
+    """The gateways to dial next, in random order."""
     has_disk: bool = False
 
     @property
@@ -113,8 +114,8 @@ class FakeNode:
         boot_id = "" if reboot else daemon.state.facts.boot_id
 
         def restart_daemon() -> None:
-            for command_id, held in list(daemon.commands.held.items()):
-                if held.update is None and not KINDS[held.body.kind].retry_safe:
+            for command_id, command in list(daemon.commands.held.items()):
+                if command.update is None and not KINDS[command.body.kind].retry_safe:
                     daemon.commands.finish(command_id, Answer(state=CommandState.FAILED, reason=INTERRUPTED))
             daemon.reboot(boot_id)
 

@@ -133,11 +133,11 @@ async def connection_loss(context: SimulationContext, for_s: float) -> None:
 
 async def network_slow(context: SimulationContext, for_s: float) -> None:
     """Multiply the latency of the network by 100."""
-    before = context.network.latency_s
+    normal_latency_s = context.network.latency_s
     context.log(f"the network is slow, for {for_s:.1f} s")
-    context.network.latency_s = lambda: 100 * before()
+    context.network.latency_s = lambda: 100 * normal_latency_s()
     await asyncio.sleep(for_s)
-    context.network.latency_s = before
+    context.network.latency_s = normal_latency_s
 
 
 def _gateway(context: SimulationContext) -> GatewayHost | None:

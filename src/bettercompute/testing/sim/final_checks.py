@@ -1,6 +1,6 @@
 """Final checks without faults, after the fleet has settled: every node must still do its work.
 
-A settled fleet has no open commands, but a broken gateway that never sends any has none either. So every node must
+Settling alone proves little: if a broken gateway sends nothing, all commands still end by expiry. So every node must
 stay connected while idle, and then handle commands, a cancel, a spec and an event. Afterwards gateways are drained and
 paused, and nodes are locked, revoked and paused. See docs/testing.md, "Simulator".
 """
@@ -68,15 +68,15 @@ async def _check_idle(context: SimulationContext) -> None:
     A node may reconnect once if it renewed its certificate, and once for each end counted in `ends_with_a_reason`.
     """
     before = {node.node_id: context.ledger.row("node_sessions", node.node_id) for node in context.nodes}
-    ends = context.frames.ends_with_a_reason.copy()
+    ends_before = context.frames.ends_with_a_reason.copy()
     await asyncio.sleep(QUIET_S)
     for node_id, old in before.items():
         new = context.ledger.row("node_sessions", node_id)
         assert old is not None, "everything has settled"
-        reasons = context.frames.ends_with_a_reason[node_id] - ends[node_id]
+        allowed_reconnects = context.frames.ends_with_a_reason[node_id] - ends_before[node_id]
         if new is not None and new["cert_serial"] != old["cert_serial"]:
-            reasons += 1
-        if new is None or new["session_epoch"] - old["session_epoch"] > reasons:
+            allowed_reconnects += 1
+        if new is None or new["session_epoch"] - old["session_epoch"] > allowed_reconnects:
             context.violations.add("no session ends without a reason", f"{node_id}: {old} -> {new}")
 
 
@@ -213,8 +213,8 @@ async def _expect_no_sessions(context: SimulationContext, gateway_id: str, *, ru
         connected = [node for node in context.nodes if _is_connected_to(context, node.node_id, gateway_id)]
         return [(rule, f"{node.node_id} has a session at {gateway_id} ({node.why})") for node in connected]
 
-    for broken, text in await _until(context, pending, within_s=within_s):
-        context.violations.add(broken, f"{text}, {within_s:g} s after the request")
+    for violated_rule, text in await _until(context, pending, within_s=within_s):
+        context.violations.add(violated_rule, f"{text}, {within_s:g} s after the request")
 
 
 def _busiest_gateway(context: SimulationContext) -> GatewayHost:

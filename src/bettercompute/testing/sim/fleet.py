@@ -110,14 +110,14 @@ class Registrar:
         )
         await tokens.create(queries, token)
         self._token_ids[node_id] = token.token_id
-        printed = JoinToken(
+        token_contents = JoinToken(
             secret=secret,
             gateway_urls=self._installation.gateway_urls,
             serving_ca_pins=(self._keys.serving_ca_pin,),
             join_signing_key=self._keys.join_signing.public_key(),
             join_encryption_key=self._keys.join_encryption.public_key(),
         )
-        return join_token.format_token(printed)
+        return join_token.format_token(token_contents)
 
     def knows_token(self, node_id: str) -> bool:
         """Return whether the database has the node's newest token. A restore may have lost it."""

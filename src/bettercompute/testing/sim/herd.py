@@ -196,7 +196,7 @@ def _make_fleet(herd: Herd, *, dsn: str, folder: Path) -> _Fleet:
     return _Fleet(herd, server, network, cluster, nodes)
 
 
-# Stories
+# The causes of a herd
 
 
 async def _power_on(fleet: _Fleet) -> None:

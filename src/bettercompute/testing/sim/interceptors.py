@@ -53,13 +53,13 @@ class FrameRules:
         """The stream on which each command was last refused BUSY. Such a command is pending again."""
         self._runs: dict[str, list[tuple[str, int]]] = {}
         """The process name and start time of each run of each command."""
-        self._unseen: dict[str, bool] = {}
+        self._delivered_as_new: dict[str, bool] = {}
         """For each command: whether its latest delivery had `seen` unset, as if the node had never received it."""
         self._restored_ms = -1
         """When the database was last restored."""
         self._forgotten: dict[str, int] = {}
         """When each node was last forgotten."""
-        self._stale_streams = 0
+        self._last_stale_stream = 0
         """Streams up to this number are older than the last restore. Their frames may be about lost rows."""
         self._dispatch_lost: set[str] = set()
         """Commands that were sent, and that a restored database records as unsent."""
@@ -68,7 +68,7 @@ class FrameRules:
         self._epochs: dict[str, tuple[int, int]] = {}
         """The epoch and time of each machine's last Welcome."""
         self._hello_epoch: dict[int, int] = {}
-        """The last epoch in the Hello of each stream. It is older than the last Welcome if the node refused that."""
+        """The last epoch in the Hello of each stream. It lags if the node refused its last Welcome."""
         self._welcomed_before_ms: dict[str, int] = {}
         """The time of each machine's Welcome before the last one."""
         self.ends_with_a_reason: Counter[str] = Counter()
@@ -90,7 +90,7 @@ class FrameRules:
                 self._check_command(node_id, frame.command, stream=stream)
             case "drain":
                 self.ends_with_a_reason[node_id] += frame.drain.reason == trust_refresh.REASON
-            case "ack" if stream > self._stale_streams:
+            case "ack" if stream > self._last_stale_stream:
                 self._check_ack(node_id, frame.ack)
 
     def sent(self, node_id: str, frame: messages.AgentFrame, *, stream: int, machine: str) -> None:
@@ -119,7 +119,8 @@ class FrameRules:
         if ahead_ms is None or reason != Reason.CERTIFICATE_EXPIRED:
             return
         now_ahead_ms = self._violations.now_ms() - self._monotonic_ms()
-        # Count only a clock that was set back since: a late Welcome looks like a clock that was set forward.
+        # The expiry is expected if the server's clock was ahead at Welcome and has been set back since.
+        # A difference in the other direction may be only the latency of the Welcome.
         self.ends_with_a_reason[node_id] += ahead_ms - now_ahead_ms > CLOCK_MOVED_MS
 
     def opened_twice(self, node_id: str) -> None:
@@ -144,9 +145,9 @@ class FrameRules:
     def database_restored(self) -> None:
         """Record that the database was restored."""
         self._restored_ms = self._monotonic_ms()
-        self._stale_streams = self.streams
-        waiting = {key for (key,), row in self._ledger.rows["commands"].items() if row["state"] == PENDING}
-        self._dispatch_lost = waiting & self._unseen.keys()
+        self._last_stale_stream = self.streams
+        pending = {key for (key,), row in self._ledger.rows["commands"].items() if row["state"] == PENDING}
+        self._dispatch_lost = pending & self._delivered_as_new.keys()
 
     def lost_end(self, command_id: str, node_id: str, *, state: int) -> End | None:
         """Return the outcome that a node reported for a command, if the stored outcome differs.
@@ -166,7 +167,7 @@ class FrameRules:
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
         """Return whether a disk copy ran the command first, and the machine that ran it last has had no Welcome since.
 
-        A healthy node is in the same state if the Welcome was lost.
+        The gateway cannot detect this case: it looks like a healthy node whose Welcome was lost.
         """
         (first, first_ms), (second, _) = ((who.rpartition("#")[0], at_ms) for who, at_ms in runs[-2:])
         return first != second and self._welcomed_before_ms.get(second, 0) <= self.copied.get(node_id, -1) <= first_ms
@@ -183,16 +184,16 @@ class FrameRules:
         runs.append((who, self._monotonic_ms()))
         if len(runs) == 1 or KINDS[kind].retry_safe:
             return
-        # A copy of a disk from between a Hello and its Welcome looks like a healthy node. If nothing that it sent since
-        # was stored, nothing shows that the copy is old.
-        unseen = self._unseen.get(command_id)
-        if unseen and self.copied.get(node_id, -1) >= runs[-2][1]:
+        # A second run is excused if neither side could know of the first. For example, a disk copied between a Hello
+        # and its Welcome cannot be recognised as old, unless the database has stored a later report of the node.
+        delivered_as_new = self._delivered_as_new.get(command_id)
+        if delivered_as_new and self.copied.get(node_id, -1) >= runs[-2][1]:
             self.met["second-run-excused"] += 1
             return
-        if unseen and self._lost_on_both_sides(node_id, since_ms=runs[-2][1]):
+        if delivered_as_new and self._lost_on_both_sides(node_id, since_ms=runs[-2][1]):
             self.met["second-run-excused"] += 1
             return
-        if unseen and self._copy_ran_it_first(node_id, runs):
+        if delivered_as_new and self._copy_ran_it_first(node_id, runs):
             self.met["second-run-excused"] += 1
             return
         text = f"{command_id} ({kind}) began {len(runs)} times at {node_id}: {runs}"
@@ -201,10 +202,10 @@ class FrameRules:
     def _check_welcome(self, node_id: str, welcome: messages.Welcome, *, machine: str, stream: int) -> None:
         # Two machines with one identity may receive their Welcomes in the wrong order, so compare for each machine.
         self._server_ahead_ms[stream] = welcome.server_time_ms - self._monotonic_ms()
-        last, last_ms = self._epochs.get(machine, (0, 0))
-        refused = self._hello_epoch.pop(stream, last) < last and self._restored_ms >= last_ms
-        if welcome.epoch <= last and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
-            self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last}")
+        last_epoch, last_ms = self._epochs.get(machine, (0, 0))
+        refused = self._hello_epoch.pop(stream, last_epoch) < last_epoch and self._restored_ms >= last_ms
+        if welcome.epoch <= last_epoch and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
+            self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last_epoch}")
         self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
         self._welcomed_before_ms[machine] = last_ms
         for command_id in self._running.pop(stream, ()):
@@ -212,15 +213,15 @@ class FrameRules:
             if row is None or row["state"] >= TERMINAL_FROM or command_id in self._dispatch_lost:
                 self._overdrawn.add(stream)
         session = self._ledger.row("node_sessions", node_id)
-        if stream > self._stale_streams and (session is None or session["session_epoch"] < welcome.epoch):
+        if stream > self._last_stale_stream and (session is None or session["session_epoch"] < welcome.epoch):
             text = f"{node_id} was welcomed at {welcome.epoch}, the row says {session}"
             self._violations.add("no welcome before it is durable", text)
 
     def _check_command(self, node_id: str, command: messages.Command, *, stream: int) -> None:
         command_id = messages.CommandBody.FromString(command.body).command_id
-        self._unseen[command_id] = not command.seen
+        self._delivered_as_new[command_id] = not command.seen
         known_commands = self._known_commands.setdefault(stream, set())
-        if stream <= self._stale_streams:
+        if stream <= self._last_stale_stream:
             row = self._ledger.row("commands", command_id)
             if row is not None and row["state"] == PENDING:
                 self._dispatch_lost.add(command_id)
@@ -269,7 +270,7 @@ class FrameRules:
             and busy
             and node_id not in self.busy_expected
             and stream not in self._overdrawn
-            and stream > self._stale_streams
+            and stream > self._last_stale_stream
         ):
             self._violations.add("credits are never exceeded", f"{node_id} had no credit left for {update.command_id}")
 

@@ -16,6 +16,7 @@ from bettercompute.testing.sim.ledger import Ledger, RowChange
 TERMINAL_FROM = 5
 PENDING, DISPATCHED = 1, 2
 GENERATIONS = ("identity_generation", "spec_generation", "observed_generation", "applied_generation")
+# The columns of `node_sessions` that say which gateway holds a node's session.
 ROUTING = ("gateway_id", "session_id", "session_epoch", "disconnected_at")
 
 
@@ -49,7 +50,7 @@ class Outages:
     doubted_ms: int | None = None
     """When the database's clock was last stepped.
 
-    A controller that measures by it may end its grace period too early.
+    Controllers time their grace period by that clock, so a step may end it early.
     """
 
     def begins(self, now_ms: int) -> None:
@@ -249,9 +250,9 @@ class TransactionRules:
         node_id, journal_id, seq = change.key
         new = change.new
         assert new is not None
-        known = self._event_ids.setdefault((node_id, new["event_id"]), (journal_id, seq))
-        if known != (journal_id, seq):
-            text = f"{node_id}: {new['event_id']} is stored as {known} and as {(journal_id, seq)}"
+        first_position = self._event_ids.setdefault((node_id, new["event_id"]), (journal_id, seq))
+        if first_position != (journal_id, seq):
+            text = f"{node_id}: {new['event_id']} is stored as {first_position} and as {(journal_id, seq)}"
             self._violations.add("events are stored once", text)
         last = self._last_seq.get((node_id, journal_id), 0)
         if seq <= last:
@@ -261,7 +262,10 @@ class TransactionRules:
         self._ids_ever_stored.add((node_id, new["event_id"]))
 
     def _check_gap(self, key: tuple[str, str, int], last: int) -> None:
-        """Check that every event in a gap was once stored. Daemons delete only acked events; a restore loses some."""
+        """Check that every event in a gap was once stored.
+
+        Daemons delete only acked events, so only a database restore may cause a gap.
+        """
         node_id, journal_id, first = key
         sent = self.sent_events.get((node_id, journal_id), {})
         missing = {

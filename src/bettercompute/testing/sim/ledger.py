@@ -128,17 +128,17 @@ def reload(ledger: Ledger, server: SimulatedServer) -> None:
             f"SELECT {_values(watched, 't')}::text AS reported FROM {watched.table} t"  # noqa: S608 - names of our own
             f" ORDER BY {', '.join(watched.key)}"
         )
-        read = [dict(zip(watched.names, json.loads(row["reported"]), strict=True)) for row in rows]
-        ledger.rows[watched.table] = {tuple(row[name] for name in watched.key): row for row in read}
+        decoded = [dict(zip(watched.names, json.loads(row["reported"]), strict=True)) for row in rows]
+        ledger.rows[watched.table] = {tuple(row[name] for name in watched.key): row for row in decoded}
 
 
 def _change(table: str, old: Sequence[Any] | None, new: Sequence[Any] | None) -> RowChange:
     names = _BY_TABLE[table].names
     before = None if old is None else dict(zip(names, old, strict=True))
     after = None if new is None else dict(zip(names, new, strict=True))
-    known = after or before
-    assert known is not None
-    return RowChange(table, tuple(known[name] for name in _BY_TABLE[table].key), before, after)
+    row = after or before
+    assert row is not None
+    return RowChange(table, tuple(row[name] for name in _BY_TABLE[table].key), before, after)
 
 
 def install(server: SimulatedServer) -> None:

@@ -71,12 +71,14 @@ class Network:
         if any(self.blocked.get(Direction(host, gateway, up)) for up in (True, False)):
             await asyncio.sleep(DIAL_TIMEOUT_S)
             raise DialFailed(DialKind.TIMEOUT, f"{gateway} did not answer within {DIAL_TIMEOUT_S:g} s")
-        found = self.listening.get(gateway)
-        if found is None or not found.server.accepting:
+        listener = self.listening.get(gateway)
+        if listener is None or not listener.server.accepting:
             raise DialFailed(DialKind.CONNECT, f"nothing is listening at {gateway}")
-        await _wait_for_handshake(found.process, gateway)
-        connection = found.server.connect(certificate_chain=chain, address=host, latency_s=self.latency_s, clock=clock)
-        self._open[connection] = OpenConnection(host, gateway, connection, (process, found.process))
+        await _wait_for_handshake(listener.process, gateway)
+        connection = listener.server.connect(
+            certificate_chain=chain, address=host, latency_s=self.latency_s, clock=clock
+        )
+        self._open[connection] = OpenConnection(host, gateway, connection, (process, listener.process))
         self._update_lines(connection)
         await asyncio.sleep(self.latency_s())
         return connection
@@ -97,10 +99,10 @@ class Network:
         self, *, host: str | None = None, gateway: str | None = None, process: SimulatedProcess | None = None
     ) -> None:
         """Reset the connections of a host, of a gateway, between the two, or of one process."""
-        for found in list(self._open.values()):
-            matches = host in (None, found.host) and gateway in (None, found.gateway)
-            if matches and (process is None or process in found.ends):
-                found.connection.cut()
+        for entry in list(self._open.values()):
+            matches = host in (None, entry.host) and gateway in (None, entry.gateway)
+            if matches and (process is None or process in entry.ends):
+                entry.connection.cut()
         self.refresh()
 
     def refresh(self) -> None:
@@ -109,13 +111,13 @@ class Network:
             self._update_lines(connection)
 
     def _update_lines(self, connection: MemoryConnection) -> None:
-        found = self._open[connection]
+        entry = self._open[connection]
         if connection.end is not None:
             del self._open[connection]
             return
-        paused = any(process.paused for process in found.ends)
+        paused = any(process.paused for process in entry.ends)
         for line, up in ((connection.to_server, True), (connection.to_client, False)):
-            held = paused or bool(self.blocked.get(Direction(found.host, found.gateway, up)))
+            held = paused or bool(self.blocked.get(Direction(entry.host, entry.gateway, up)))
             if held and not line.held:
                 line.hold()
             elif line.held and not held:

@@ -1,4 +1,4 @@
-"""Faults of nodes: of their processes, disks and identities, and clones."""
+"""Faults of nodes: crashes, pauses, lost or damaged journals, full disks, revocations and clones."""
 
 from __future__ import annotations
 

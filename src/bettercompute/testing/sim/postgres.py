@@ -71,8 +71,8 @@ class ServerConnection:
 
     def heard(self) -> list[Notification]:
         """Return the notifications that were committed since the last call."""
-        heard, self._notifications = self._notifications, []
-        return heard
+        notifications, self._notifications = self._notifications, []
+        return notifications
 
     def close(self) -> None:
         """Close the connection."""
@@ -137,7 +137,8 @@ class SimulatedServer:
         self.on_commit: Callable[[str, list[Notification]], None] = lambda _client, _notifications: None
         """Called after every transaction with its client and its notifications."""
         self._clock = clock
-        self._open: ClientConnection | None = None
+        self._open_link: ClientConnection | None = None
+        """The connection whose transaction is open."""
         self._begun = False
         """Whether BEGIN was sent for the open transaction. It is sent with the first statement that is not cached."""
         self._changes_before = 0
@@ -223,23 +224,23 @@ class SimulatedServer:
 
     def inside(self, link: ClientConnection) -> bool:
         """Return whether the open transaction belongs to this connection."""
-        return self._open is link
+        return self._open_link is link
 
     def begin(self, link: ClientConnection) -> None:
         """Begin the one open transaction."""
-        if self._open is not None:
+        if self._open_link is not None:
             raise Bug(
-                f"{link.client} begins a transaction inside one of {self._open.client}: something other than the "
+                f"{link.client} begins a transaction inside one of {self._open_link.client}: something other than the "
                 "connection was awaited between BEGIN and COMMIT"
             )
-        self._open, self._begun = link, False
+        self._open_link, self._begun = link, False
         self._start_tracking_changes()
 
     def end(self, link: ClientConnection, *, commit: bool) -> None:
         """Commit or roll back the open transaction."""
-        if self._open is not link:
+        if self._open_link is not link:
             raise Bug(f"{link.client} ends a transaction that is not open")
-        self._open = None
+        self._open_link = None
         if self._begun:
             if not commit:
                 self._settings = self._read_only = None  # SET is undone with the rest
@@ -250,15 +251,17 @@ class SimulatedServer:
 
     def run(self, link: ClientConnection, sql: str, arguments: Sequence[Any]) -> list[Row]:
         """Run one statement, in the open transaction of this connection or in one of its own."""
-        inside = self._open is link
-        if self._open is not None and not inside:
-            raise Bug(f"{link.client} runs a statement inside a transaction of {self._open.client}")
+        in_transaction = self._open_link is link
+        if self._open_link is not None and not in_transaction:
+            raise Bug(f"{link.client} runs a statement inside a transaction of {self._open_link.client}")
         self.statements += 1
         # Before BEGIN was sent, cached results are valid inside a transaction, too.
-        cached = None if (inside and self._begun) or self.state.read_only else self._cache.answer(sql, arguments)
+        cached = (
+            None if (in_transaction and self._begun) or self.state.read_only else self._cache.answer(sql, arguments)
+        )
         if cached is not None:
             rows = cached
-        elif inside:
+        elif in_transaction:
             if not self._begun:
                 self._prepare(link.client, begin=True)
                 self._begun = True
@@ -270,7 +273,7 @@ class SimulatedServer:
             rows = self._connection.call(lambda connection: connection.query(sql, *arguments))
             self._results.append((sql, arguments, rows))
             self._cache_results()
-        if not inside:
+        if not in_transaction:
             self._committed(link.client)
         return rows
 
@@ -285,26 +288,27 @@ class SimulatedServer:
                 self._cache.keep(*result)
 
     def _prepare(self, client: str, *, begin: bool = False) -> None:
-        wanted = (self.now_ms(), self.timeline)
+        """Set the real connection's virtual time, timeline and write mode. With `begin`, also send BEGIN."""
+        settings = (self.now_ms(), self.timeline)
         sql = self._write_mode(client) + ("BEGIN;" if begin else "")
-        if self._settings != wanted:
-            sql += f"SET sim.now_ms = '{wanted[0]}'; SET sim.timeline = '{wanted[1]}';"
+        if self._settings != settings:
+            sql += f"SET sim.now_ms = '{settings[0]}'; SET sim.timeline = '{settings[1]}';"
         if sql:
             self._connection.call(lambda connection: connection.script(sql))
-            self._settings = wanted
+            self._settings = settings
 
     def _write_mode(self, client: str) -> str:
         """Return the SQL that makes the session read-only or writable, if it must change."""
-        wanted = self.state.read_only and client != SIMULATOR  # the simulator may always write
-        if wanted == self._read_only:
+        read_only = self.state.read_only and client != SIMULATOR  # the simulator may always write
+        if read_only == self._read_only:
             return ""
-        self._read_only = wanted
-        return f"SET default_transaction_read_only = {'on' if wanted else 'off'};"
+        self._read_only = read_only
+        return f"SET default_transaction_read_only = {'on' if read_only else 'off'};"
 
     def _committed(self, client: str) -> None:
         self.transactions += 1
-        heard = self._connection.heard()
-        for notification in heard:
+        notifications = self._connection.heard()
+        for notification in notifications:
             for link, listener in list(self._listeners.get(notification.channel, {}).values()):
                 link.hear(listener, notification.payload)
-        self.on_commit(client, heard)
+        self.on_commit(client, notifications)

@@ -1,6 +1,6 @@
 """A cache of query results. It makes long simulations fast and does not change them.
 
-An idle fleet polls: is there anything to publish, to send, to end? A result is cached if its statement changed nothing,
+An idle control plane repeats the same polling queries. A result is cached if its statement changed nothing,
 and stays valid until a table that the statement names is written. Triggers report these writes with the COMMIT.
 Statements with a volatile function, such as the clock or a sequence, are never cached.
 """
@@ -32,6 +32,7 @@ CLOCK_WORDS = frozenset({"current_timestamp", "current_date", "current_time", "l
 # Splits a statement into words to find its tables. This misses tables that an SQL function reads, but the only such
 # function also reads the clock, so it is never cached.
 WORD = re.compile(r"[a-z_][a-z_0-9]*")
+# The most cached results.
 KEPT_MAX = 2_000
 
 _Key: TypeAlias = tuple[str, Hashable]

@@ -37,7 +37,7 @@ class Fleet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Phases:
-    """The length of each phase in virtual seconds. `settle_s` is the time in which everything must recover."""
+    """The length of each phase in virtual seconds: work without faults, work with faults, and the time to recover."""
 
     calm_s: float = 30
     faults_s: float = 900

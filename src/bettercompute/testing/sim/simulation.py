@@ -59,6 +59,7 @@ class Outcome:
     seed: int
     violations: tuple[Violation, ...]
     story: tuple[str, ...]
+    """The faults and events of the run, a line each."""
     virtual_s: float
     real_s: float
     settled_s: float | None
@@ -101,9 +102,9 @@ def _memory_folder() -> Path | None:
 
 
 async def _run(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> Outcome:
-    began = time.perf_counter()
+    real_start_s = time.perf_counter()
     loop = asyncio.get_running_loop()
-    began_s = loop.time()
+    virtual_start_s = loop.time()
     context = _make_context(scenario, seed=seed, dsn=dsn, folder=folder)
     try:
         with watch_log(context.violations):
@@ -119,8 +120,8 @@ async def _run(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> Outc
         seed=seed,
         violations=violations,
         story=tuple(context.story),
-        virtual_s=loop.time() - began_s,
-        real_s=time.perf_counter() - began,
+        virtual_s=loop.time() - virtual_start_s,
+        real_s=time.perf_counter() - real_start_s,
         settled_s=settled_s,
         faults=dict(context.faults),
         met=dict(context.frames.met),

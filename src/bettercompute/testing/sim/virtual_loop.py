@@ -1,8 +1,8 @@
 """An event loop with virtual time: when no callback is ready, the clock jumps to the next timer.
 
 Nothing else moves the clock. Real work, such as a statement of PostgreSQL or an fsync of SQLite, takes no virtual time.
-So a run depends only on its seed. The order of callbacks is fixed, too: tasks hash by their number, because
-`asyncio.wait` and task groups keep them in sets, and work for threads runs in this loop. Every callback belongs to the
+So a run depends only on its seed. The order of callbacks is fixed, too. Work meant for threads runs in this loop. Tasks
+hash by their number, because `asyncio.wait` and task groups keep them in sets. Every callback belongs to the
 simulated process that scheduled it (see `process`). See docs/testing.md, "Simulator".
 """
 
@@ -50,12 +50,12 @@ def interruptible() -> Iterator[None]:
         _Interruption.requested = True
 
     _Interruption.requested = False
-    before = {number: signal.signal(number, request_stop) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous_handlers = {number: signal.signal(number, request_stop) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield
     finally:
         _Interruption.requested = False
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
@@ -194,7 +194,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             result = func(*args)
         except Exception as raised:  # noqa: BLE001 - the future raises it, as with an executor
             error = raised
-        self.call_later(self.disk_latency_s(), _settle, future, result, error)
+        self.call_later(self.disk_latency_s(), _resolve, future, result, error)
         return future
 
 
@@ -217,7 +217,7 @@ def _step(callback: Any, args: tuple[Any, ...], context: contextvars.Context | N
     return ProcessStep(process, callback, args, context)
 
 
-def _settle(future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
+def _resolve(future: asyncio.Future[Any], result: Any, error: Exception | None) -> None:
     if future.done():
         return
     if error is None:

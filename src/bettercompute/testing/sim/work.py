@@ -24,7 +24,9 @@ NOT_AFTER_MS = (60_000, 600_000)
 # The share of commands that are scheduled for later, and the range of their delay.
 LATER_SHARE = 0.15
 LATER_S = (1, 120)
+# How many commands are enqueued at once: one entry is drawn each time.
 BURSTS = (1, 1, 1, 1, 1, 1, 4, 12)
+# The command states DISPATCHED, ACKED and RUNNING.
 IN_FLIGHT = (2, 3, 4)
 # How often the operator looks for expired certificates.
 REJOIN_CHECK_EVERY_S = 60

@@ -39,10 +39,10 @@ class Line:
         """Schedule a delivery at the other end."""
         if self._closed:
             return
-        at = self._loop.time() + self._latency_s() if self._latency_s is not None else 0.0
+        arrival_s = self._loop.time() + self._latency_s() if self._latency_s is not None else 0.0
         if self._in_transit:
-            at = max(at, self._in_transit[-1][0])
-        self._in_transit.append((at, arrive))
+            arrival_s = max(arrival_s, self._in_transit[-1][0])
+        self._in_transit.append((arrival_s, arrive))
         self._schedule()
 
     def hold(self) -> None:
@@ -79,11 +79,11 @@ class Line:
     def _schedule(self) -> None:
         if self._handle is not None or self.held or not self._in_transit:
             return
-        at = self._in_transit[0][0]
-        if at <= self._loop.time():
+        arrival_s = self._in_transit[0][0]
+        if arrival_s <= self._loop.time():
             self._handle = self._loop.call_soon(self._arrive, context=NETWORK)
         else:
-            self._handle = self._loop.call_at(at, self._arrive, context=NETWORK)
+            self._handle = self._loop.call_at(arrival_s, self._arrive, context=NETWORK)
 
     def _arrive(self) -> None:
         self._handle = None
@@ -347,7 +347,7 @@ class MemoryClientCall(_CallEndpoint):
         )
         self._out, self._in = up, down
         other._out, other._in = down, up  # noqa: SLF001 - the two ends of one call, of one class
-        self._other = other
+        self._server_call = other
         self._to_server = to_server
 
     def send(self, message: bytes) -> None:
@@ -369,14 +369,14 @@ class MemoryClientCall(_CallEndpoint):
             return
         self._lose(CallEnded(EndKind.CANCELLED, "the call was cancelled here"))
         reset = CallEnded(EndKind.CANCELLED, "the peer reset the call: CANCEL")
-        self._to_server.deliver(lambda: self._other.lose(reset))
+        self._to_server.deliver(lambda: self._server_call.lose(reset))
         self._on_ended(self)
 
     def cut(self, end: CallEnded) -> None:
         """Handle the loss of the connection at both ends of the call."""
         if self.status is None:
             self._lose(end)
-        self._other.lose(end)
+        self._server_call.lose(end)
         self._on_ended(self)
 
     def _on_answer(self, end: _Ending) -> None:

@@ -163,16 +163,16 @@ class MemoryConnection:
                 f"the server accepts no more calls on this connection: it has {len(self._calls)}",
             )
         call = MemoryClientCall(limits=self._limits, ended=self._on_call_ended)
-        other = MemoryServerCall(
+        server_call = MemoryServerCall(
             path=path,
             metadata=dict(metadata),
             peer=self.peer,
             limits=self._limits,
             heard_ms=lambda: self.server_heard_ms,
         )
-        call.join(other, to_server=self.to_server, to_client=self.to_client)
+        call.join(server_call, to_server=self.to_server, to_client=self.to_client)
         self._calls[call] = None
-        self.to_server.deliver(lambda: self._server.start(other))
+        self.to_server.deliver(lambda: self._server.start(server_call))
         return call
 
     async def unary(
@@ -223,13 +223,13 @@ class MemoryConnection:
             self.cut(EndKind.GOING_AWAY, "the server is going away")
 
     def _on_line_changed(self) -> None:
-        held = self.to_server.held or self.to_client.held
-        if held and self._ping_timeout is None:
+        partitioned = self.to_server.held or self.to_client.held
+        if partitioned and self._ping_timeout is None:
             wait_s = self._limits.ping_interval_ms * self._limits.pings_unanswered_max / 1000
             text = "no PING was answered"
             self._ping_timeout = asyncio.get_running_loop().call_later(
                 wait_s, self.cut, EndKind.PING_TIMEOUT, text, context=NETWORK
             )
-        elif not held and self._ping_timeout is not None:
+        elif not partitioned and self._ping_timeout is not None:
             self._ping_timeout.cancel()
             self._ping_timeout = None
