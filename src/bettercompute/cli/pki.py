@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 import socket
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,6 +14,10 @@ from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.key_folder import KeyDir, key_folder, key_folder_options, serve_command
 from bettercompute.cli.lazy_group import CommandGroup
 from bettercompute.cli.options import Json
+from bettercompute.errors import Refused
+
+if TYPE_CHECKING:
+    from bettercompute.pki.keyfiles import KeyFolder
 
 app = typer.Typer(no_args_is_help=True, help="The control plane's keys and the gateways' certificates.")
 
@@ -46,7 +51,12 @@ def init(config: ConfigFile = None, folder: KeyDir = None, json: Json = False) -
 
 @app.command("issue-gateway")
 def issue_gateway(
-    san: Annotated[list[str], typer.Option("--san", help="A DNS name or address that nodes dial; may be repeated.")],
+    san: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--san", help="A DNS name or address that nodes dial; may be repeated. Default: the current names."
+        ),
+    ] = None,
     config: ConfigFile = None,
     folder: KeyDir = None,
     out: Annotated[
@@ -69,8 +79,11 @@ def issue_gateway(
             code=output.EXIT_USAGE,
         )
     bundle = None if out is None else KeyFolder(out.absolute())
-    renewing = keys.has(f"{pki_setup.GATEWAY}.pem")
-    leaf = output.run(lambda: pki_setup.issue_gateway(keys, names=san, world=system_world(), out=bundle))
+    current_names = output.run(lambda: _gateway_names(bundle or keys))
+    wanted_names = san or current_names
+    if not wanted_names:
+        output.fail("--san is missing: give the name or address that nodes dial", code=output.EXIT_USAGE)
+    leaf = output.run(lambda: pki_setup.issue_gateway(keys, names=wanted_names, world=system_world(), out=bundle))
     names = names_of(leaf)
     facts = {
         "file": str((bundle or keys).path(f"{pki_setup.GATEWAY}.pem")),
@@ -82,11 +95,27 @@ def issue_gateway(
         output.print_json(facts)
     else:
         output.print_facts({**facts, "names": ", ".join(names)})
+    if dropped := [name for name in current_names if name not in names]:
+        output.note(
+            f"warning: the new certificate does not list {', '.join(dropped)}, so nodes that dial it cannot reconnect; "
+            f"to undo this, repeat the command with --san {' --san '.join(map(shlex.quote, current_names))}"
+        )
     if all(name.startswith("*.") for name in names):
         output.note("nodes cannot dial such a name: set advertise_url under [gateway] in the configuration")
     if bundle is not None:
         output.note(f"copy {bundle.folder} to the gateway's host as its key folder ([pki] dir)")
     elif not json:
         # `serve` uses a folder given by --dir only if [pki] dir in the configuration names it.
-        lead = "a running gateway uses it without a restart; to start one" if renewing else "next"
+        lead = "a running gateway uses it without a restart; to start one" if current_names else "next"
         output.note(f"{lead}: {serve_command(config)}")
+
+
+def _gateway_names(folder: KeyFolder) -> tuple[str, ...]:
+    """Return the names in the folder's gateway certificate. A missing or damaged certificate has none."""
+    from bettercompute.server.internal_tls import names_of
+    from bettercompute.services.pki_setup import GATEWAY
+
+    try:
+        return names_of(folder.certificate(GATEWAY))
+    except Refused:
+        return ()

@@ -272,3 +272,21 @@ def test_a_folder_that_this_user_cannot_make_is_told_with_the_way_out(tmp_path, 
     monkeypatch.setattr(os, "access", lambda path, mode: mode == os.F_OK and access(path, mode))
     with pytest.raises(Refused, match=f"may not write to {tmp_path}, where .* --config"):
         check_installation(KeyFolder(tmp_path / "state" / "pki"), with_gateway=True, options="")
+
+
+def test_renewal_keeps_the_names_and_warns_of_a_dropped_one(installation: KeyFolder, tmp_path: Path) -> None:
+    out = tmp_path / "renewed"
+
+    def issue(*options):
+        folders = ["--dir", str(installation.folder), "--out", str(out)]
+        return CliRunner().invoke(application.app, ["pki", "issue-gateway", *folders, *options])
+
+    first = issue()
+    assert (first.exit_code, "--san is missing" in first.stderr) == (2, True)
+    assert issue("--san", "gw.example.org", "--san", "::1").exit_code == 0
+    renewed = issue()
+    assert "gw.example.org, ::1" in renewed.stdout
+    assert "warning" not in renewed.stderr
+    assert "with --san gw.example.org --san ::1" in issue("--san", "gw.exmaple.org").stderr
+    (out / "gateway.pem").write_text("damaged")
+    assert issue("--san", "gw.example.org").exit_code == 0
