@@ -42,7 +42,10 @@ else
   esac
   [ -d "$folder" ] || fail "there is no directory $folder on the node"
 fi
-scratch=$(mktemp -d "${folder}.better-compute.XXXXXX") || fail "user $(id -un) cannot write into $folder$cure"
+scratch=$(mktemp -d "${folder}.better-compute.XXXXXX" 2>&1) || {
+  case $folder in /*) ;; *) folder=${PWD%/}/${folder#./} ;; esac
+  fail "user $(id -un) cannot write into $folder (${scratch##*: })$cure"
+}
 trap 'rm -rf -- "$scratch"' EXIT
 trap 'exit 1' HUP INT TERM
 
