@@ -25,6 +25,7 @@ GRACE_S = 15.0
 RESTART_S = 120.0
 # After Ctrl-C, how long to keep retrying the request that stops the run.
 STOP_S = 5.0
+# The states of a finished command.
 TERMINAL = frozenset({"succeeded", "failed", "cancelled", "expired"})
 RETRY_S_MIN = 0.25
 RETRY_S_MAX = 5.0
@@ -49,12 +50,13 @@ class Run:
     kind: str
     batch_id: str = ""
     waiting: dict[str, str] = field(default_factory=dict)
-    """Maps each unfinished, released command to its node."""
+    """Maps the id of each unfinished command to its node. Commands that still wait for their step are left out."""
     size: int = 0
     """How many commands the batch is known to have."""
     failed: int = 0
     cursor: str | None = None
     gives_up_at: float = 0.0
+    """When to stop waiting for results, on the monotonic clock."""
     sends_from: float = 0.0
     """No step's commands are sent before this time on the monotonic clock."""
     not_asked: list[str] = field(default_factory=list)
@@ -111,6 +113,7 @@ def rebuild_run(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
         not_after, created_at = (datetime.fromisoformat(command[name]) for name in ("not_after", "created_at"))
         until_end_ms = int((not_after - created_at).total_seconds() * 1000) - command["age_ms"]
         left_ms = max(left_ms, until_end_ms + command["timeout_ms"])
+        # The control plane holds a command back by setting its `not_before` to its `not_after`.
         if command["state"] == "pending" and command["not_before"] == command["not_after"]:
             run.held[command["node_id"]] = command["id"]
         else:

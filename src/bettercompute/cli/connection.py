@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from bettercompute.transport.proxy import Proxy
 
+# The advice given when the API's certificate comes from an unknown CA.
 CURE = "specify it with --ca-file, ca_file in the profile, or SSL_CERT_FILE"
 # The default of `api.port`.
 API_PORT = 8420
@@ -103,7 +104,7 @@ class Route:
             except (socket.gaierror, UnicodeError) as error:
                 raise ConnectionError(f"{self.host} has no address: {error}") from None
             except OSError:
-                # A timeout, or the last address refused after another timed out. Retry all with the full timeout.
+                # Some address may only be slow, and the error is just the last one's. Retry all with the full timeout.
                 pass
         import asyncio
 

@@ -1,8 +1,8 @@
 """Copy files to a node.
 
-They travel as a tar archive with the SHA-256 of their contents as its last member, into a scratch folder beside the
-target. The node rereads them, verifies the checksum and renames them. So an interrupted copy leaves nothing under the
-target name, and one stream is enough. Every host has sh, tar, xargs, sha256sum, stat and mv, even with busybox.
+They travel as one tar archive, whose last member is the SHA-256 of their contents. The node unpacks them into a scratch
+folder beside the target, verifies the checksum and then renames them. So an interrupted copy leaves nothing under the
+target name. The script uses only tools that even busybox has, such as tar, xargs, sha256sum and stat.
 """
 
 from __future__ import annotations

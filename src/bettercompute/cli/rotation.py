@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from bettercompute.pki.keyfiles import KeyFolder
     from bettercompute.pki.rotation import Purpose
 
+# How much of a key's SHA-256 is shown.
 SHOWN_CHARACTERS = 16
 
 
@@ -117,13 +118,13 @@ def trust_version(
     if json:
         output.print_json({**trust, "nodes": nodes})
         return
-    holding = [holders for holders in trust["holders"] if holders["version"] >= trust["version"]]
+    up_to_date = [holders for holders in trust["holders"] if holders["version"] >= trust["version"]]
     output.print_facts(
         {
             "version": trust["version"],
             "published": dated(trust["published_at"]),
             "size": f"{trust['bundle_bytes']} bytes",
-            "held by": f"{sum(holders['nodes'] for holders in holding)} of "
+            "held by": f"{sum(holders['nodes'] for holders in up_to_date)} of "
             f"{sum(holders['nodes'] for holders in trust['holders'])} nodes",
             "approver set": f"epoch {trust['approver_set_epoch']}" if trust["approver_set_epoch"] else "none",
         }
