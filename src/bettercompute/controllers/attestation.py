@@ -88,37 +88,39 @@ class AttestationController:
     async def _restore_certificates(self, unknown: Sequence[UnknownSigner]) -> bool:
         """Recover certificates that a database restore lost, from the signatures that include them.
 
-        Return whether there were any.
+        Return whether any was stored.
         """
         if not unknown or self._trust_domain is None:
             return False
         authorities = rotation.trusted(await trust.keys(self._database), Purpose.NODE_CA)
         roots = [certificates.load_certificate(key.public_der) for key in authorities]
-        now_ms, found = await controller_runs.now_ms(self._database), False
-        for item in unknown:
-            proof = rules.signer_certificate(
-                item.signature,
-                item.covered,
-                node_id=item.node_id,
+        now_ms, restored = await controller_runs.now_ms(self._database), False
+        for signer in unknown:
+            certificate = rules.signer_certificate(
+                signer.signature,
+                signer.covered,
+                node_id=signer.node_id,
                 roots=roots,
                 trust_domain=self._trust_domain,
                 now_ms=now_ms,
             )
-            if proof is not None:
-                found |= await self._store_certificate(proof)
-        return found
+            if certificate is not None:
+                restored |= await self._store_certificate(certificate)
+        return restored
 
-    async def _store_certificate(self, proof: PossessionProof) -> bool:
+    async def _store_certificate(self, certificate: PossessionProof) -> bool:
         async def work(transaction: Transaction) -> bool:
-            node_id = proof.identity.node_id
+            node_id = certificate.identity.node_id
             if not await nodes.lock_session(transaction, node_id=node_id):
                 return False
             node = await nodes.get(transaction, node_id=node_id)
             if node is None or node.quarantined_at_ms is not None or node.revoked_at_ms is not None:
                 return False
-            if await stored_certificates.find(transaction, serial=proof.serial) is not None:
+            if await stored_certificates.find(transaction, serial=certificate.serial) is not None:
                 return False
-            await stored_certificates.insert_missing(transaction, proof, identity_generation=node.identity_generation)
+            await stored_certificates.insert_missing(
+                transaction, certificate, identity_generation=node.identity_generation
+            )
             return True
 
         try:
@@ -252,7 +254,7 @@ def check_update(due: DueUpdate) -> AttestationVerdict:
 
 
 def is_suspicious(verdict: Attestation, *, state: int) -> bool:
-    """Return whether to publish a verdict.
+    """Return whether a verdict raises an alert.
 
     A daemon signs every success, so an unsigned one is suspicious. An unsigned failure is not, because the control
     plane fails some commands itself.

@@ -1,7 +1,7 @@
 """The expiry controller: ends pending commands whose `not_after` has passed.
 
-It expires only commands that are not in flight: those that were never sent, and those that a busy node returned. A
-command in flight on a silent node is shown as overdue, because its result is unknown. See docs/gateway.md,
+It expires only commands that are not in flight: those that were never sent, and those that a busy node declined. A
+command in flight on a silent node is only shown as overdue, because its result is unknown. See docs/gateway.md,
 "Controllers".
 """
 
@@ -20,6 +20,7 @@ NAME = "expiry"
 INTERVAL_MS = 10_000
 BATCH = 500
 MESSAGE = "not delivered before its deadline (not_after); it never started"
+# For a command that an earlier, unanswered delivery may have started.
 MESSAGE_UNSURE = (
     "not delivered before its deadline (not_after); an earlier delivery was never answered: the node may have begun it"
 )

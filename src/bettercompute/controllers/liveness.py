@@ -1,9 +1,9 @@
 """The liveness controller: marks nodes as disconnected or unreachable if no gateway does.
 
 Normally a gateway records the end of a session. If the gateway itself has died, this controller finds its sessions in
-the database. After an outage of the database or of this controller, it changes nothing for 5 minutes, because no
-gateway could record heartbeats. It changes a row only if the row is still as it was read, and it never releases
-resources. See docs/sessions.md, "Liveness".
+the database. After an outage of the database or of this controller, it changes nothing for 5 minutes, because
+heartbeats may have gone unrecorded and healthy nodes would look lost. It changes a row only if the row is still as it
+was read. See docs/sessions.md, "Liveness".
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ class Decision:
     """The changes for one page of rows."""
 
     lost: tuple[tuple[OverdueSession, Transition], ...]
+    """Sessions to mark as disconnected."""
     away: tuple[tuple[AwayNode, Transition], ...]
+    """Disconnected nodes to mark as unreachable."""
     retired_gateways: frozenset[str]
 
 
@@ -83,6 +85,7 @@ class LivenessController:
         self._database = database
         self._world = world
         self._holder = holder
+        # The times of the last run, from which an outage is detected.
         self._watch: Watch | None = None
 
     async def reconcile(self) -> bool:
@@ -111,21 +114,21 @@ class LivenessController:
     async def _record_run(self) -> Watch:
         """Record this run, and start a grace period if the last run was long ago."""
         monotonic_ms = self._world.clock.monotonic_ms()
-        last = await controller_runs.get(self._database, name=NAME)
+        last_run = await controller_runs.get(self._database, name=NAME)
         now_ms = await controller_runs.now_ms(self._database)
         if self._watch is None:
-            self._watch = Watch(database_ms=None if last is None else last.ran_at_ms)
-            if last is not None and last.grace_until_ms is not None and last.grace_until_ms > now_ms:
+            self._watch = Watch(database_ms=None if last_run is None else last_run.ran_at_ms)
+            if last_run is not None and last_run.grace_until_ms is not None and last_run.grace_until_ms > now_ms:
                 # A previous process started a grace period that has not ended.
-                left_ms = min(rules.GRACE_MS, last.grace_until_ms - now_ms)
-                self._watch = Watch(database_ms=last.ran_at_ms, quiet_until_ms=monotonic_ms + left_ms)
+                left_ms = min(rules.GRACE_MS, last_run.grace_until_ms - now_ms)
+                self._watch = Watch(database_ms=last_run.ran_at_ms, quiet_until_ms=monotonic_ms + left_ms)
         before = self._watch
         watch = rules.record_pass(before, database_ms=now_ms, monotonic_ms=monotonic_ms)
-        quiet = rules.in_grace(watch, monotonic_ms=monotonic_ms)
-        if quiet and watch.quiet_until_ms != before.quiet_until_ms:
+        in_grace = rules.in_grace(watch, monotonic_ms=monotonic_ms)
+        if in_grace and watch.quiet_until_ms != before.quiet_until_ms:
             log.info("no controller was running: node states stay unchanged for a while", grace_ms=rules.GRACE_MS)
         grace_until_ms = None
-        if quiet and watch.quiet_until_ms is not None:
+        if in_grace and watch.quiet_until_ms is not None:
             grace_until_ms = now_ms + watch.quiet_until_ms - monotonic_ms
         await controller_runs.record(self._database, name=NAME, holder=self._holder, grace_until_ms=grace_until_ms)
         # Count this run only after the write has succeeded. A read-only standby answers the reads above, but is still

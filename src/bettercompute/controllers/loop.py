@@ -19,6 +19,7 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.controllers")
 
 FIRST_BACKOFF_MS = 500
+# The delay after a failed run doubles up to this limit.
 LAST_BACKOFF_MS = 30_000
 # Gives other clients of the database a chance while a controller has many batches.
 PAUSE_BETWEEN_BATCHES_MS = 10
@@ -27,7 +28,7 @@ RUN_TIMEOUT_MS = 60_000
 
 
 class Controller(Protocol):
-    """Keeps one part of the state correct."""
+    """Brings one part of the stored state in line with what is intended."""
 
     @property
     def name(self) -> str:

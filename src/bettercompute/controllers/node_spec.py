@@ -4,8 +4,8 @@ This happens after a restore from a backup. A daemon refuses generations below t
 the current spec gets a higher generation. See docs/desired-state.md, "After a database restore".
 
 During a rotation of the command root, this controller also signs specs again with the new root. Otherwise nodes could
-not verify them after the old root is retired. Each spec then also gets the new ticket keys, so that a leaked worker key
-opens no tunnel. See docs/rotation.md.
+not verify them after the old root is retired. Each spec then also lists the new worker key for tunnel tickets, so that
+the old one, if leaked, opens no tunnel. See docs/rotation.md.
 
 It also signs the specs from before signing was switched on, because their nodes accept only signed ones.
 """
@@ -50,7 +50,7 @@ class Republish:
 
 
 def decide(generations: NodeGenerations) -> Republish | None:
-    """Return what to do for a node. None if it never had a spec."""
+    """Return what to do for a node. None if it never had a spec, or its generation needs no correction."""
     above = overtaken_by(generations)
     if generations.generation == 0 or above is None:
         return None
@@ -67,6 +67,7 @@ class NodeSpecController:
         self._database = database
         self._signing = signing
         self._world = world
+        # The paging cursor: the last node id of the previous page.
         self._after = ""
         self._signed_until_ms = 0
         """Specs that were published before this time have a signature."""
@@ -109,10 +110,10 @@ class NodeSpecController:
         No cursor is needed, because re-signed specs no longer match the query.
         """
         keys = await trust.keys(self._database)
-        replaced = [key.key_sha256 for key in in_stage(keys, Purpose.COMMAND_ROOT, KeyStage.PREVIOUS)]
-        if not replaced:
+        previous_roots = [key.key_sha256 for key in in_stage(keys, Purpose.COMMAND_ROOT, KeyStage.PREVIOUS)]
+        if not previous_roots:
             return False
-        page = await trust.specs_signed_under(self._database, keys=replaced, after="", page_size=BATCH)
+        page = await trust.specs_signed_under(self._database, keys=previous_roots, after="", page_size=BATCH)
         for node_id in page:
             await self._database.retrying(partial(self._sign, node_id=node_id, why=SIGNED_WITH_NEW_ROOT))
         if page:

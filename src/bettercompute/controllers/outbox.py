@@ -1,4 +1,4 @@
-"""The outbox controller: gives committed events their position in the stream.
+"""The outbox controller: gives committed events their position in the event stream that the API serves.
 
 See docs/gateway.md, "Controllers".
 """

@@ -81,9 +81,9 @@ class RolloutController:
 
     @property
     def interval_ms(self) -> int:
-        """Return the time between two runs. It is short after sections were published."""
-        due = self._context.world.clock.monotonic_ms() < self._reports_due_until_ms
-        return REPORTS_INTERVAL_MS if due else INTERVAL_MS
+        """Return the time between two runs. It is short after spec sections were published."""
+        expects_reports = self._context.world.clock.monotonic_ms() < self._reports_due_until_ms
+        return REPORTS_INTERVAL_MS if expects_reports else INTERVAL_MS
 
     async def reconcile(self) -> bool:
         """Take a step in each open rollout. Return whether one of them can go on at once."""
@@ -136,7 +136,7 @@ class RolloutController:
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> None:
         """Give up on nodes that are still offline, except those that have only just disconnected."""
-        held = await rollouts.end_waiting(
+        held_command_ids = await rollouts.end_waiting(
             transaction,
             rollout,
             state=WorkflowState.FAILED,
@@ -145,7 +145,7 @@ class RolloutController:
             offline_for_ms=RECONNECT_GRACE_MS,
         )
         await services.cancel_commands(
-            self._context, transaction, held, asked_by=ACTOR, why="the node was offline for too long"
+            self._context, transaction, held_command_ids, asked_by=ACTOR, why="the node was offline for too long"
         )
 
     async def _end_stopped(self, transaction: Transaction, rollout: StoredRollout) -> None:
@@ -171,8 +171,10 @@ class RolloutController:
         progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
         free_slots = rollout.at_once - progress.running
         # The canaries are chosen from the nodes that are connected when the first one starts.
-        wanted = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
-        ready = await rollouts.ready(transaction, rollout_id=rollout.rollout_id, at_most=wanted) if wanted else []
+        ready_limit = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
+        ready = (
+            await rollouts.ready(transaction, rollout_id=rollout.rollout_id, at_most=ready_limit) if ready_limit else []
+        )
         decision = pacing.decide(
             pace_of(rollout),
             with_ready(progress, ready, rollout, unapproved=approval == approvers.WAITING),
@@ -181,13 +183,14 @@ class RolloutController:
         match decision:
             case StartNodes(count, canaries_only):
                 if canaries_only and not rollout.canaries_chosen:
-                    first = [node.workflow_id for node in ready[: rollout.canaries]]
-                    await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=first)
+                    canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
+                    await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
                 return await self._start_nodes(transaction, rollout, ready[:count])
             case ReplaceCanaries():
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
             case WaitToStart(waits_for, until_ms):
+                # Stop waiting for nodes that an operator has removed (`nodes forget`).
                 if waits_for in _WAITS_FOR_NODES and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True
@@ -229,8 +232,8 @@ class RolloutController:
         if await self._fail_incapable(transaction, rollout, nodes):
             return []  # the next step decides whether these failures halt the rollout
         if rollout.held:  # the commands exist already: they were created up front for approval
-            held = [node.command_id for node in nodes if node.command_id is not None]
-            await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held)
+            held_command_ids = [node.command_id for node in nodes if node.command_id is not None]
+            await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held_command_ids)
             return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
         payload, _ = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
         return await self._enqueue(transaction, rollout, nodes, payload)
@@ -239,17 +242,17 @@ class RolloutController:
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> bool:
         """Fail the nodes that lack the capability that the command needs. Return whether there were any."""
-        needed = KINDS[rollout.kind].capability
-        incapable = [node for node in nodes if needed is not None and needed not in node.capabilities]
+        capability = KINDS[rollout.kind].capability
+        incapable = [node for node in nodes if capability is not None and capability not in node.capabilities]
         reason = WaitingFor.CAPABILITY_MISSING
-        message = f"{rollout.kind} needs the capability {needed}, which the node does not advertise"
+        message = f"{rollout.kind} needs the capability {capability}, which the node does not advertise"
         failed = [
             EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason=reason, message=message)
             for node in incapable
         ]
         await rollouts.end_workflows(transaction, rollout, failed)
-        held = [node.command_id for node in incapable if node.command_id is not None]
-        await services.cancel_commands(self._context, transaction, held, asked_by=ACTOR, why=message)
+        held_command_ids = [node.command_id for node in incapable if node.command_id is not None]
+        await services.cancel_commands(self._context, transaction, held_command_ids, asked_by=ACTOR, why=message)
         return bool(incapable)
 
     async def _send_upgrades(
@@ -304,7 +307,7 @@ class RolloutController:
     ) -> list[StartedNode]:
         """Publish the spec sections. Nodes that already have them count as started, so that their status is checked."""
         _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
-        wanted = messages.NodeSpec.FromString(spec)
+        rollout_spec = messages.NodeSpec.FromString(spec)
         started: list[StartedNode] = []
         for node in nodes:
             try:
@@ -312,7 +315,7 @@ class RolloutController:
                     self._context,
                     transaction,
                     node_id=node.subject,
-                    edit=lambda current: with_sections(current, dict.fromkeys(rollout.sections, wanted)),
+                    edit=lambda current: with_sections(current, dict.fromkeys(rollout.sections, rollout_spec)),
                     issued_by=rollout.created_by,
                     why=rollout.why or f"rollout {rollout.rollout_id}",
                 )
@@ -359,7 +362,7 @@ class RolloutController:
 
 
 def _is_known(rollout: StoredRollout) -> bool:
-    """Return whether this release can drive the rollout. During an upgrade, a newer one may have begun it."""
+    """Return whether this release can drive the rollout. During an upgrade, a newer release may have begun it."""
     return (
         rollout.type in set(WorkflowType)
         and (not rollout.kind or rollout.kind in KINDS)
@@ -383,10 +386,10 @@ def pace_of(rollout: StoredRollout) -> Pace:
 
 def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRollout, *, unapproved: bool) -> Progress:
     """Return the progress with the nodes that can start now."""
-    found = replace(progress, ready=len(ready), unapproved=unapproved)
+    updated = replace(progress, ready=len(ready), unapproved=unapproved)
     if rollout.canaries_chosen:
-        return replace(found, canaries_ready=sum(node.canary for node in ready))
-    return replace(found, canaries_ready=min(rollout.canaries, len(ready)), canaries_waiting=found.waiting)
+        return replace(updated, canaries_ready=sum(node.canary for node in ready))
+    return replace(updated, canaries_ready=min(rollout.canaries, len(ready)), canaries_waiting=updated.waiting)
 
 
 def _workflow_status(rollout: StoredRollout, node: RunningNode) -> WorkflowSnapshot:

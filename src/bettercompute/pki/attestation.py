@@ -1,8 +1,9 @@
 """Attested results: the signatures with which a node confirms the results of its commands and its status.
 
 A gateway forwards results and could forge them. For attested command kinds, the node signs the command's id, final
-state and exact result. It also signs a statement in each status report. The control plane verifies both with the
-certificates that it issued to the node, and does not rely on the gateway. See docs/security.md, "Attested results".
+state and exact result. It also signs a dated part of each status report, the *statement*. The control plane verifies
+both with the certificates that it issued to the node, and does not rely on the gateway. See docs/security.md, "Attested
+results".
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from bettercompute.protocol.envelopes import attested_report_input, command_upda
 AHEAD_MAX_MS = 2 * 3_600_000
 """How far in the future a statement may be dated.
 
-If a node's host clock is correct, gateways can shift its time by one hour at most.
+A node takes its time from gateways. If its host clock is correct, they can shift that time by one hour at most.
 """
 
 
@@ -116,8 +117,8 @@ def is_newest(at_ms: int, *, newest_ms: int, now_ms: int) -> bool:
     because it would hide everything that the node reports until then. For the same reason, a stored statement no longer
     counts if it is from the future, for example because the control plane's clock was wrong.
     """
-    latest_ms = now_ms + AHEAD_MAX_MS
-    return at_ms <= latest_ms and (at_ms >= newest_ms or newest_ms > latest_ms)
+    future_limit_ms = now_ms + AHEAD_MAX_MS
+    return at_ms <= future_limit_ms and (at_ms >= newest_ms or newest_ms > future_limit_ms)
 
 
 def signer_certificate(
@@ -136,13 +137,13 @@ def signer_certificate(
     if not signature.certificate_chain:
         return None
     try:
-        found = possession.verify_presented_chain(
+        certificate = possession.verify_presented_chain(
             list(signature.certificate_chain), roots=roots, trust_domain=trust_domain, now_ms=now_ms
         )
-        possession.verify_proof(found, covered, signature)
+        possession.verify_proof(certificate, covered, signature)
     except Refused:
         return None
-    return found if found.identity.node_id == node_id else None
+    return certificate if certificate.identity.node_id == node_id else None
 
 
 def _verify(signature: bytes, covered: bytes, keys: Sequence[ec.EllipticCurvePublicKey]) -> AttestationVerdict:

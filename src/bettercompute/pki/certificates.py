@@ -37,7 +37,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 DAY_MS = 24 * 60 * 60 * 1000
 BACKDATE_MS = 5 * 60 * 1000  # notBefore is this much earlier, for peers whose clocks are slow
 NODE_LIFETIME_MS = DAY_MS  # a stolen node key is valid for one day at most; renewal is automatic
-SERVING_LIFETIME_MAX_MS = 90 * DAY_MS  # daemons accept the server's time only within this period
+SERVING_LIFETIME_MAX_MS = 90 * DAY_MS  # short: a daemon believes any server time within the validity
 WORKER_LIFETIME_MS = 365 * DAY_MS
 AUTHORITY_LIFETIME_MS = 3650 * DAY_MS
 SERIAL_BYTES = 16  # random, with the top bits fixed so that every serial has 32 hex digits
@@ -46,6 +46,7 @@ CSR_BYTES_MAX = 4 * 1024  # ours are about 250 bytes
 CHAIN_LENGTH_MAX = 4
 SERVING_NAMES_MAX = 64
 
+# The subject alternative name of a worker certificate.
 _WORKER_STATEMENT = "urn:bc:worker"
 SERVING_COMMON_NAME = "better-compute gateway"
 DNS_NAME_CHARACTERS_MAX = 253
@@ -145,7 +146,7 @@ def make_node_leaf(
     now_ms: int,
     lifetime_ms: int = NODE_LIFETIME_MS,
 ) -> x509.Certificate:
-    """Create a node's certificate with its identity and statements about its key, for client authentication only."""
+    """Create a node's certificate with its identity and attributes such as its role, for client authentication only."""
     return _make_leaf(
         issuer,
         common_name=identity.node_id,
@@ -196,12 +197,12 @@ def check_csr(csr_der: bytes) -> ec.EllipticCurvePublicKey:
         request = x509.load_der_x509_csr(csr_der)
         public_key = request.public_key()
         algorithm = request.signature_hash_algorithm
-        proven = request.is_signature_valid
+        signature_valid = request.is_signature_valid
     except (*UNREADABLE, InvalidSignature) as error:
         raise _bad_csr("it is not a DER certificate request, or uses an unsupported algorithm") from error
     if not is_p256(public_key):
         raise _bad_csr("its key is not on P-256")
-    if not isinstance(algorithm, hashes.SHA256) or not proven:
+    if not isinstance(algorithm, hashes.SHA256) or not signature_valid:
         raise _bad_csr("it is not signed with its own key using ECDSA with SHA-256")
     assert isinstance(public_key, ec.EllipticCurvePublicKey)
     return public_key
@@ -362,14 +363,14 @@ def _builder(
 
 
 def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
-    others = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
+    unused_usages = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
         crl_sign=signs_certificates,
         encipher_only=False,
         decipher_only=False,
-        **dict.fromkeys(others, False),
+        **dict.fromkeys(unused_usages, False),
     )
 
 

@@ -1,8 +1,9 @@
 """Verify a cloud's instance identity document offline, against configured certificates.
 
 `gcp` signs an identity token for an audience that the instance chooses, so the token binds one certificate request.
-`aws` signs the same document for every reader. Documents are encrypted (sealed) for JoinService, so that the gateway
-cannot join in the instance's place. See docs/joining.md, "Instances in a cloud".
+`aws` gives every process of an instance the same signed document, which binds no request. Documents are encrypted
+(sealed) for JoinService, so that the gateway cannot join in the instance's place. See docs/joining.md, "Instances in a
+cloud".
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ class SignedMessage:
 
     content: bytes
     signed: bytes
+    """The bytes that the signature covers: attributes that include the digest of `content`."""
     signature: bytes
 
 

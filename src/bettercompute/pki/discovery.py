@@ -1,8 +1,8 @@
 """Discovery assertion: a site agent's signed statement that it served the boot script to a machine.
 
-It contains the machine's hardware address and the SHA-256 of a secret in that script. Without the secret it proves
-nothing, so it may be sent in clear text. The signature includes the site agent's certificate chain. Only an agent with
-role `site` can sign assertions, and only for its own site. See docs/joining.md, "Other proofs than a token".
+It contains the machine's hardware address and the SHA-256 of a secret in that script. Without the secret the assertion
+proves nothing, so it may be sent in clear text. The signature includes the site agent's certificate chain. Only an
+agent with role `site` can sign assertions, and only for its own site. See docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -37,10 +37,12 @@ class VerifiedAssertion:
     shown: PossessionProof
     """The site agent's certificate."""
     body: bytes
+    """The serialized DiscoveryAssertion that was signed."""
     mac_address: str
     uuid: str
     """Empty: the firmware did not report it."""
     nonce_sha256: bytes
+    """The SHA-256 of the secret in the boot script."""
     not_after_ms: int
 
     @property

@@ -46,7 +46,7 @@ class IdentityRecord:
     applied_generation: int = 0
     """The highest spec generation that the node ever applied. It refuses lower ones."""
     server_time_mark_ms: int = 0
-    """A lower bound of server time. It is stored here to survive the loss of the journal."""
+    """A lower bound of the control plane's time. It is stored here to survive the loss of the journal."""
     machine_id: str | None = None
     dmi_uuid: str | None = None
     approvers: ApproverSet = NO_APPROVERS

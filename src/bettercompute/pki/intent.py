@@ -67,11 +67,11 @@ def make_signer(
 def check_command(
     command: messages.Command, body: messages.CommandBody, *, roots: Sequence[CommandRoot], now_ms: int
 ) -> None:
-    """Refuse a command without a valid signature (BAD_PROOF), or of a kind that its root does not allow
-    (ACCESS_DENIED).
+    """Refuse a command without a valid signature (BAD_PROOF), or of a kind that its root forbids (ACCESS_DENIED).
 
     The command must have been signed within the root's validity period. A signer could backdate it, so the root must
-    still be valid at `now_ms`. So must the signer's chain: unlike a spec, a command is delivered within days.
+    still be valid at `now_ms`. The signer's chain must also be valid at `now_ms`. That is no obstacle, because a
+    command is delivered within days.
     """
     if roots:
         _check(
@@ -117,8 +117,8 @@ def check_secret(
 ) -> None:
     """Refuse a secret's value unless its signer may also sign the kind of command that uses the secret.
 
-    A gateway or a proxy sees the request's key and can seal any value to it. Without this check, it could control the
-    input of a signed script.
+    A gateway or a proxy sees the public key in the request and can encrypt any value to it. Without this check, either
+    could control the input of a signed script.
     """
     if not roots:
         raise refuse(Reason.BAD_PROOF, "this node knows no command root")

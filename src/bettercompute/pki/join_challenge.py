@@ -83,9 +83,9 @@ def split(challenge: bytes) -> tuple[bytes, bytes]:
 
 def _mac(key: ec.EllipticCurvePrivateKey, head: bytes, *, attestor: str, csr_der: bytes, bound_data: bytes) -> bytes:
     secret = key.private_numbers().private_value.to_bytes(32, "big")
-    derived = HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=_INFO).derive(secret)
-    covered = part(attestor.encode()) + part(sha256(csr_der)) + part(head) + (part(bound_data) if bound_data else b"")
-    return hmac.digest(derived, covered, "sha256")
+    mac_key = HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=_INFO).derive(secret)
+    mac_input = part(attestor.encode()) + part(sha256(csr_der)) + part(head) + (part(bound_data) if bound_data else b"")
+    return hmac.digest(mac_key, mac_input, "sha256")
 
 
 def _refused(why: str) -> Refused:

@@ -199,10 +199,10 @@ def _check_times(claims: Claims, purpose: SealedPurpose, *, now_ms: int) -> None
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    names = dict(pairs)
-    if len(names) != len(pairs):
+    members = dict(pairs)
+    if len(members) != len(pairs):
         raise ValueError("a name is repeated")
-    return names
+    return members
 
 
 def _refused(purpose: SealedPurpose, why: str) -> Refused:

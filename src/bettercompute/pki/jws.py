@@ -1,7 +1,7 @@
 """Compact JWS with ES256 and JSON claims (RFC 7515), for tickets and for the proofs of WebSocket sessions.
 
-Each use has a `typ` and claims of its own, which its module checks. None can pass for a command: the signing input of a
-command begins with `bettercompute.v1/`.
+Each use has a `typ` and claims of its own, which its module checks. No JWS can pass for a signed command: the signing
+input of a command begins with `bettercompute.v1/`, and that of a JWS never does.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ class Jws:
     claims: Mapping[str, Any]
     signature: bytes
     signed: bytes
+    """The bytes that the signature covers: the encoded header and claims."""
 
     def verify(self, key: ec.EllipticCurvePublicKey) -> None:
         """Refuse a JWS that this key did not sign, with BAD_PROOF."""
@@ -62,7 +63,7 @@ def _json_object(part: str) -> dict[str, Any]:
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    names = dict(pairs)
-    if len(names) != len(pairs):
+    members = dict(pairs)
+    if len(members) != len(pairs):
         raise ValueError("a name is repeated")
-    return names
+    return members

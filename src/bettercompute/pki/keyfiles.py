@@ -102,7 +102,7 @@ class KeyFolder:
         replace_file(self._disk, self.folder / f"{name}.pem", certificate.public_bytes(Encoding.PEM))
 
     def write_list(self, name: str, pem: bytes) -> None:
-        """Write NAME.pem unchanged, for example certificates whose keys are stored elsewhere."""
+        """Write `pem` to NAME.pem as it is, for example certificates whose keys are stored elsewhere."""
         make_folders(self._disk, self.folder)
         replace_file(self._disk, self.folder / f"{name}.pem", pem)
 
@@ -135,7 +135,7 @@ class KeyFolder:
             raise _unreadable(str(self.folder / f"{name}.pem"), "it does not contain a PEM certificate") from error
 
     def pem(self, name: str) -> bytes:
-        """Read NAME.pem unchanged."""
+        """Return the raw content of NAME.pem."""
         return self._read(f"{name}.pem")
 
     def read_file(self, file_name: str) -> bytes | None:

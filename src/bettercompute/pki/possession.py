@@ -47,7 +47,7 @@ def verify_presented_chain(
 ) -> PossessionProof:
     """Verify a chain (leaf first, not empty) and return its content.
 
-    Without `now_ms`, verify at the end of the leaf's validity period.
+    Without `now_ms`, verify at the end of the leaf's validity period, so that an expired certificate passes.
     """
     if now_ms is None:
         now_ms = certificates.not_after_ms(certificates.load_certificate(chain_der[0]))
@@ -72,16 +72,17 @@ def check_new_key(
 ) -> None:
     """If a certificate names a TPM's attestation key, check that this key certifies the next node key.
 
-    Otherwise a copy of the disk could replace the TPM's key with a key in a file. Refuses with ATTESTATION.
+    Otherwise the node's identity could move from the TPM to a key in a file, which can be copied. Refuses with
+    ATTESTATION.
     """
-    expected = certificate.identity.attestation_key_sha256
-    if expected is None:
+    expected_sha256 = certificate.identity.attestation_key_sha256
+    if expected_sha256 is None:
         return
     if not key_attestation:
         raise tpm.refuse_tpm(f"the key of certificate {certificate.serial} is in a TPM, but the new key is not")
     attestation = decode_message(messages.KeyAttestation, key_attestation, limit=MAX_JOIN_BYTES)
-    attester = tpm.verify_key(attestation, csr_der=csr_der, public_key=public_key)
-    if attester.sha256.hex() != expected:
+    attestation_key = tpm.verify_key(attestation, csr_der=csr_der, public_key=public_key)
+    if attestation_key.sha256.hex() != expected_sha256:
         raise tpm.refuse_tpm(f"it is not the TPM of certificate {certificate.serial}: join again with a new token")
 
 

@@ -45,12 +45,14 @@ class ApproverSet:
     """The approvers' keys, the required number of signatures, the tiers that need them, and the hourly allowance."""
 
     epoch: int
+    """The version of the set. It rises with each change."""
     keys: tuple[bytes, ...]
     """SubjectPublicKeyInfo in DER, sorted and distinct. Empty: approvals are off."""
     threshold: int
     tiers: tuple[int, ...]
-    """Numbers of DestructiveTier, sorted. They may include tiers of a later release."""
+    """Sorted DestructiveTier values: how far a command's damage reaches. A later release may add tiers."""
     unbatched_per_hour: int = 0
+    """How many destructive commands a node may run per hour without an approval."""
 
     @property
     def sha256(self) -> bytes:
@@ -138,9 +140,10 @@ class SetChange(StrEnum):
 def check_set_change(
     held: ApproverSet, offered: ApproverSet, offered_signatures: Sequence[messages.Signature], *, trust_domain: str
 ) -> SetChange:
-    """Return what to do with an offered set.
+    """Return what to do with an offered set. `held` is the node's current one.
 
-    Enough approvers of the *current* set must have signed it with a higher epoch, even if only the epoch differs.
+    The offered set needs a higher epoch and the signatures of enough *current* approvers, even if nothing but the epoch
+    differs.
     """
     if offered == held:
         return SetChange.SAME
@@ -165,18 +168,18 @@ def approvers_who_signed(
     Each key counts once, because anybody can derive a second valid signature (r, n - s) from an ECDSA signature.
     """
     keys = {certificates.spki_sha256(key): key for key in map(approver_key, approvers.keys)}
-    signed: set[str] = set()
+    signer_kids: set[str] = set()
     # Limit the number of signatures, because each costs a verification.
     for signature in offered_signatures[: 2 * APPROVERS_MAX]:
         key = keys.get(signature.kid)
-        if key is None or signature.kid in signed:
+        if key is None or signature.kid in signer_kids:
             continue
         try:
             signatures.verify(signature, key, signing_input)
         except Refused:
             continue
-        signed.add(signature.kid)
-    return len(signed)
+        signer_kids.add(signature.kid)
+    return len(signer_kids)
 
 
 # Batches: a Merkle tree as in RFC 6962, with one leaf for each command
@@ -297,7 +300,7 @@ def check_approval(
 ) -> Approval:
     """Return the reason why the command may run. Refuse with ACCESS_DENIED if it lacks a required approval.
 
-    `monotonic_ms` includes suspended time and belongs to `unbatched.boot_id`.
+    `monotonic_ms` includes suspended time and counts from the boot `unbatched.boot_id`.
     """
     if not approvers.keys or kind.destructive_tiers.isdisjoint(approvers.tiers):
         return Approval.NOT_NEEDED
@@ -317,10 +320,10 @@ def check_approval(
     if not proves(leaf, command.batch_proof, root=approval.scope_root, size=approval.scope_size):
         raise _not_approved(f"the command is not part of the approved batch {approval.batch_id!r}")
     signing_input = batch_approval_input(approval, trust_domain=trust_domain)
-    signed = approvers_who_signed(approvers, approval.signatures, signing_input)
-    if signed < approvers.threshold:
+    signer_count = approvers_who_signed(approvers, approval.signatures, signing_input)
+    if signer_count < approvers.threshold:
         raise _not_approved(
-            f"batch {approval.batch_id!r} is signed by {signed} approvers of this node's set (epoch "
+            f"batch {approval.batch_id!r} is signed by {signer_count} approvers of this node's set (epoch "
             f"{approvers.epoch}); it needs {approvers.threshold}"
         )
     return Approval.BATCH

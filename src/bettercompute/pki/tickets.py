@@ -1,7 +1,7 @@
-"""Tickets: who may open which tunnel to which node, signed by the worker key.
+"""Tickets: who may open which tunnel to which node, signed by the control plane's worker key.
 
 A ticket is an ES256 JWT. The gateway verifies it before it asks the node, and the node verifies it again with the keys
-in the `access` section of its spec, which a command root has signed. The worker key also signs commands, but a ticket
+in the `access` section of its signed spec. The worker key also signs commands, but a ticket
 cannot pass for one: the signing input of a command begins with `bettercompute.v1/`. See docs/security.md, "Tunnels".
 """
 

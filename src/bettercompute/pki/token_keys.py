@@ -37,20 +37,20 @@ def renewed(
     keys: Sequence[TokenKey], *, now_s: int, make: Callable[[], ec.EllipticCurvePrivateKey]
 ) -> tuple[TokenKey, ...]:
     """Return the keys to publish now, oldest first. Add a new key if one is due."""
-    kept = [
+    published = [
         entry
         for entry, successor in zip_longest(keys, keys[1:])
         if successor is None or now_s < successor.made_at_s + PUBLISHED_BEFORE_USE_S + KEPT_S
     ]
-    if not kept or now_s >= kept[-1].made_at_s + ROTATION_PERIOD_S:
-        kept.append(TokenKey(make(), now_s))
-    return tuple(kept)
+    if not published or now_s >= published[-1].made_at_s + ROTATION_PERIOD_S:
+        published.append(TokenKey(make(), now_s))
+    return tuple(published)
 
 
 def signing_key(keys: Sequence[TokenKey], *, now_s: int) -> TokenKey:
     """Return the newest key that has been published for long enough. The very first key is used at once."""
-    announced = [entry for entry in keys if now_s >= entry.made_at_s + PUBLISHED_BEFORE_USE_S]
-    return announced[-1] if announced else keys[0]
+    usable = [entry for entry in keys if now_s >= entry.made_at_s + PUBLISHED_BEFORE_USE_S]
+    return usable[-1] if usable else keys[0]
 
 
 def write_keys(keys: Sequence[TokenKey]) -> bytes:

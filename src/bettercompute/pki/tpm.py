@@ -168,22 +168,22 @@ def verify_key(
     Refuse with ATTESTATION if a key may leave its TPM, if the attestation key also signs structures that the TPM has
     not made, or if the certification is for another key or request.
     """
-    attester = _parse_bound_key("attestation key", attestation.attestation_public)
-    certified = _parse_bound_key("node key", attestation.key_public)
-    if Attribute.RESTRICTED not in attester.attributes or Attribute.DECRYPT in attester.attributes:
+    attestation_key = _parse_bound_key("attestation key", attestation.attestation_public)
+    node_key = _parse_bound_key("node key", attestation.key_public)
+    if Attribute.RESTRICTED not in attestation_key.attributes or Attribute.DECRYPT in attestation_key.attributes:
         raise refuse_tpm("its attestation key is not restricted: it could sign a forged certification")
-    if certified.key != public_key:
+    if node_key.key != public_key:
         raise refuse_tpm("its certified key is not the key of the certificate request")
-    _verify_signature(attestation, attester)
+    _verify_signature(attestation, attestation_key)
     try:
-        extra, name = _read_certification(attestation.certification)
+        extra_data, name = _read_certification(attestation.certification)
     except ValueError as error:
         raise refuse_tpm(f"its certification cannot be read: {error}") from None
-    if name != certified.name:
+    if name != node_key.name:
         raise refuse_tpm("its certification is for another key")
-    if extra != hashlib.sha256(csr_der).digest():
+    if extra_data != hashlib.sha256(csr_der).digest():
         raise refuse_tpm("its certification was made for another certificate request")
-    return attester
+    return attestation_key
 
 
 def verify_endorsement(
@@ -211,12 +211,12 @@ def verify_endorsement(
             f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: use a token that has a secret"
         )
     permit_all = verification.ExtensionPolicy.permit_all()
-    authority = permit_all.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
+    ca_policy = permit_all.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
     builder = (
         verification.PolicyBuilder()
         .store(verification.Store(list(roots)))
         .time(now.replace(tzinfo=None))
-        .extension_policies(ca_policy=authority, ee_policy=permit_all)
+        .extension_policies(ca_policy=ca_policy, ee_policy=permit_all)
     )
     try:
         builder.build_client_verifier().verify(leaf, intermediates)
@@ -268,13 +268,13 @@ def _parse_bound_key(what: str, encoded: bytes) -> PublicArea:
     return area
 
 
-def _verify_signature(attestation: messages.KeyAttestation, attester: PublicArea) -> None:
+def _verify_signature(attestation: messages.KeyAttestation, attestation_key: PublicArea) -> None:
     reader = Reader(attestation.signature)
     try:
         reader.expect(Algorithm.ECDSA, Algorithm.SHA256)
         r, s = (int.from_bytes(reader.sized(), "big") for _ in range(2))
         reader.end()
-        attester.key.verify(encode_dss_signature(r, s), attestation.certification, ec.ECDSA(hashes.SHA256()))
+        attestation_key.key.verify(encode_dss_signature(r, s), attestation.certification, ec.ECDSA(hashes.SHA256()))
     except (ValueError, InvalidSignature):
         raise refuse_tpm("its certification is not signed by its attestation key") from None
 

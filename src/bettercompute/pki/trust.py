@@ -1,9 +1,9 @@
 """Trust bundles: how the control plane publishes them, and when a daemon accepts one.
 
-A daemon accepts a bundle only if a pinned join-signing key signed it, its trust domain matches, and its version is
-higher than the current one. The control plane raises the version exactly when the content changes, so each change
-reaches all nodes. The whole content is checked before publishing and again on the node. See docs/protocol.md,
-"Signatures".
+A bundle lists the keys, CAs and approvers that nodes trust. A daemon accepts one only if a pinned join-signing key
+signed it, its trust domain matches, and its version is higher than the current one. The control plane raises the
+version exactly when the content changes, so each change reaches all nodes. The whole content is checked before
+publishing and again on the node. See docs/protocol.md, "Signatures".
 
 Before a daemon stores a bundle, it compares it with the one on disk, so that a delayed response cannot restore an older
 one.
@@ -100,7 +100,7 @@ def verify(signed: bytes, *, pinned_keys: Sequence[ec.EllipticCurvePublicKey]) -
 def accept(
     signed: bytes, *, held: Trust | None, trust_domain: str, pinned_keys: Sequence[ec.EllipticCurvePublicKey]
 ) -> Trust | None:
-    """Return a bundle if a daemon must replace its current one. None: it is not newer. Refuses an invalid bundle."""
+    """Return the bundle if it is newer than `held`, the daemon's current one, or else None. Refuses an invalid one."""
     trust = verify(signed, pinned_keys=pinned_keys)
     if trust.content.trust_domain != trust_domain:
         raise _bad_bundle(f"it is for trust domain {trust.content.trust_domain}, but this node is in {trust_domain}")

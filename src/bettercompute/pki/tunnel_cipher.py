@@ -1,8 +1,8 @@
 """Encrypt a tunnel's frames between the node and the API, so that a gateway can neither read nor inject data.
 
-The node generates an AES-256-GCM key, seals it to the one-use key in the ticket, and signs it with the node key. A
-frame's direction and sequence number form its nonce: an altered, repeated, reordered or missing frame cannot be
-decrypted. See docs/security.md, "Tunnels".
+The node generates an AES-256-GCM key, encrypts it to the API's one-use public key in the tunnel's ticket, and signs it
+with the node key. A frame's direction and sequence number form its nonce: an altered, repeated, reordered or missing
+frame cannot be decrypted. See docs/security.md, "Tunnels".
 """
 
 from __future__ import annotations

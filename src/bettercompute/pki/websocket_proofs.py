@@ -127,8 +127,8 @@ def verify_gateway_proof(
 ) -> x509.Certificate:
     """Return the certificate of the gateway that answered. A pinned serving CA must have issued it.
 
-    `now_ms` is the timestamp of the node's own proof. The caller must check the certificate's dates against the time of
-    the Welcome.
+    `now_ms` is the timestamp of the node's own proof. The caller must check the certificate's dates against the time in
+    the gateway's Welcome message.
     """
     proof, chain_der = _parse(compact, GATEWAY_TYPE)
     chain = [certificates.load_certificate(der) for der in chain_der]
@@ -139,8 +139,8 @@ def verify_gateway_proof(
             "the gateway's proof does not come from the pinned serving CA: this is not our gateway, or its CA was "
             "replaced",
         )
-    last_ms = certificates.not_after_ms(chain[0])
-    leaf = certificates.verify_chain(chain_der, roots=pinned, use=Use.SERVER, now_ms=last_ms)
+    leaf_expiry_ms = certificates.not_after_ms(chain[0])
+    leaf = certificates.verify_chain(chain_der, roots=pinned, use=Use.SERVER, now_ms=leaf_expiry_ms)
     public_key = leaf.public_key()
     assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain accepts only P-256"
     proof.verify(public_key)

@@ -92,6 +92,7 @@ class Progress:
     past_canaries: bool = False
     """The canaries have passed, and other nodes have followed."""
     unapproved: bool = False
+    """Approvers have yet to sign the rollout."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ class NodeWaitsFor(StrEnum):
     ROOM = "room"
     """`at_once` nodes are already running."""
     AWAY = "away"
+    """The node is disconnected."""
     LOCKED = "locked"
     UPGRADE_ONLY = "upgrade-only"
     OTHER_WORKFLOW = "other-workflow"
@@ -36,11 +37,12 @@ class RolloutSnapshot:
     rollout_id: str
     state: RolloutState
     waits_for: str
-    """One of `WaitsFor`. Empty: it has just started nodes."""
+    """One of `WaitsFor`. Empty: the rollout has just started nodes."""
     waits_until_ms: int | None
     message: str
     at_once: int
     not_after_ms: int
+    """The rollout waits for disconnected nodes until this time."""
     now_ms: int
 
 
@@ -69,8 +71,8 @@ _FOR_ALL: Final = {
 
 def why_waits(rollout: RolloutSnapshot, node: NodeSnapshot) -> tuple[NodeWaitsFor, str]:
     """Return the first reason that blocks a node, with a readable explanation."""
-    found = _reason(rollout, node)
-    return found, _sentence(found, rollout, node)
+    reason = _reason(rollout, node)
+    return reason, _sentence(reason, rollout, node)
 
 
 def describe_moment(moment_ms: int) -> str:

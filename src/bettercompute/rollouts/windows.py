@@ -96,8 +96,8 @@ def _is_open(window: Window, moment: datetime) -> bool:
 
 def _next_change(window: Window, moment: datetime) -> datetime:
     """Return when the window next opens or closes, at most `HORIZON` ahead."""
-    was_open, last = _is_open(window, moment), moment + HORIZON
-    while moment < last and _is_open(window, moment) == was_open:
+    was_open, horizon = _is_open(window, moment), moment + HORIZON
+    while moment < horizon and _is_open(window, moment) == was_open:
         moment = _next_boundary(window, moment)
     return moment
 
@@ -110,9 +110,9 @@ def _next_boundary(window: Window, moment: datetime) -> datetime:
         hours=local.hour, minutes=local.minute, seconds=local.second, microseconds=local.microsecond
     )
     whole_day = timedelta(days=1)
-    hours = [timedelta(minutes=minutes) for minutes in (0, window.start, window.end)]
-    following = moment + min((hour - since_midnight) % whole_day or whole_day for hour in hours)
-    return _clock_change(zone, moment, following) or following
+    boundaries = [timedelta(minutes=minutes) for minutes in (0, window.start, window.end)]
+    next_boundary = moment + min((boundary - since_midnight) % whole_day or whole_day for boundary in boundaries)
+    return _clock_change(zone, moment, next_boundary) or next_boundary
 
 
 def _clock_change(zone: tzinfo, first: datetime, last: datetime) -> datetime | None:
@@ -136,27 +136,27 @@ def _to_ms(moment: datetime) -> int:
 
 def _minutes(clock: str, text: str) -> int:
     hours, minutes = map(int, clock.split(":"))
-    found = hours * 60 + minutes
-    if minutes >= 60 or found > DAY_MINUTES:
+    since_midnight = hours * 60 + minutes
+    if minutes >= 60 or since_midnight > DAY_MINUTES:
         raise _invalid_window(text, f"{clock} is not a time of day: write 00:00 to 24:00")
-    return found
+    return since_midnight
 
 
 def _days(names: str | None, text: str) -> frozenset[int]:
     if names is None:
         return frozenset(range(len(DAYS)))
-    found: set[int] = set()
+    days: set[int] = set()
     for part in names.split(","):
         first, _, last = (name.strip() for name in part.partition("-"))
         begin, end = _day(first, text), _day(last or first, text)
-        found |= {(begin + step) % len(DAYS) for step in range((end - begin) % len(DAYS) + 1)}
-    return frozenset(found)
+        days |= {(begin + step) % len(DAYS) for step in range((end - begin) % len(DAYS) + 1)}
+    return frozenset(days)
 
 
 def _day(name: str, text: str) -> int:
-    full = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
-    for number, whole in enumerate(full):
-        if len(name) >= 3 and whole.startswith(name.lower()):
+    full_names = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+    for number, full_name in enumerate(full_names):
+        if len(name) >= 3 and full_name.startswith(name.lower()):
             return number
     raise _invalid_window(text, f"{shown(name)} is not a day: write {', '.join(day.capitalize() for day in DAYS)}")
 

@@ -17,11 +17,11 @@ from bettercompute.delivery.spec_parts import section_of
 from bettercompute.protocol import messages
 
 SENT_WITHIN_MS: Final = 60_000
-"""How long a command may wait to be sent. The node was connected, so a longer wait means that it disconnected."""
+"""How long a command may wait to be sent. Only connected nodes start, so a longer wait means a disconnect."""
 ANSWER_GRACE_MS: Final = 30 * 60_000
 """How long after a command's timeout its result may still come. Large machines take 20 minutes to boot."""
 ATTEMPTS_MIN: Final = 3
-"""The minimum number of attempts that a connected node gets to accept its command, even after the deadline."""
+"""A connected node gets at least this many attempts to accept its command, even after the rollout's deadline."""
 CONVERGE_MS: Final = 15 * 60_000
 """How long a node may take to apply a section of its spec."""
 
@@ -124,8 +124,10 @@ _NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, message
 def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, generation: int) -> SectionSnapshot:
     """Return a node's status for these sections, as of the generation published for it or a later one."""
     # Match by field number: a daemon does not know the name of a section that it does not support.
-    found = {state.field_number: state for state in report.sections if state.generation >= generation}
-    states = [found.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[section_of(name)].number) for name in sections]
+    by_field_number = {state.field_number: state for state in report.sections if state.generation >= generation}
+    states = [
+        by_field_number.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[section_of(name)].number) for name in sections
+    ]
     for state in states:
         if state is not None and state.convergence in _NOT_CONVERGING:
             unsupported = state.convergence == messages.SECTION_CONVERGENCE_UNSUPPORTED  # its reason is only a number

@@ -331,13 +331,13 @@ def _start_worker(
     signing: Signing | None,
     world: World,
 ) -> None:
-    keep_ms = config.worker.command_retention_days * DAY_MS
-    holder = f"worker-{world.ids.random_bytes(4).hex()}"
+    retention_ms = config.worker.command_retention_days * DAY_MS
+    worker_name = f"worker-{world.ids.random_bytes(4).hex()}"
     worker = Worker(
         database,
         world=world,
-        holder=holder,
-        keep=RetentionRule(commands_ms=keep_ms, outbox_ms=keep_ms, events_ms=keep_ms),
+        holder=worker_name,
+        keep=RetentionRule(commands_ms=retention_ms, outbox_ms=retention_ms, events_ms=retention_ms),
         signing=signing,
         registry=registry,
         trust_domain=config.pki.trust_domain,
@@ -390,7 +390,7 @@ async def _start_gateway(
         tls=reloading_context(serving_secrets(folder)),
         internal_tls=reloading_context(_peer_secrets(config)),
         metrics=metrics,
-        # Called from the thread that renews the lease, so it must not share a `serving_secrets` loader.
+        # Called from the thread that renews the lease, so it gets its own loader: a loader's cache has no lock.
         certificates=held_certificates(serving_secrets(folder)),
     )
     websocket_url = None

@@ -105,8 +105,8 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
                 f"a control plane is running in {config.state_path}: stop it, and then restore the backup",
             )
         keys = {name.removeprefix(KEYS): backup.read(name) for name in backup.names() if name.startswith(KEYS)}
-        existing = _files(config.pki_path)
-        if existing and existing != keys and not replace:
+        existing_keys = _files(config.pki_path)
+        if existing_keys and existing_keys != keys and not replace:
             raise _would_replace(f"{config.pki_path} holds other keys")
         with database(config) as dsn, asyncio.Runner() as runner:
             facts = runner.run(dumps.inspect(dsn))
@@ -128,14 +128,14 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             with backup.stream(DATABASE) as dump:
                 dumps.load(dsn, dump, dumped_by=manifest["postgresql"], into=facts)
             runner.run(dumps.finish_restore(dsn, restored=facts.server))
-        replaced = _install_keys(staged, config.pki_path, now_ms=now_ms)
+        old_keys_folder = _install_keys(staged, config.pki_path, now_ms=now_ms)
         _restore_token(backup, config)
     return RestoreResult(
         made_at=manifest["made_at"],
         release=manifest["release"],
         database=describe(config, facts),
         keys=tuple(sorted(keys)),
-        replaced_keys=replaced,
+        replaced_keys=old_keys_folder,
     )
 
 
@@ -160,16 +160,18 @@ def _install_keys(staged: Path, folder: Path, *, now_ms: int) -> Path | None:
 
     Previous keys cannot be recreated, so they are moved aside. Return their new folder, if any.
     """
-    replaced = None
+    old_keys_folder = None
     if _files(folder) == _files(staged):
         durable_files.remove_folder_with_files(LocalFiles(), staged)
         return None
     if folder.exists():
-        replaced = folder.with_name(f"{folder.name}.before-{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}")
-        folder.rename(replaced)
+        old_keys_folder = folder.with_name(
+            f"{folder.name}.before-{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%SZ}"
+        )
+        folder.rename(old_keys_folder)
     staged.rename(folder)
     LocalFiles().sync_folder(folder.parent)
-    return replaced
+    return old_keys_folder
 
 
 def _restore_token(backup: Backup, config: ServerConfig) -> None:

@@ -176,7 +176,7 @@ class InternalSection(_Section):
 
 
 class PkiSection(_Section):
-    """Names in certificates, and the key folder."""
+    """Certificates, command signing and the key folder."""
 
     trust_domain: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]{0,253}$")] = "bc.local"
     site: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")] = "default"

@@ -64,11 +64,12 @@ RESTART_PAUSE_MAX_S = 30.0
 CRASH_LOOP_EXITS = 3
 # Signs releases of bcd for the stack's nodes. A real control plane never has this key.
 RELEASE_KEY = "release.key"
+# How long an upgraded node must stay connected before its upgrade counts.
 RELEASE_TRIAL_S = 2
 
 Say = Callable[[str], None]
 
-# Runs between fork and exec. The kernel sends SIGTERM to bcd when this process ends, even if it is killed.
+# A wrapper that execs bcd. It has the kernel send SIGTERM to bcd when this process ends, even if it is killed.
 _EXEC_WITH_DEATH_SIGNAL = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, int(signal.SIGTERM), 0, 0, 0)
@@ -164,13 +165,13 @@ async def dev_stack(
         pki_setup.initialise(keys, world=world)
     pki_setup.issue_gateway(keys, names=SERVING_NAMES, world=world)
     _make_release_key(folder)
-    saved = _saved_ports(folder)
-    api_port = _port_if_free(saved.get("api", 0), of="the API", say=say) or _free_port()
+    saved_ports = _saved_ports(folder)
+    api_port = _port_if_free(saved_ports.get("api", 0), of="the API", say=say) or _free_port()
     # The nodes need the port before the gateway listens.
-    port = _port_if_free(saved.get("gateway", 0), of="the gateway (used by joined machines)", say=say)
+    port = _port_if_free(saved_ports.get("gateway", 0), of="the gateway (used by joined machines)", say=say)
     port = port or _free_port()
     websocket_port = _port_if_free(
-        saved.get("websocket", 0), of="the gateway (used by machines behind a proxy)", say=say
+        saved_ports.get("websocket", 0), of="the gateway (used by machines behind a proxy)", say=say
     )
     gateway_url = f"https://127.0.0.1:{port}"
     config = ServerConfig(
@@ -195,7 +196,7 @@ async def dev_stack(
             "api": urlsplit(running.api_url or "").port,
             "gateway": port,
             "websocket": urlsplit(running.websocket_url or "").port,
-        } | saved
+        } | saved_ports
         durable_files.replace_file(LocalFiles(), folder / PORTS_FILE, json.dumps(ports).encode())
         yield DevStack(
             running=running,

@@ -1,4 +1,4 @@
-"""Read this host's certificates and free disk space for `doctor`. A gateway reports certificates with its lease."""
+"""Read this host's certificates and free disk space for `doctor`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bo
 
 
 def held_certificates(load: Callable[[], ServerSecrets]) -> Callable[[], HeldCertificates | None]:
-    """Return a function that returns a gateway's certificate and trusted CAs, or None if they cannot be read."""
+    """Return a loader of what a gateway reports about its certificate and CAs. It returns None if unreadable."""
     cached: tuple[ServerSecrets, HeldCertificates] | None = None
 
     def current() -> HeldCertificates | None:
@@ -67,8 +67,8 @@ def _describe(secrets: ServerSecrets) -> HeldCertificates:
 
 
 def _certificates(folder: KeyFolder, names: list[str]) -> Mapping[str, x509.Certificate]:
-    slots = [name + slot for name in names for slot in SLOTS]
-    return {slot: folder.certificate(slot) for slot in slots if folder.path(f"{slot}.pem").is_file()}
+    stems = [name + slot for name in names for slot in SLOTS]
+    return {slot: folder.certificate(slot) for slot in stems if folder.path(f"{slot}.pem").is_file()}
 
 
 def _disk(config: ServerConfig) -> DiskSpace:

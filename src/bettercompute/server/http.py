@@ -20,9 +20,9 @@ BACKLOG = 512
 GRACEFUL_STOP_S = 3
 # How long the requests that are then cancelled get to send a response, before their connections are aborted.
 CANCELLED_STOP_S = 1
-# If a client reads nothing of an answer for this long, the connection is cut. It is twice the event stream's own limit
-# for slow readers. ASGI and uvicorn have no such limit, and a closed connection stays until its client has read
-# everything.
+# If a client reads nothing of an answer for this long, the connection is cut. Otherwise even a closed connection would
+# stay until its client has read everything. The value is twice the limit that the API's event stream has for slow
+# readers.
 UNREAD_MS_MAX = 60_000
 
 

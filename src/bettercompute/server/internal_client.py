@@ -41,7 +41,8 @@ from bettercompute.server.internal_rpc import (
 )
 from bettercompute.world import World
 
-# The deadline of a call, including retries. It exceeds the service's own timeout, so that the service's error arrives.
+# The deadline of a call, including retries. It exceeds the service's own timeout, so that the service's own error
+# arrives first.
 DEADLINE_S = 16.0
 # Shorter, because a gateway waits for the first trust bundle at its start, and later asks every minute.
 TRUST_DEADLINE_S = 5.0
@@ -87,7 +88,7 @@ class RemoteServices:
         self._tls = tls
         self._world = world
         self._client: tuple[ssl.SSLContext, httpx.AsyncClient] | None = None
-        self._replaced: httpx.AsyncClient | None = None
+        self._previous_client: httpx.AsyncClient | None = None
         self._outage_reason = ""
 
     async def join(self, request: messages.JoinRequest, *, source: str) -> messages.JoinResponse:
@@ -122,7 +123,7 @@ class RemoteServices:
 
     async def close(self) -> None:
         """Close every connection."""
-        for client in (self._replaced, self._client[1] if self._client is not None else None):
+        for client in (self._previous_client, self._client[1] if self._client is not None else None):
             if client is not None:
                 await client.aclose()
 
@@ -151,14 +152,14 @@ class RemoteServices:
         except httpx.HTTPError as error:
             raise self._mark_unreachable(_explain(error)) from error
         refusal = _refusal(answer)
-        expected = answer.status == httpx.codes.OK and answer.media_type == MESSAGE_TYPE
-        if refusal is None and not expected and answer.status != httpx.codes.NO_CONTENT:
+        has_message = answer.status == httpx.codes.OK and answer.media_type == MESSAGE_TYPE
+        if refusal is None and not has_message and answer.status != httpx.codes.NO_CONTENT:
             text = answer.body[:300].decode("utf-8", "replace")
             raise self._mark_unreachable(f"HTTP {answer.status}, which is not an answer of the join service: {text!a}")
         if refusal is not None:
             self._mark_reachable()
             raise refusal.as_error()
-        return answer if expected else None
+        return answer if has_message else None
 
     async def _request_with_retries(
         self, method: str, path: str, *, headers: Mapping[str, str], content: bytes | None
@@ -190,7 +191,7 @@ class RemoteServices:
         if self._client is not None and self._client[0] is context:
             return self._client[1]
         # Keep the previous client open for the calls in flight, and close the one before it.
-        obsolete, self._replaced = self._replaced, self._client[1] if self._client is not None else None
+        obsolete, self._previous_client = self._previous_client, self._client[1] if self._client is not None else None
         client = httpx.AsyncClient(
             base_url=self._url,
             verify=context,

@@ -1,8 +1,8 @@
 """The join service's end of the internal HTTP, for gateways on other hosts without the installation's keys.
 
 A caller must have a certificate of the serving CA, as every gateway has. `[internal] gateway_names` can limit this to
-certificates with one of these names, so that a stolen certificate can be blocked at once. JoinService's refusals are
-sent as `Refusal`. A call that no gateway would make gets a plain HTTP error.
+certificates with a listed name, so that a stolen certificate can be blocked at once. JoinService's refusals are sent as
+`Refusal`. A call that no gateway would make gets a plain HTTP error.
 """
 
 from __future__ import annotations

@@ -45,17 +45,17 @@ def listener_tls(
 
     Without `build`, clients need a certificate issued by the `client_ca_pem` that `load` returns.
     """
-    newest = reloading_context(load, build or _listener_context)
-    first = newest()
+    current_context = reloading_context(load, build or _listener_context)
+    listener_context = current_context()
 
     def select_context(handshake: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         # OpenSSL calls this for every ClientHello, even without a name. Only here can a single connection get another
         # context.
-        handshake.context = newest()
+        handshake.context = current_context()
 
-    first.sslobject_class = _Handshake
-    first.sni_callback = select_context
-    return first
+    listener_context.sslobject_class = _Handshake
+    listener_context.sni_callback = select_context
+    return listener_context
 
 
 def dialer_tls(load: Callable[[], ServerSecrets], *, alpn: str = ALPN) -> Callable[[], ssl.SSLContext]:
@@ -70,7 +70,7 @@ def reloading_context(
     cached: tuple[ServerSecrets, ssl.SSLContext] | None = None
     logged_error = ""
 
-    def newest() -> ssl.SSLContext:
+    def current_context() -> ssl.SSLContext:
         nonlocal cached, logged_error
         try:
             secrets = load()
@@ -86,7 +86,7 @@ def reloading_context(
                 _log.warning("new certificates not taken up, the last ones stay", error=logged_error)
         return cached[1]
 
-    return newest
+    return current_context
 
 
 def caller_names(certificate_der: bytes | None) -> tuple[str, ...]:

@@ -178,7 +178,7 @@ def _user(user_id: int) -> str:
 
 
 def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str, now_ms: int) -> None:
-    """Refuse with INVALID_CONFIG if `what` cannot start with this folder, and name the missing or invalid file."""
+    """Refuse with INVALID_CONFIG if one of `files` is missing or invalid. `what` names their user in the message."""
     missing = [name for name in files if not folder.path(name).is_file()]
     if missing:
         raise refuse(
@@ -238,10 +238,10 @@ def serving_secrets(folder: KeyFolder, *, peers_ca: str = keyfiles.NODE_CA) -> C
 
 
 def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
-    """Return the signer for any command root whose worker key is in this folder.
+    """Return a `Signing` that can sign under each command root whose worker key is in this folder.
 
-    The files are read again only for an unknown root, because a rotation adds keys while the process runs. Refuses with
-    INVALID_CONFIG if no worker key can sign.
+    A rotation adds keys while the process runs, so the files are read again when an unknown root is requested. Refuses
+    with INVALID_CONFIG if no worker key can sign.
     """
     missing = [name for name in SIGNING_FILES if not _has(folder, name)]
     if missing:

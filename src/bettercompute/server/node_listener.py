@@ -73,13 +73,13 @@ def start_node_listener(
 
 
 def _tls(section: WebSocketSection, *, secrets: Callable[[], ServerSecrets]) -> ssl.SSLContext:
-    """Return the TLS context: with the certificate that proxies check, or with the gateway's own."""
+    """Return the TLS context: with the certificate under [websocket] if there is one, else the gateway's own."""
 
-    def public() -> ServerSecrets:
+    def load_configured() -> ServerSecrets:
         return ServerSecrets(Path(section.certificate).read_bytes(), Path(section.key).read_bytes(), b"")
 
     try:
-        return listener_tls(public if section.certificate else secrets, _context)
+        return listener_tls(load_configured if section.certificate else secrets, _context)
     except OSError as error:  # includes ssl.SSLError
         where = f"{section.certificate} and {section.key}" if section.certificate else "the gateway's certificate"
         raise refuse(

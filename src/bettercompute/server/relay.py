@@ -24,7 +24,7 @@ from bettercompute.transport.streams import ClientCall, Connection
 from bettercompute.world import World
 
 DIAL_TIMEOUT_S = 5.0
-# The gateway answers after `OPEN_S` at the latest.
+# Longer than `OPEN_S`, the time that the gateway waits for the node, so that the gateway's error arrives first.
 ANSWER_S = OPEN_S + 5.0
 
 

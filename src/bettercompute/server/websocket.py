@@ -39,7 +39,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         self._lost.set()
 
     def data_received(self, data: bytes) -> None:
-        """Process data. Answer a request head that the library rejects, or the client would wait for ever."""
+        """Process data. If `websockets` rejects the request's head, send an error, or the client waits for ever."""
         if self.handshake_initiated and not self.handshake_complete:
             # RFC 6455 requires clients to wait for the response. Otherwise the library would buffer up to a whole
             # message from an unauthenticated client.
@@ -54,7 +54,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             self._restart_close_timer()
 
     async def send(self, message: ASGISendEvent) -> None:
-        """Send a message. An accepted client may pause reading (piped to `less`) while its TCP stack responds."""
+        """Send a message. Once accepted, a client may stop reading for long, as when it is piped to `less`."""
         await super().send(message)
         if message["type"] == "websocket.accept":
             _disable_user_timeout(self.transport)

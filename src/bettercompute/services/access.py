@@ -1,4 +1,4 @@
-"""Who may run programs on nodes, and the keys by which a node recognises the tickets of this control plane.
+"""Who may run programs on nodes, and the keys by which a node recognises the tunnel tickets of this control plane.
 
 See docs/access.md, "Programs on nodes", and docs/security.md, "Tunnels".
 """
@@ -68,8 +68,8 @@ def check_login(caller: Caller, *, root: bool) -> None:
 async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> TicketSigner:
     """Return the signer of tickets once the node accepts its key. Publish the key to a node that lacks it.
 
-    Only the section `access` of the node's spec is changed. Only that section is awaited: another section that fails
-    blocks the whole generation, and a node with a failing section is where operators most need a shell.
+    Only the section `access` of the node's spec is changed. This function waits for that section alone: if another one
+    fails, the spec as a whole never converges, and that is when operators most need a shell.
 
     Raises:
         Refused: SIGNING_OFF if the installation signs nothing; ACCESS_PENDING if the node does not accept the key in

@@ -38,19 +38,19 @@ async def begin(context: ServiceContext, caller: Caller) -> tuple[Session, str]:
     """Create a session for the caller's API token, and return it with its secret. Refuses a session token."""
     if caller.session_id is not None:
         raise refuse(Reason.ACCESS_DENIED, "a session cannot begin another one: sign in with an API token")
-    text = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()
+    secret = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()
     async with context.database.transaction() as transaction:
         session = await api_sessions.insert(
             transaction,
             session_id=context.world.ids.uuid7(),
             token_id=caller.token_id,
-            sha256=api_tokens.sha256_of(text),
+            sha256=api_tokens.sha256_of(secret),
             lifetime_ms=LIFETIME_MS,
         )
         await context.record(
             transaction, actor=caller.name, action="session.begin", target=f"session/{session.session_id}"
         )
-    return session, text
+    return session, secret
 
 
 async def end(context: ServiceContext, *, session_id: str, token_id: str | None, ended_by: str) -> None:

@@ -41,13 +41,13 @@ async def create(
             Reason.BAD_REQUEST,
             f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
         )
-    text = api_tokens.TOKEN_PREFIX + context.world.ids.random_bytes(SECRET_BYTES).hex()
+    secret = api_tokens.TOKEN_PREFIX + context.world.ids.random_bytes(SECRET_BYTES).hex()
     async with context.database.transaction() as transaction:
         created = await api_tokens.create(
             transaction,
             token_id=context.world.ids.uuid7(),
             name=name,
-            sha256=api_tokens.sha256_of(text),
+            sha256=api_tokens.sha256_of(secret),
             role=role,
             created_by=created_by,
             lifetime_ms=lifetime_ms,
@@ -63,9 +63,9 @@ async def create(
             target=f"api-token/{name}",
             details={"role": role, "login": login.name.lower(), "labels": labels},
         )
-    token = await api_tokens.find(context.database, sha256=api_tokens.sha256_of(text))
+    token = await api_tokens.find(context.database, sha256=api_tokens.sha256_of(secret))
     assert token is not None, "the transaction committed"
-    return token, text
+    return token, secret
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str) -> None:

@@ -31,7 +31,7 @@ class PresentedCertificate:
 async def look_up(transaction: Transaction, presented: PossessionProof) -> PresentedCertificate:
     """Return the node and its certificate, or refuse an unknown, quarantined or revoked node.
 
-    Takes the same lock as Hello, Renew, rejoining and revocation.
+    Locks the node's session row, as connecting and revocation do.
 
     The caller decides whether the certificate is still valid for the request.
     """

@@ -101,7 +101,8 @@ def bundle_content(
 ) -> TrustContent:
     """Return the content of a bundle with these keys and this approver set.
 
-    Roots and pins are sorted by key, so switching between them neither changes the bundle nor makes nodes reconnect.
+    Roots and pins are sorted by key, not by which is in use. So the switch step of a rotation neither changes the
+    bundle nor makes nodes reconnect.
     """
     roots = _sorted_by_key(rotation.trusted(keys, Purpose.COMMAND_ROOT)) if installation.command_signing else ()
     join_keys = rotation.trusted(keys, Purpose.JOIN_SIGNING)

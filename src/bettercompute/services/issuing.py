@@ -52,6 +52,7 @@ class IssuedIdentity:
     serial: str
     chain_der: tuple[bytes, ...]
     identity_generation: int
+    """1 after the node's first join, and one more after each re-join."""
 
     @classmethod
     def of(cls, stored: StoredCertificate) -> IssuedIdentity:
@@ -190,7 +191,7 @@ class Issuer:
         )
 
     def response_body(self, issued: IssuedIdentity, request: Request, *, signed_trust: bytes, now_ms: int) -> bytes:
-        """Return the serialized JoinResponseBody that Join and Renew answer."""
+        """Return the serialized JoinResponseBody for the response to Join or Renew."""
         assert issued.node.role is not None, "every certificate of ours states a role"
         body = messages.JoinResponseBody(
             node_id=issued.node.node_id,

@@ -1,9 +1,9 @@
 """JoinService: which machine becomes which node, decided in one transaction.
 
-It sits behind the gateway, which relays without being able to read the token or to alter the answer. The evidence is
-examined first; then one transaction consumes it with one atomic statement and records the node, its session row with
-epoch 0, its certificate, the published event and the audit entry. Any refusal rolls all of it back. See
-docs/joining.md.
+It sits behind the gateway, which relays without being able to read the token or to alter the answer. The machine's
+evidence (a join token or another proof) is examined first; then one transaction consumes it with one atomic statement
+and records the node, its session row, its certificate, the published event and the audit entry. Any refusal rolls all
+of it back. See docs/joining.md.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ SUFFIX_BYTES = 5
 
 
 class JoinService:
-    """Joins and renews nodes. Satisfies the gateway's port `GatewayServices`."""
+    """Joins and renews nodes. Implements the gateway's interface `GatewayServices`."""
 
     def __init__(
         self,
@@ -85,8 +85,8 @@ class JoinService:
             check_node_id(request.node_id)
         hardware = machine.claims_to_store(machine.claims_of(request))
         csr = check_request(request.csr)
-        claim = attestor.examine(request, csr, role=role)
-        sealed_to = claim.sealed_to
+        evidence = attestor.examine(request, csr, role=role)
+        sealed_to = evidence.sealed_to
 
         async def work(transaction: Transaction) -> bytes:
             await self._keys.refresh(transaction)
@@ -96,7 +96,7 @@ class JoinService:
             preferred_id = request.node_id or node_id_of_host(request.hardware.hostname)
             drawn_node_id = await self._free_node_id(transaction, preferred_id)
             context = JoinContext(now_ms=now_ms, drawn_node_id=drawn_node_id, source=source)
-            outcome = await claim.redeem(transaction, context)
+            outcome = await evidence.redeem(transaction, context)
             if isinstance(outcome, Deferral):
                 return _deferral_body(outcome, csr, now_ms=now_ms)
             if isinstance(outcome, Grant):
@@ -172,7 +172,7 @@ class JoinService:
             attestation_key_sha256=grant.attestation_key_sha256,
         )
         if grant.node_id == context.drawn_node_id and issued.identity_generation > 1:
-            # A host name must not let a machine take the place of the node that has it.
+            # The id was free when it was chosen, but a concurrent join took it. Do not replace that node.
             raise Conflict(f"node id {grant.node_id} was taken just now: try again")
         if grant.labels:
             await nodes.change_labels(transaction, node_id=grant.node_id, source=nodes.OPERATOR, wanted=grant.labels)

@@ -110,7 +110,7 @@ class ServiceKeys:
         )
 
     def answering(self, sealed_to: ec.EllipticCurvePublicKey | None) -> ec.EllipticCurvePrivateKey:
-        """Return the key that signs an answer: the one that belongs to the encryption key in the caller's token.
+        """Return the key that signs a join response: the one paired with `sealed_to`, the token's encryption key.
 
         A caller without a token knows the keys from a trust bundle, which may be old, so the older key signs.
         """

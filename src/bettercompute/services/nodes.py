@@ -108,7 +108,7 @@ async def forget(context: ServiceContext, *, node_id: str, forgotten_by: str, re
 async def change_labels(
     context: ServiceContext, *, node_id: str, wanted: Mapping[str, str], removed: Sequence[str], changed_by: str
 ) -> Node:
-    """Set and remove labels of a node. Refuses keys with the control plane's own prefix."""
+    """Set and remove labels of a node. Refuses keys with the reserved prefix `bc.dev/`."""
     for key, value in wanted.items():
         check_label(key, value)
     for key in removed:
@@ -139,7 +139,7 @@ def summary(ended: RevokedWork) -> dict[str, Any]:
 
 @contextlib.asynccontextmanager
 async def _node_transaction(context: ServiceContext, node_id: str) -> AsyncIterator[Transaction]:
-    """Open a transaction whose row lock blocks the node's Hellos, renewals and joins. Refuses an unknown node."""
+    """Open a transaction whose row lock blocks the node's new sessions, renewals and joins. Refuses unknown ids."""
     async with context.database.transaction() as transaction:
         if not await nodes.lock_session(transaction, node_id=node_id):
             raise await no_node(transaction, [node_id])

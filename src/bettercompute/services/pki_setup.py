@@ -80,6 +80,7 @@ def issue_gateway(
     if out is not None:
         # Each file may list two CAs: during a rotation, gateways trust both.
         for name in (keyfiles.SERVING_CA, keyfiles.NODE_CA):
+            # Parsed only to refuse a damaged file.
             folder.certificate(name)
             out.write_list(name, folder.pem(name))
     (out or folder).write_chain(GATEWAY, key, _chain_pem(leaf, serving_ca.certificate))

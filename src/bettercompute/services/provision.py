@@ -73,7 +73,8 @@ class ProvisionService:
             if issued is None:
                 issued = await self._issuer.admit(transaction, node, csr, now_ms=now_ms, source=asked_by)
                 if issued.identity_generation > 1 and not replace:
-                    # The join lock makes this check safe against concurrent requests. Raising rolls everything back.
+                    # Checked after `admit` has locked the node's row, so that two concurrent requests cannot both pass.
+                    # Raising rolls everything back.
                     raise refuse(
                         Reason.CONFLICT,
                         f"node {node_id} already exists: choose another id, or ask to replace it, which revokes its "

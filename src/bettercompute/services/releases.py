@@ -128,7 +128,7 @@ async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[
 
 
 def release_for(platform: str | None, available: Mapping[str, StoredRelease]) -> StoredRelease | None:
-    """Return the release for a platform. If the platform is unknown, a sole release is used: the node checks it."""
+    """Return the release for a platform. For an unknown platform, guess if there is only one: the node checks it."""
     if platform is not None:
         return available.get(platform)
     return next(iter(available.values())) if len(available) == 1 else None

@@ -1,10 +1,10 @@
 """Renew: issue a fresh certificate to a node that proves its identity.
 
 The node proves that it holds the key of its current certificate. The proof is accepted once, within 60 s of server
-time. Renewal is idempotent per certificate request. The old and the new serial are both valid until the new one is
-first used. A node may have two unused serials. Beyond that the oldest is dropped, so that a node that lost its pending
-keys is not locked out. A node whose certificate was lost in a database restore can renew, too. See docs/joining.md,
-"Renewal and return".
+time. Renewal is idempotent per certificate request. The old and the new certificate are both valid until the new one is
+first used. A node may have two unused certificates. A further request drops the oldest instead of failing, so that a
+node that lost their keys is not locked out. A node whose certificate was lost in a database restore can renew, too. See
+docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -48,17 +48,23 @@ def check_renewal(
     chain_der = list(peer_chain) or list(renewal.certificate_chain)
     if not chain_der:
         raise refuse(Reason.NO_CERTIFICATE, "Renew needs the node's current certificate, from TLS or in the request")
-    shown = possession.verify_presented_chain(
+    certificate = possession.verify_presented_chain(
         chain_der,
         roots=[authority.certificate for authority in issuer.keys.node_cas],
         trust_domain=issuer.installation.trust_domain,
         now_ms=now_ms,
     )
     possession.check_clock_skew(renewal.client_time_ms, now_ms=now_ms)
-    possession.check_new_key(shown, renewal.key_attestation, csr_der=request.csr_der, public_key=request.public_key)
-    signed = renew_pop_input(csr=request.csr_der, node_id=shown.identity.node_id, client_time_ms=renewal.client_time_ms)
+    possession.check_new_key(
+        certificate, renewal.key_attestation, csr_der=request.csr_der, public_key=request.public_key
+    )
+    signing_input = renew_pop_input(
+        csr=request.csr_der, node_id=certificate.identity.node_id, client_time_ms=renewal.client_time_ms
+    )
     return ProvenRenewal(
-        shown=shown, request=request, proof_sha256=possession.verify_proof(shown, signed, renewal.proof)
+        shown=certificate,
+        request=request,
+        proof_sha256=possession.verify_proof(certificate, signing_input, renewal.proof),
     )
 
 
@@ -87,7 +93,7 @@ async def renew(transaction: Transaction, proven: ProvenRenewal, *, issuer: Issu
 
 
 async def _drop_unused(transaction: Transaction, *, node: Node, presented_serial: str, now_ms: int) -> None:
-    """Make room for one more unused serial; the one that is presented stays, used or not."""
+    """Drop the oldest unused certificates to make room for a new one. The presented one always stays."""
     unused = [
         certificate
         for certificate in await stored_certificates.of_node(transaction, node_id=node.node_id)

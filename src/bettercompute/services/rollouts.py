@@ -68,7 +68,7 @@ class RolloutRequest:
     spec: messages.NodeSpec | None = None
     """Its sections replace those of each node."""
     parts: tuple[str, ...] = ()
-    """The sections or units of `spec` to set. Empty: all sections that it has."""
+    """The sections of `spec` to set, or single fields (units) of its section `host`. Empty: all its sections."""
     version: str = ""
     """The version of `bcd` to upgrade to."""
     targets: Targets
@@ -162,7 +162,7 @@ async def resume(
     max_concurrency: str | None = None,
     max_failures: str | None = None,
 ) -> None:
-    """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits.
+    """Resume a paused or halted rollout despite earlier failures. This also sets new limits for a running one.
 
     If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
     """
@@ -234,12 +234,12 @@ async def _cancel(context: ServiceContext, transaction: Transaction, rollout: St
 async def cancel_remaining(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
 ) -> None:
-    """Cancel a locked rollout and its held commands. The controller closes it when the last running node finishes."""
+    """Cancel a locked rollout and its unreleased commands. The controller closes it after its last running node."""
     await cancelling.withdraw_approval(transaction, batch_id=rollout.rollout_id, cancelled_by=asked_by, why=message)
-    held = await rollouts.end_waiting(
+    unreleased_ids = await rollouts.end_waiting(
         transaction, rollout, state=WorkflowState.CANCELLED, reason="cancelled", message=message
     )
-    await cancel_commands(context, transaction, held, asked_by=asked_by, why=message)
+    await cancel_commands(context, transaction, unreleased_ids, asked_by=asked_by, why=message)
     await rollouts.set_state(
         transaction,
         rollout_id=rollout.rollout_id,
@@ -276,7 +276,7 @@ def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
 
 
 async def _check_may_resume(queries: Queries, rollout: StoredRollout, operator: _Operator) -> None:
-    """Refuse an operator who lacks the login that it took to begin the rollout."""
+    """Refuse an operator whose token lacks the access to nodes (login) that beginning the rollout required."""
     kind = KINDS.get(rollout.kind)
     scripts.check_script_access(kind, operator)
     payload, spec = await rollouts.payload_and_spec(queries, rollout_id=rollout.rollout_id)
@@ -481,12 +481,12 @@ async def _hold_commands(
 
 
 async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> StoredRollout:
-    """Convert a run that the CLI left with held commands into a rollout."""
+    """Convert a run that the CLI left with unreleased commands into a rollout."""
     batch = await approvers.lock_batch(transaction, batch_id=batch_id)
-    held = (
+    unreleased_ids = (
         set(await approvers.held_of(transaction, batch_id=batch_id)) if batch is not None and batch.stepwise else set()
     )
-    if batch is None or not held:
+    if batch is None or not unreleased_ids:
         raise refuse(
             Reason.NOT_FOUND,
             f"there is no rollout {shown(batch_id)}, and no batch with this id has held commands: `better-compute "
@@ -514,7 +514,9 @@ async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id:
     ]
     await rollouts.insert(transaction, rollout, workflows)
     stored = await _lock(transaction, batch_id)
-    sent = [command for command in statuses if command.state not in TERMINAL and command.command_id not in held]
+    sent = [
+        command for command in statuses if command.state not in TERMINAL and command.command_id not in unreleased_ids
+    ]
     started = [
         StartedNode(workflow_id=workflow_ids[command.command_id], command_id=command.command_id) for command in sent
     ]
@@ -583,8 +585,8 @@ async def _set_limits(
     if max_failures is not None:
         failures_max = parse_count_or_percent(max_failures, total, name="max_failures")
     # Offline nodes get the original waiting time again, but not beyond a deadline that approvers sign.
-    waits_ms = min(rollout.first_not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
-    not_after_ms = max(rollout.not_after_ms, rollout.now_ms + waits_ms)
+    offline_wait_ms = min(rollout.first_not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
+    not_after_ms = max(rollout.not_after_ms, rollout.now_ms + offline_wait_ms)
     if (batch := await approvers.batch(transaction, batch_id=rollout.rollout_id)) is not None:
         not_after_ms = min(not_after_ms, batch.not_after_ms)
     await rollouts.set_limits(

@@ -54,7 +54,7 @@ class RotationResult:
     """The version of the current trust bundle."""
     keys: tuple[TrustedKey, ...]
     left_behind: tuple[str, ...] = ()
-    """Excepted nodes that the step would have waited for."""
+    """Nodes that the step would have waited for, had the operator not excluded them (`--except`)."""
 
 
 class RotationService:
@@ -174,12 +174,12 @@ class RotationService:
                 self._signing.held(key_sha256)
             return
         keys = self._keys()
-        known = {
+        in_folder = {
             Purpose.NODE_CA: [certificates.spki_sha256(ca.certificate) for ca in keys.node_cas],
             Purpose.JOIN_SIGNING: [certificates.spki_sha256(key.public_key()) for key in keys.join_signing_keys],
             Purpose.SERVING_CA: [certificates.spki_sha256(ca) for ca in keys.serving_cas],
         }
-        if key_sha256 not in known[purpose]:
+        if key_sha256 not in in_folder[purpose]:
             raise refuse(
                 Reason.CONFLICT,
                 f"the api's key folder does not hold the {purpose} {key_sha256[:16]}: copy the files {purpose}-next.* "
@@ -208,13 +208,13 @@ async def _retire_blockers(
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced:
         return Dependents(now_ms=now_ms)
-    known = [key.key_sha256 for key in replaced]
+    previous_sha256s = [key.key_sha256 for key in replaced]
     if purpose is Purpose.COMMAND_ROOT:
-        open_commands, specs = await stored_trust.signed_under(transaction, keys=known)
+        open_commands, specs = await stored_trust.signed_under(transaction, keys=previous_sha256s)
         return Dependents(open_commands=open_commands, specs=specs, now_ms=now_ms)
     gateways = tokens = NONE_BEHIND
     if purpose is Purpose.SERVING_CA:
-        gateways = await stored_trust.gateways_serving_under(transaction, keys=known)
+        gateways = await stored_trust.gateways_serving_under(transaction, keys=previous_sha256s)
     if purpose is not Purpose.NODE_CA:
         # A join token pins every serving CA that is trusted when it is made, but only the current join keys.
         version = _current_version(keys, purpose) if purpose is Purpose.SERVING_CA else 0
@@ -245,24 +245,26 @@ async def _blocking_nodes(
     of_excepted: bool = False,
 ) -> NodesBehind:
     """Return the nodes that a step waits for, or with `of_excepted` the excepted nodes that would block it."""
-    exceptions: _Excepted = {"excepted": excepted, "of_excepted": of_excepted}
+    node_filter: _Excepted = {"excepted": excepted, "of_excepted": of_excepted}
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)
         if not prepared:
             return NONE_BEHIND
         version = prepared[0].first_version
         if not rotation.waits_for_absent(purpose):
-            return await stored_trust.connected_behind(transaction, version=version, **exceptions)
-        return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **exceptions)
+            return await stored_trust.connected_behind(transaction, version=version, **node_filter)
+        return await stored_trust.returning_behind(
+            transaction, version=version, grace_ms=RETURN_GRACE_MS, **node_filter
+        )
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced or purpose is Purpose.COMMAND_ROOT:
         return NONE_BEHIND
     if purpose is Purpose.NODE_CA:
         return await stored_trust.issued_before(
-            transaction, moment_ms=_switched_at_ms(replaced), grace_ms=RETURN_GRACE_MS, **exceptions
+            transaction, moment_ms=_switched_at_ms(replaced), grace_ms=RETURN_GRACE_MS, **node_filter
         )
     version = _current_version(keys, purpose)
-    return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **exceptions)
+    return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **node_filter)
 
 
 def _current_version(keys: Sequence[TrustedKey], purpose: Purpose) -> int:

@@ -20,7 +20,7 @@ from bettercompute.services.keys import NEXT_SUFFIX, PREVIOUS_SUFFIX, of_certifi
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.world import World
 
-# The files of each purpose. The first one identifies the purpose, and its certificate is moved last.
+# The files of each purpose. The database knows a rotation by the first one's key, whose .pem file is renamed last.
 NAMES = {
     Purpose.COMMAND_ROOT: (keyfiles.COMMAND_ROOT, keyfiles.WORKER),
     Purpose.JOIN_SIGNING: (keyfiles.JOIN_SIGNING, keyfiles.JOIN_ENCRYPTION),
@@ -50,10 +50,10 @@ def prepare(folder: KeyFolder, purpose: Purpose, *, world: World) -> TrustedKey:
 def next_key_sha256(folder: KeyFolder, purpose: Purpose) -> str:
     """Return the digest of the key to switch to: NAME-next, or NAME if it was already renamed."""
     name = NAMES[purpose][0]
-    slot = name + NEXT_SUFFIX if folder.has(f"{name}{NEXT_SUFFIX}.pem") else name
+    stem = name + NEXT_SUFFIX if folder.has(f"{name}{NEXT_SUFFIX}.pem") else name
     if purpose is Purpose.JOIN_SIGNING:
-        return certificates.spki_sha256(folder.key(slot).public_key())
-    return certificates.spki_sha256(folder.certificate(slot))
+        return certificates.spki_sha256(folder.key(stem).public_key())
+    return certificates.spki_sha256(folder.certificate(stem))
 
 
 def put_in_place(folder: KeyFolder, purpose: Purpose) -> None:
@@ -83,14 +83,14 @@ def drop_previous(folder: KeyFolder, purpose: Purpose) -> None:
 def _next_root(folder: KeyFolder, *, world: World) -> CertificateAuthority:
     """Return the next command root, with a worker key that it certifies."""
     root = _next_authority(folder, Purpose.COMMAND_ROOT, world=world)
-    slot = keyfiles.WORKER + NEXT_SUFFIX
+    stem = keyfiles.WORKER + NEXT_SUFFIX
     now_ms = world.clock.now_ms()
     try:
-        chain_der = certificates.chain_from_pem(folder.pem(slot))
+        chain_der = certificates.chain_from_pem(folder.pem(stem))
         leaf = certificates.verify_chain(
             chain_der, roots=[root.certificate], use=certificates.Use.INTENT, now_ms=now_ms
         )
-        if leaf.public_key() == folder.key(slot).public_key():
+        if leaf.public_key() == folder.key(stem).public_key():
             return root
     except Refused:
         pass  # missing, or incomplete after a crash
@@ -101,14 +101,14 @@ def _next_root(folder: KeyFolder, *, world: World) -> CertificateAuthority:
         serial=world.ids.random_bytes(certificates.SERIAL_BYTES),
         now_ms=now_ms,
     )
-    folder.write_chain(slot, worker, _pem(leaf) + _pem(root.certificate))
+    folder.write_chain(stem, worker, _pem(leaf) + _pem(root.certificate))
     return root
 
 
 def _next_authority(folder: KeyFolder, purpose: Purpose, *, world: World) -> CertificateAuthority:
-    slot = purpose + NEXT_SUFFIX
+    stem = purpose + NEXT_SUFFIX
     try:
-        return folder.authority(slot)
+        return folder.authority(stem)
     except Refused:
         pass  # missing, or incomplete after a crash
     make = {
@@ -117,17 +117,17 @@ def _next_authority(folder: KeyFolder, purpose: Purpose, *, world: World) -> Cer
         Purpose.NODE_CA: certificates.make_node_ca,
     }[purpose]
     authority = make(serial=world.ids.random_bytes(certificates.SERIAL_BYTES), now_ms=world.clock.now_ms())
-    folder.write_authority(slot, authority)
+    folder.write_authority(stem, authority)
     return authority
 
 
 def _next_key(folder: KeyFolder, name: str) -> ec.EllipticCurvePrivateKey:
-    slot = name + NEXT_SUFFIX
+    stem = name + NEXT_SUFFIX
     try:
-        return folder.key(slot)
+        return folder.key(stem)
     except Refused:
         key = certificates.generate_key()
-        folder.write_key(slot, key)
+        folder.write_key(stem, key)
         return key
 
 

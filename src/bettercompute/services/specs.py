@@ -72,15 +72,15 @@ async def set_spec_in(
     locked = await specs.lock(transaction, node_id=node_id)
     if locked is None:
         raise await no_node(transaction, [node_id])
-    before = locked.generations.generation
+    before_generation = locked.generations.generation
     current = messages.NodeSpec() if locked.body is None else locked.body.full
     spec = await with_access_rules(transaction, edit(current), signing=context.signing, issuer=context.trust_domain)
     changed = changed_sections(current, spec)
-    result = SpecResult(generation=before, before_generation=before, changed=changed, spec=spec)
+    result = SpecResult(generation=before_generation, before_generation=before_generation, changed=changed, spec=spec)
     if locked.body is not None and not changed:
         return result
-    if expected_generation not in {None, before}:
-        raise _stale(node_id, expected=expected_generation, found=before)
+    if expected_generation not in {None, before_generation}:
+        raise _stale(node_id, expected=expected_generation, found=before_generation)
     if dry_run:
         return result
     generation = await publish(
@@ -99,9 +99,9 @@ async def set_spec_in(
         action="spec.set",
         target=f"node/{node_id}",
         why=why,
-        details={"generation": generation, "before": before, "changed": list(changed)},
+        details={"generation": generation, "before": before_generation, "changed": list(changed)},
     )
-    return SpecResult(generation=generation, before_generation=before, changed=changed, spec=spec)
+    return SpecResult(generation=generation, before_generation=before_generation, changed=changed, spec=spec)
 
 
 async def publish(
@@ -134,10 +134,10 @@ async def publish(
 
 
 def with_sections(current: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
-    """Return a copy of `current` with each named section or unit taken from the spec it maps to. None removes it."""
+    """Return a copy of `current` with each named part taken from the spec it maps to. None removes the part."""
     spec = messages.NodeSpec()
     spec.CopyFrom(current)
-    for name in sorted(sections):  # a section before its units
+    for name in sorted(sections):  # a whole section before its single fields
         replace_part(spec, name, source=sections[name])
     return spec
 
@@ -145,7 +145,7 @@ def with_sections(current: messages.NodeSpec, sections: Mapping[str, messages.No
 async def with_access_rules(
     queries: Queries, spec: messages.NodeSpec, *, signing: Signing | None, issuer: str
 ) -> messages.NodeSpec:
-    """Return the spec with the control plane's own part of the section `access`: see `delivery.access_section`."""
+    """Return the spec with the current keys for tunnel tickets in its section `access`, if it has one."""
     if signing is None:
         if spec.access.ops and not spec.access.ticket_jwks:
             raise refuse(

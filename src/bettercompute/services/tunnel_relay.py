@@ -12,7 +12,7 @@ class TunnelRelay(Protocol):
     """Opens tunnels to nodes. `server.relay` implements it."""
 
     async def open(self, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
-        """Return the call on which the node has opened the tunnel of `opening`.
+        """Send the request `opening` to the node, and return the streaming call that carries the tunnel.
 
         Its first message is the node's serialized TunnelFrame with `opened`. Every message is relayed unread in both
         directions. Cancelling the call ends the tunnel at the node.

@@ -207,6 +207,7 @@ class TunnelService:
         op, why = fields.pop("op"), fields.pop("why")
         root = fields.pop("root", False)
         if "environment" in fields:
+            # Record only the names: the values may be secret.
             fields["environment"] = sorted(fields["environment"])
         async with self._context.database.transaction() as transaction:
             new = NewTunnel(
@@ -232,7 +233,7 @@ class TunnelService:
     async def _accept(
         self, tunnel: _Tunnel, call: ClientCall, *, node: Node, ticket: str, one_use_key: ec.EllipticCurvePrivateKey
     ) -> bytes:
-        """Return the tunnel's key. Only the node itself can have sent it: gateways cannot write `node_certs`."""
+        """Return the tunnel's key. The node has signed it, and gateways cannot add a certificate to forge that."""
         opened = decode_message(messages.TunnelFrame, await _receive_from_node(call, tunnel.node_id))
         tunnel.state = after_node(tunnel.state, opened)
         now_ms = await controller_runs.now_ms(self._context.database)
@@ -273,14 +274,14 @@ class TunnelService:
             if not byte_counts:
                 continue
             try:
-                orders = await tunnels.keep(self._context.database, byte_counts)
+                end_requests = await tunnels.keep(self._context.database, byte_counts)
             except BetterComputeError as error:
                 _log.warning("tunnels cannot be marked as alive", tunnels=len(byte_counts), why=str(error))
                 continue
-            for order in orders:
-                tunnel = self._open.get(order.tunnel_id)
+            for end_request in end_requests:
+                tunnel = self._open.get(end_request.tunnel_id)
                 if tunnel is not None:
-                    tunnel.end(_refusal_of(order, tunnel))
+                    tunnel.end(_refusal_of(end_request, tunnel))
 
 
 class _Tunnel:
@@ -389,7 +390,7 @@ class _Tunnel:
     async def _probe_client(self, call: ClientCall) -> NoReturn:
         """Detect the disconnect of a client whose input is blocked.
 
-        Its EOF is stuck behind the unread input, but a write fails.
+        Reading cannot detect it, because the EOF is stuck behind unread input. But writing an empty frame fails.
         """
         while True:
             await asyncio.sleep(PROBE_S)
@@ -399,7 +400,8 @@ class _Tunnel:
     async def _receive_with_timeout(self) -> bytes:
         """Return the client's next message, with an idle timeout.
 
-        Only the time spent waiting here counts, because a slow program also blocks clients that are alive.
+        Only the time spent waiting here counts, because a live client cannot send while the program on the node reads
+        slowly.
         """
         try:
             async with asyncio.timeout(CLIENT_SILENCE_S):
@@ -489,24 +491,24 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
         )
 
 
-def _refusal_of(order: EndRequest, tunnel: _Tunnel) -> Refused:
+def _refusal_of(end_request: EndRequest, tunnel: _Tunnel) -> Refused:
     """Return why a tunnel must end, and who can change it."""
-    match order.reason:
+    match end_request.reason:
         case TunnelReason.NODE_LOCKED:
-            return _refuse_locked(tunnel.node_id, by=order.by, why=order.why)
+            return _refuse_locked(tunnel.node_id, by=end_request.by, why=end_request.why)
         case TunnelReason.REVOKED:
             return _refuse_revoked(tunnel.node_id)
         case TunnelReason.ACCESS_REVOKED:
             return refuse_tunnel(
-                order.reason,
+                end_request.reason,
                 f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: it was revoked, has "
                 "expired, or the node lost a label that the token needs. An administrator can create another token "
                 "with `better-compute api-token create`",
             )
         case _:
             return refuse_tunnel(
-                order.reason,
-                f"{order.by} ended the tunnel: ask them before you open another",
+                end_request.reason,
+                f"{end_request.by} ended the tunnel: ask them before you open another",
             )
 
 

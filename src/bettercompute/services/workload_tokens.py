@@ -1,4 +1,4 @@
-"""Identity tokens for instances: JWTs that any OIDC library verifies.
+"""Identity tokens for the instances (workloads) that run on nodes: JWTs that any OIDC library verifies.
 
 The key that signs them is kept in our own store of secrets, so all API processes have it. See docs/secrets.md, "Tokens
 of instances".
@@ -54,7 +54,7 @@ class _NoToken(Exception):
 
 
 class WorkloadTokenIssuer:
-    """Issues workload tokens and publishes their keys. Each API process has one instance."""
+    """Issues workload tokens and publishes their keys. Each API process has one issuer."""
 
     def __init__(self, context: ServiceContext, *, store: SecretStore, settings: IdentitySettings) -> None:
         self.settings = settings

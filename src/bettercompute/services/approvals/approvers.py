@@ -75,25 +75,25 @@ async def sign(
     async with context.database.transaction() as transaction:
         await stored_trust.lock(transaction)
         sets = await stored.sets(transaction)
-        target = next((stored_set for stored_set in sets if stored_set.approvers.epoch == epoch), None)
-        if target is None or target.state not in {stored.PROPOSED, stored.CURRENT}:
+        target_set = next((stored_set for stored_set in sets if stored_set.approvers.epoch == epoch), None)
+        if target_set is None or target_set.state not in {stored.PROPOSED, stored.CURRENT}:
             raise refuse(Reason.NOT_FOUND, f"no set of epoch {epoch} is proposed or in force")
-        signers = [stored_set for stored_set in sets if stored_set.approvers.epoch < epoch]
-        if target.state == stored.PROPOSED:
-            signers = [stored_set for stored_set in signers if stored_set.state == stored.CURRENT]
-        signing_input = target.approvers.signing_input(trust_domain=context.trust_domain)
-        _check_new(signature, target)
+        signing_sets = [stored_set for stored_set in sets if stored_set.approvers.epoch < epoch]
+        if target_set.state == stored.PROPOSED:
+            signing_sets = [stored_set for stored_set in signing_sets if stored_set.state == stored.CURRENT]
+        signing_input = target_set.approvers.signing_input(trust_domain=context.trust_domain)
+        _check_new(signature, target_set)
         check_approver(
             signature,
-            approver_keys=[spki for stored_set in signers for spki in stored_set.approvers.keys],
+            approver_keys=[spki for stored_set in signing_sets for spki in stored_set.approvers.keys],
             signing_input=signing_input,
         )
         await stored.sign(transaction, epoch=epoch, signature=signature.SerializeToString(deterministic=True))
-        if target.state == stored.CURRENT:
+        if target_set.state == stored.CURRENT:
             await trust.publish(transaction)
         else:
-            signatures = [*map(messages.Signature.FromString, target.signatures), signature]
-            current = signers[0].approvers
+            signatures = [*map(messages.Signature.FromString, target_set.signatures), signature]
+            current = signing_sets[0].approvers
             if quorum.approvers_who_signed(current, signatures, signing_input) >= current.threshold:
                 await _put_in_force(transaction, trust, epoch=epoch)
         await context.record(

@@ -1,4 +1,4 @@
-"""Decide which runs need approval, and hold their commands back until they have it.
+"""Decide which runs (batches of commands) need approval, and hold their commands back until they have it.
 
 Approvers sign a Merkle root over all commands of a run, so each command carries its proof. Nodes verify approvals
 themselves (`pki.quorum`): a check that is missing here only means that the node refuses the command later. See
@@ -21,17 +21,21 @@ from bettercompute.store.database import Queries, Transaction
 async def approvers_for(queries: Queries, kind: CommandKind, *, unbatched: bool = False) -> ApproverSet | None:
     """Return the set that must approve a run of this kind; None: it needs no approval.
 
-    `unbatched` uses the set's hourly allowance of runs without approval. Refuses with CONFLICT if there is no
-    allowance.
+    With `unbatched`, the run skips approval and counts against the set's hourly allowance. Refuses with CONFLICT if the
+    set has no allowance.
     """
     if not kind.destructive:
         return None
-    found = await stored_approvers.current(queries)
-    if found is None or not found.approvers.keys or kind.destructive_tiers.isdisjoint(found.approvers.tiers):
+    current_set = await stored_approvers.current(queries)
+    if (
+        current_set is None
+        or not current_set.approvers.keys
+        or kind.destructive_tiers.isdisjoint(current_set.approvers.tiers)
+    ):
         return None
     if not unbatched:
-        return found.approvers
-    if not found.approvers.unbatched_per_hour:
+        return current_set.approvers
+    if not current_set.approvers.unbatched_per_hour:
         raise refuse(
             Reason.CONFLICT,
             f"the approver set does not allow {kind.name} without approval: run it without --unbatched and have it "
@@ -68,7 +72,7 @@ async def open_batch(
     stepwise: bool,
     needs_approval: bool = True,
 ) -> None:
-    """Record that these commands are held until they are approved, released by a step (`stepwise`), or both."""
+    """Record that these commands are held until they are approved, released in steps (`stepwise`), or both."""
     first = commands[0]
     await stored_approvers.insert_batch(
         transaction,

@@ -1,9 +1,9 @@
 """Challenges of the attestors `provisioned` and `discovery`: a machine proves that it has the secret now.
 
-The first request gets a challenge. The second carries the secret, sealed for that challenge. So a recorded request
-cannot be replayed, and no host needs a clock. Issuing a challenge stores nothing. The Join's transaction records the
-challenge, so each is accepted only once, across processes and restarts. See docs/joining.md, "Other proofs than a
-token".
+The first request gets a challenge. The second carries the secret, encrypted (sealed) together with that challenge. So a
+recorded request cannot be replayed, and the machine needs no correct clock. Issuing a challenge stores nothing. The
+Join's transaction records the challenge, so each is accepted only once, across processes and restarts. See
+docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Challenges:
         return SealedSecret(secret=secret, sealed_to=key.public_key(), answered=answered)
 
     def give(self, sealed: SealedSecret, csr: Request, *, now_ms: int) -> Deferral:
-        """Return a new challenge for this request."""
+        """Return the response that asks the machine to answer a new challenge."""
         return Deferral(
             reason=REASON_CHALLENGE,
             message=f"attestor {self.attestor} requires a fresh proof",

@@ -51,7 +51,7 @@ class CloudClaim:
         if issued is not None:
             return issued
         redeemed = await self._redeem_token(transaction, context)
-        # Also refuse a repeated request, because it would not count against the token's uses.
+        # `again`: this certificate request has redeemed the token before, so this join would not count as a use.
         if not first_use or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
             raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {remedy}")
         if expires_at_ms <= context.now_ms:

@@ -3,7 +3,7 @@
 The site agent signs an assertion with its node key. It contains the machine's hardware address and the digest of the
 secret, and is valid for a few minutes. The agent needs a currently valid certificate, and can vouch only for its own
 site. The machine presents the assertion, answers a challenge with the secret, and becomes a ramdisk node. Its id is
-derived from site and address, so it is the same at each boot. An assertion admits one machine, once. See
+derived from site and hardware address, so it is the same at each boot. An assertion admits one machine, once. See
 docs/joining.md, "Other proofs than a token".
 """
 
@@ -138,8 +138,8 @@ async def _check_agent(transaction: Transaction, assertion: VerifiedAssertion, *
     agent = await nodes.get(transaction, node_id=agent_id)
     certificate = await stored_certificates.find(transaction, serial=assertion.shown.serial)
     if agent is not None and certificate is None:
-        # The certificate may be missing after a database restore. The assertion is minutes old, and proves that the
-        # agent has the key.
+        # The certificate may be missing after a database restore. Storing it again is safe: the assertion is recent,
+        # and proves that the agent has the key.
         certificate = (await certificate_lookup.look_up(transaction, assertion.shown)).certificate
     if agent is None or certificate is None or certificate.node_id != agent_id:
         raise refuse(Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, is not known here")

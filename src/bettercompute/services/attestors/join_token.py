@@ -28,7 +28,7 @@ class JoinTokenClaim:
     role: str
     asked_node_id: str | None
     sealed_to: ec.EllipticCurvePublicKey
-    """The join-encryption key in the token. The join-signing key that belongs to it signs the answer."""
+    """The join-encryption key in the token. The join-signing key paired with it signs the response."""
 
     async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Use the token, or refuse: unknown, used, expired, revoked, for another role or another node."""

@@ -2,7 +2,8 @@
 
 The credential is a token for one node and one machine: the machine that an operator named, or else the one on which the
 node joined before. The machine first answers a challenge. The join is deferred while the node has a live session, which
-may belong to the installer or to a machine that must not be replaced. See docs/joining.md, "Other proofs than a token".
+may belong to the OS installer or to a machine that must not be replaced. See docs/joining.md, "Other proofs than a
+token".
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ NAME = "provisioned"
 REASON_CONNECTED = "node-connected"
 RETRY_AFTER_S = 15
 # A session is live if it was seen within three heartbeat intervals, plus the time that storing a heartbeat may take.
-# The Hello transaction uses the same rule.
+# Gateways use the same rule when a node connects.
 _LIVE_INTERVALS = 3
 _LIVE_SLACK_MS = 15_000
 

@@ -1,9 +1,9 @@
 """Attestor `tpm`: an operator has registered the machine's TPM, and that TPM has generated the node key.
 
 The token is found by the SHA-256 of the TPM's endorsement key, so the machine needs no secret. The challenge is a
-credential that only this TPM can decrypt. The MAC in it covers both keys of the TPM, so that a machine cannot answer
-for another one. The certificate then names the attestation key, and that key must certify each later node key.
-See docs/joining.md, "Other proofs than a token".
+credential that only this TPM can decrypt. The MAC in it covers the TPM's endorsement key and attestation key, so that a
+machine cannot answer for another TPM. The certificate then names the attestation key, and that key must certify each
+later node key. See docs/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ class TpmClaim:
         if self.answered is None:
             return self._challenge(now_ms=context.now_ms)
         await self.challenges.use(transaction, self.answered, context)
-        # All TPM tokens have the same text, so a machine may repeat the same request under a new token.
+        # A machine cannot tell that its token was replaced, because all TPM tokens have the same text. So it may repeat
+        # a request that the old token has already granted.
         issued = await find_previous_identity(
             transaction, node_id=expected.node_id, request=self.request, now_ms=context.now_ms
         )

@@ -131,12 +131,12 @@ class X509PopAttestor:
         chain_der = list(evidence.certificate_chain)
         if not chain_der:
             raise refuse(Reason.ATTESTATION, f"the evidence of {NAME} holds no certificate: send the chain, leaf first")
-        proof = possession.verify_presented_chain(
+        certificate = possession.verify_presented_chain(
             chain_der,
             roots=[authority.certificate for authority in self.issuer.keys.node_cas],
             trust_domain=self.issuer.installation.trust_domain,
         )
-        identity = proof.identity
+        identity = certificate.identity
         if identity.role != role:
             raise refuse(
                 Reason.ROLE_MISMATCH,
@@ -148,13 +148,13 @@ class X509PopAttestor:
                 Reason.NODE_MISMATCH,
                 f"the certificate is node {identity.node_id}'s, and the request is for {request.node_id}",
             )
-        possession.check_new_key(proof, evidence.key_attestation, csr_der=csr.csr_der, public_key=csr.public_key)
-        signed = x509pop_input(csr=csr.csr_der, node_id=identity.node_id, client_time_ms=evidence.client_time_ms)
+        possession.check_new_key(certificate, evidence.key_attestation, csr_der=csr.csr_der, public_key=csr.public_key)
+        signing_input = x509pop_input(csr=csr.csr_der, node_id=identity.node_id, client_time_ms=evidence.client_time_ms)
         return X509PopClaim(
-            shown=proof,
+            shown=certificate,
             request=csr,
             client_time_ms=evidence.client_time_ms,
-            proof_sha256=possession.verify_proof(proof, signed, evidence.proof),
+            proof_sha256=possession.verify_proof(certificate, signing_input, evidence.proof),
             issuer=self.issuer,
         )
 

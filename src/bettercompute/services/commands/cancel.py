@@ -54,7 +54,7 @@ async def cancel(context: ServiceContext, *, command_id: str, cancelled_by: str,
 async def cancel_batch(
     context: ServiceContext, *, batch_id: str, cancelled_by: str, reason: str = "", only_unacked: bool = False
 ) -> tuple[list[str], list[str]]:
-    """End the open commands of a batch: return those that had not been sent, and those whose nodes are asked to stop.
+    """Cancel a batch's unfinished commands. Return the ids of the unsent ones, and of those asked to stop.
 
     A batch that waits for approvals is marked as refused: it has nothing left to approve.
     """

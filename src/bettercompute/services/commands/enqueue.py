@@ -1,4 +1,4 @@
-"""Make commands: one kind with one payload for many nodes, each body signed separately, all in one transaction.
+"""Create a *run*: a batch of commands with one kind and payload, one signed command per node, in one transaction.
 
 This is the only way to make a command. The API, controllers, the simulator and the benches all call it. See
 docs/extending.md, "Commands from code".
@@ -289,7 +289,7 @@ class _CommandTemplate:
                 issued_at_ms=self.now_ms,
                 trust_domain=self.trust_domain,
                 issued_by=request.asked_by,
-                # Access to secrets is bound to the workflow id and the step id.
+                # A node names these two ids when it requests a secret for the command.
                 workflow_id=self.batch_id,
                 step_id=command_id,
             ),

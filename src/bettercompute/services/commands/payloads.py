@@ -48,7 +48,7 @@ _UNSIGNED = frozenset({FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_U
 
 
 def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
-    """Return the payload. Raises `Refused` for an unknown field, a value it does not take, or a name not allowed."""
+    """Return the payload. Raises `Refused` for an unknown field, a wrong type, or a value the kind forbids."""
     descriptor = _descriptor(kind)
     for name in value:
         if name not in descriptor.fields_by_name and name not in descriptor.fields_by_camelcase_name:
@@ -74,8 +74,8 @@ def read(kind: CommandKind, value: Mapping[str, Any]) -> messages.ProtoMessage:
 def list_with_suggestion(name: str, names: Iterable[str]) -> str:
     """List the valid names, with the likely correction of a misspelt one."""
     allowed = list(names)
-    near = nearest(name, allowed)
-    return (", ".join(allowed) or "none") + (f"; did you mean {near}?" if near else "")
+    suggestion = nearest(name, allowed)
+    return (", ".join(allowed) or "none") + (f"; did you mean {suggestion}?" if suggestion else "")
 
 
 def _descriptor(kind: CommandKind) -> Descriptor:

@@ -54,28 +54,28 @@ async def stop_run(context: ServiceContext, *, batch_id: str, stopped_by: str) -
     why = "the run was stopped by its creator"
     async with context.database.transaction() as transaction:
         batch = await _lock_own_run(transaction, batch_id, caller=stopped_by)
-        held = await approvers.held_of(transaction, batch_id=batch_id)
+        unreleased_ids = await approvers.held_of(transaction, batch_id=batch_id)
         if batch.state == approvers.WAITING:
             await approvers.decide_batch(
                 transaction, batch_id=batch_id, state=approvers.REFUSED, decided_by=stopped_by, why=why
             )
         await commands.request_cancel(
             transaction,
-            command_ids=held,
+            command_ids=unreleased_ids,
             requested_by=stopped_by,
             reason=why,
             draw_id=context.world.ids.uuid7,
             event_type=telemetry.EVENT_COMMAND_FINISHED,
         )
-        if held:
+        if unreleased_ids:
             await context.record(
                 transaction,
                 actor=stopped_by,
                 action="batch.stop",
                 target=f"batch/{batch_id}",
-                details={"cancelled": len(held)},
+                details={"cancelled": len(unreleased_ids)},
             )
-    return len(held)
+    return len(unreleased_ids)
 
 
 async def _lock_own_run(transaction: Transaction, batch_id: str, *, caller: str) -> ApprovalBatch:

@@ -1,4 +1,4 @@
-"""Checks of the database and of the worker. Only the worker numbers events and detects unreported failures."""
+"""Checks of the database and of the worker. Without a worker, events are not streamed and lost nodes go unnoticed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def check_migrations(context: DoctorContext) -> Finding:
 
 
 def evaluate_migrations(status: migrations.SchemaStatus) -> Finding:
-    """Fail for a changed or missing migration. Warn of pending contract migrations or a newer schema."""
+    """Fail for a changed or missing migration. Warn of pending clean-up (contract) ones or a newer schema."""
     missing = [migration for migration in status.pending if migration.phase is MigrationPhase.EXPAND]
     if status.changed:
         return failed(
@@ -60,7 +60,8 @@ def evaluate_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
     """Rate the clock skew.
 
     `offset_ms` is how far server time (`compute_now()`) is ahead of the API's clock. `ahead_ms` is how far the
-    database's clock is ahead of server time. The two differ when the database's clock is not trusted.
+    database's clock is ahead of server time. Server time departs from the database's clock when it finds that clock
+    wrong.
     """
     if abs(ahead_ms) > CLOCK_FAILS_MS:
         return failed(

@@ -9,11 +9,10 @@ from bettercompute.services.doctor.finding import DoctorContext, Finding, Level,
 from bettercompute.store import doctor
 from bettercompute.store.doctor import GatewayHealth
 
-# Proofs and Welcomes use server_time, which comes from the database. Only TLS uses the gateway's own clock.
+# Generous limits: only TLS uses the gateway's own clock. Everything else uses the database's time.
 CLOCK_WARNS_MS = 5_000
 CLOCK_FAILS_MS = 60_000
-# Limits for the time since a gateway last read revocations. It reads them every 5 s and reports every 5 s. A revocation
-# may take at most two liveness ticks.
+# Limits for the time since a gateway last read revocations. It reads them every 5 s and reports every 5 s.
 REVOCATIONS_WARN_MS = 15_000
 REVOCATIONS_FAIL_MS = 60_000
 # The maximum lifetime of a serving certificate.
@@ -90,10 +89,10 @@ async def check_certificates(context: DoctorContext) -> Finding:
 
 def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
     """Rate the certificate that expires first."""
-    known = [gateway for gateway in gateways if gateway.live and gateway.serving_left_ms is not None]
-    if not known:
+    reporting = [gateway for gateway in gateways if gateway.live and gateway.serving_left_ms is not None]
+    if not reporting:
         return ok("no gateway has reported its certificate's expiry yet")
-    first = min(known, key=lambda gateway: gateway.serving_left_ms or 0)
+    first = min(reporting, key=lambda gateway: gateway.serving_left_ms or 0)
     return evaluate_lifetime(
         f"the serving certificate of {first.name}",
         left_ms=first.serving_left_ms or 0,
@@ -112,10 +111,10 @@ def _evaluate_worst(
     cure: str,
 ) -> Finding:
     """Rate the gateway with the highest value. Gateways that have not reported yet are skipped."""
-    known = [(value, gateway) for gateway in gateways if gateway.live and (value := value_of(gateway)) is not None]
-    if not known:
+    reported = [(value, gateway) for gateway in gateways if gateway.live and (value := value_of(gateway)) is not None]
+    if not reported:
         return ok("no gateway has reported yet")
-    value, worst = max(known, key=lambda pair: pair[0])
+    value, worst = max(reported, key=lambda pair: pair[0])
     level = Level.FAILED if value > fails else Level.WARNING if value > warns else Level.OK
     return Finding(level=level, sentence=describe(worst, value), cure=cure if level else "")
 

@@ -12,14 +12,14 @@ from bettercompute.store import doctor
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.doctor import AffectedNode
 
-# A node gets a new bundle with its next Welcome, at the latest when it renews. No node counts as behind until the
-# bundle is this old.
+# A node gets a new bundle with its next session, at the latest when it renews its certificate. No node counts as behind
+# until the bundle is this old.
 SETTLES_MS = 600_000
 ROTATE = "rotate it: docs/operations.md has the steps for each key"
 
 
 async def check_authorities(context: DoctorContext) -> Finding:
-    """Whether CAs, root and worker key are valid for long enough."""
+    """Whether the CAs, the command root and the worker certificate are valid for long enough."""
     now_ms = context.world.clock.now_ms()
     return evaluate_authorities(
         {

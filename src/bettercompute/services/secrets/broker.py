@@ -1,8 +1,8 @@
 """Give a node a secret only if its signed spec, or a signed command that it is running, refers to that secret.
 
 The request comes through a gateway, which may be compromised and can change command states in the database. So the
-broker itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and sealed
-to the node's one-use key. See docs/secrets.md, "How a secret reaches a node".
+broker itself verifies the node's signature, the command's signature and its deadlines. The answer is signed, and
+encrypted (sealed) to a one-use key in the node's request. See docs/secrets.md, "How a secret reaches a node".
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class SecretBroker:
             )
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
+        # A request for a field (unit) of the spec's section `host` has fixed ids. Any other is for a command.
         unit = next(
             (name for name, step in HOST_SECRET_FIELDS.items() if step == (request.workflow_id, request.step_id)), None
         )

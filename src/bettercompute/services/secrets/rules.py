@@ -1,4 +1,4 @@
-"""Which references a command or a spec may contain."""
+"""Which secret references a command or a spec may contain. A *unit* is a field of a spec's section `host`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def check_references(
 ) -> None:
     """Refuse a payload with a reference that these nodes would not get, or that the caller may not use.
 
-    Anyone who may run scripts on a node can read its secrets, so every use of a secret requires the same permission.
+    Using a secret requires the permission to run scripts, because that permission exposes a node's secrets anyway.
     """
     references = sorted(references_in(payload))
     if not references:
@@ -71,8 +71,8 @@ def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSectio
         references = references_in(getattr(wanted, unit))
         if not references or getattr(wanted, unit) == getattr(held, unit):
             continue
-        # Joining Kubernetes needs root rights: a cluster runs programs as root on its members. Every join refers to a
-        # token, so none skips this check.
+        # Joining Kubernetes needs root rights: a cluster runs programs as root on its members. A `k8s_join` always
+        # names a secret, its token, so every change to it gets here.
         check_login(caller, root=unit == "k8s_join")
         if any("://" not in text for text in references - references_in(getattr(held, unit))):
             # Do not quote the value: it may be the secret itself.
@@ -96,13 +96,13 @@ async def check_node_access(
     for name in names:
         if name not in found:
             raise refuse(Reason.NOT_FOUND, f"there is no secret {name}: `better-compute secrets set {name}`")
-        needed = sorted(found[name].labels.items())
-        wanted = tuple(Requirement(key=key, values=(value,)) for key, value in needed)
-        outside = await nodes.outside(queries, wanted, node_ids=node_ids) if wanted else []
-        if outside:
-            labels = ",".join(f"{key}={value}" for key, value in needed)
-            more = f" and {len(outside) - SHOWN_MAX} more" if len(outside) > SHOWN_MAX else ""
+        required_labels = sorted(found[name].labels.items())
+        requirements = tuple(Requirement(key=key, values=(value,)) for key, value in required_labels)
+        denied_nodes = await nodes.outside(queries, requirements, node_ids=node_ids) if requirements else []
+        if denied_nodes:
+            labels = ",".join(f"{key}={value}" for key, value in required_labels)
+            more = f" and {len(denied_nodes) - SHOWN_MAX} more" if len(denied_nodes) > SHOWN_MAX else ""
             raise refuse(
                 Reason.ACCESS_DENIED,
-                f"secret {name} is for nodes with {labels} only, not for {', '.join(outside[:SHOWN_MAX])}{more}",
+                f"secret {name} is for nodes with {labels} only, not for {', '.join(denied_nodes[:SHOWN_MAX])}{more}",
             )

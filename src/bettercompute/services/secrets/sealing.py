@@ -1,4 +1,4 @@
-"""The keys that seal stored secrets: `secrets.key` in the key folder, one key a line.
+"""The keys that encrypt (seal) stored secrets: `secrets.key` in the key folder, one key a line.
 
 The first key encrypts, and any key can decrypt. To replace a key, add a new first line, run `secrets reseal`, and
 remove the old line once no row needs it. Fernet is AES-128-CBC with HMAC-SHA256. See docs/secrets.md, "Keys".

@@ -1,4 +1,4 @@
-"""Our own store of secrets: set, list and delete them, and reseal them under another key."""
+"""Our own store of secrets: set, list and delete them, and encrypt them again (reseal) under another key."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from bettercompute.text.quoting import shown
 
 VALUE_BYTES_MAX: Final = 64 * KIB
 SECRETS_MAX: Final = 10_000
+# Recorded as the author of the control plane's own secrets.
 OWN_AUTHOR: Final = "better-compute"
 RESEAL_BATCH: Final = 100
 
@@ -47,19 +48,19 @@ class SecretStore:
             if labels is None:
                 before = await secrets.get(transaction, name=name)
                 labels = {} if before is None else before.labels
-            new = await secrets.put(
+            is_new = await secrets.put(
                 transaction, name=name, sealed=sealed.sealed, key_id=sealed.key_id, labels=labels, updated_by=set_by
             )
-            if new and await secrets.count(transaction) > SECRETS_MAX:
+            if is_new and await secrets.count(transaction) > SECRETS_MAX:
                 raise refuse(Reason.BAD_REQUEST, f"there are {SECRETS_MAX} secrets, the limit: delete some first")
             await context.record(
                 transaction,
                 actor=set_by,
                 action="secret.set",
                 target=f"secret/{name}",
-                details={"new": new, "labels": dict(labels)},
+                details={"new": is_new, "labels": dict(labels)},
             )
-        return new
+        return is_new
 
     async def delete(self, context: ServiceContext, *, name: str, deleted_by: str) -> None:
         """Delete a secret. References to it get `not-found` from now on."""

@@ -23,7 +23,7 @@ from bettercompute.transport.proxy import is_this_machine
 
 # The timeout of one HTTP request. The node waits 10 s in total, and a read may need a login and a retry.
 REQUEST_S: Final = 3.0
-# A standby answers 412 until it has caught up with the write that created the token.
+# A standby Vault server answers 412 until it has caught up with the write that created the token.
 BEHIND_RETRY_S: Final = 0.1
 BEHIND_ATTEMPTS_MAX: Final = 5
 
