@@ -184,6 +184,13 @@ async def test_when_the_client_is_gone_all_that_it_started_ends(bench):
     await gone(shell)
 
 
+async def test_a_client_that_never_hangs_up_does_not_hold_up_a_stopping_bcd(tmp_path):
+    async with bench_in(tmp_path).running() as bench:
+        tunnel = await bench.open(ExecRequest(argv=("true",)))
+        assert (await tunnel.receive()).WhichOneof("frame") == "closed"
+    await tunnel.call.wait_closed()
+
+
 async def test_a_stopping_bcd_ends_programs_and_says_so(tmp_path):
     bench = bench_in(tmp_path)
     async with bench.running():

@@ -208,8 +208,7 @@ class _Tunnel:
             closed = self._last_frame(work)
             self._log.info("a tunnel ended", exit_code=closed.exit_code, reason=closed.reason or None)
             if not lost.done():
-                async with asyncio.timeout(CLOSE_TIMEOUT_S if self._ended.done() else None):
-                    await stream.close(closed)
+                await self._close(stream, closed)
         except TimeoutError:
             self._log.info("the client did not read the last frame of a tunnel in time")
         except CallEnded as end:
@@ -218,6 +217,17 @@ class _Tunnel:
             work.cancel()
             lost.cancel()
             await asyncio.gather(work, lost, return_exceptions=True)
+
+    async def _close(self, stream: TunnelStream, last_frame: messages.TunnelClosed) -> None:
+        """Give a slow client any time to read the rest, but only `CLOSE_TIMEOUT_S` once `end` has been called."""
+        closing = asyncio.create_task(stream.close(last_frame))
+        waiters: set[asyncio.Future[Any]] = {closing, self._ended}
+        try:
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await closing
+        finally:
+            closing.cancel()
 
     def _last_frame(self, work: asyncio.Future[messages.TunnelClosed]) -> messages.TunnelClosed:
         if work.cancelled():
