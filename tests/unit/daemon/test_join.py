@@ -124,6 +124,10 @@ class FakeConnection:
         return self.plane.answer(request)
 
     def close(self) -> None:
+        self.closing = True
+
+    async def wait_closed(self) -> None:
+        assert self.closing
         self.plane.open_connections -= 1
 
 

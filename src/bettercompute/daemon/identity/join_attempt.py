@@ -135,6 +135,8 @@ class JoinAttempt:
                 return await self._ask_gateway(connection)
             finally:
                 connection.close()
+                # Closing TLS takes a round trip, and `bcd join` ends its event loop right after a refusal.
+                await connection.wait_closed()
         raise unreachable or Unavailable(
             "no gateway to dial: set gateway_url in the configuration", reason="no-gateway"
         )
