@@ -129,8 +129,12 @@ class KeyFolder:
 
     def certificate(self, name: str) -> x509.Certificate:
         """Read the first certificate of NAME.pem. Its key may be stored elsewhere."""
+        return self.certificates(name)[0]
+
+    def certificates(self, name: str) -> list[x509.Certificate]:
+        """Read all certificates of NAME.pem. During a rotation, a CA's file has two."""
         try:
-            return x509.load_pem_x509_certificates(self._read(f"{name}.pem"))[0]
+            return x509.load_pem_x509_certificates(self._read(f"{name}.pem"))
         except UNREADABLE as error:
             raise _unreadable(str(self.folder / f"{name}.pem"), "it does not contain a PEM certificate") from error
 

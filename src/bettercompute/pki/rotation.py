@@ -115,8 +115,8 @@ class Dependents:
 def waits_for_absent(purpose: Purpose) -> bool:
     """Return whether the switch also waits for disconnected nodes.
 
-    A node gets a new command root in Welcome, before anything is signed with it. But a node that does not know the next
-    serving CA or join key cannot connect at all.
+    A returning node gets a new command root when it connects, before any command or spec. But a node that does not know
+    the next serving CA or join key cannot connect at all.
     """
     return purpose in {Purpose.SERVING_CA, Purpose.JOIN_SIGNING}
 
@@ -135,7 +135,8 @@ def trusted(keys: Sequence[TrustedKey], purpose: Purpose) -> tuple[TrustedKey, .
 def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
     """Return the trusted keys after a process has started.
 
-    `held` are the keys of one purpose in the process's key folder, starting with the file without a suffix.
+    `held` are the keys of one purpose in the process's key folder, starting with the file that has neither `-next` nor
+    `-previous` in its name.
 
     The first start creates the installation. Later, the folder may contain an unknown key and not the current one. Then
     the database was restored from a backup before a rotation, and the folder's key becomes the current one. This is

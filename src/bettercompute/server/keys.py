@@ -187,10 +187,10 @@ def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str,
             f"keys are, run `better-compute pki issue-gateway --san NAME --out DIR` and copy DIR to {folder.folder}",
         )
     leaf = folder.authority(GATEWAY).certificate
-    serving_ca = folder.certificate(keyfiles.SERVING_CA)
+    serving_cas = folder.certificates(keyfiles.SERVING_CA)
     try:
         chain_der = certificates.chain_from_pem(folder.pem(GATEWAY))
-        certificates.verify_chain(chain_der, roots=[serving_ca], use=Use.SERVER, now_ms=now_ms)
+        certificates.verify_chain(chain_der, roots=serving_cas, use=Use.SERVER, now_ms=now_ms)
     except Refused as error:
         raise refuse(
             Reason.INVALID_CONFIG,

@@ -115,6 +115,16 @@ def test_a_missing_file_is_named_with_the_cure(bundle: KeyFolder, name: str) -> 
     assert str(bundle.folder) in refused.value.message
 
 
+def test_a_certificate_of_the_previous_ca_serves_until_that_ca_is_retired(bundle: KeyFolder, tmp_path: Path) -> None:
+    newer = KeyFolder(tmp_path / "newer")
+    initialise(newer, world=WORLD)
+    bundle.write_list("serving-ca", newer.pem("serving-ca") + bundle.pem("serving-ca"))
+    check(bundle)
+    bundle.write_list("serving-ca", newer.pem("serving-ca"))
+    with pytest.raises(Refused, match="its chain does not verify"):
+        check(bundle)
+
+
 def test_an_empty_folder_is_one_sentence(tmp_path: Path) -> None:
     with pytest.raises(Refused, match=r"which lacks gateway\.pem, gateway\.key, serving-ca\.pem, node-ca\.pem:"):
         check(KeyFolder(tmp_path / "none"))
