@@ -29,6 +29,7 @@ from bettercompute.text.quoting import shown
 
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
+RUN_PATHS: Final = frozenset({"/v1/commands", "/v1/commands/preview", "/v1/rollouts"})
 # The limit for a spec as JSON. A stored spec may be twice this size, but only the control plane itself writes
 # specs that large.
 SPEC_BODY_BYTES_MAX: Final = 2 * MIB
@@ -68,7 +69,7 @@ def needs_principal(path: str) -> bool:
 
 def body_bytes_max(method: str, path: str) -> int:
     """Return how large this request's body may be."""
-    if method == "POST" and path in {"/v1/commands", "/v1/commands/preview", "/v1/rollouts"}:
+    if method == "POST" and path in RUN_PATHS:
         return RUN_BODY_BYTES_MAX
     if method in {"PUT", "PATCH"} and path.startswith("/v1/nodes/") and path.endswith("/spec"):
         return SPEC_BODY_BYTES_MAX
@@ -147,7 +148,7 @@ def _head_refusal(scope: Scope, *, body_bytes: int) -> Response | None:
 
 
 def _too_large(scope: Scope, limit: int) -> str:
-    cure = "split the nodes over several runs" if limit == RUN_BODY_BYTES_MAX else "send less"
+    cure = "split the nodes over several runs" if scope["path"] in RUN_PATHS else "send less"
     return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {cure}"
 
 
