@@ -106,6 +106,16 @@ class Answer:
 
 
 def refusal(target: Target, *requests: bytes, path: str = SESSION, certificate: bool = True) -> Answer:
+    """Return how the requests are refused. A gateway on a busy machine may first ask to try again."""
+
+    def final_answer() -> Answer | None:
+        answer = call_once(target, requests, path=path, certificate=certificate)
+        return None if answer.reason == "overloaded" else answer
+
+    return until(final_answer, what="an answer other than overloaded")
+
+
+def call_once(target: Target, requests: tuple[bytes, ...], *, path: str, certificate: bool) -> Answer:
     """Call through grpcio, which sends the requests and half-closes."""
     identity = target.identity
     credentials = grpc.ssl_channel_credentials(
