@@ -42,7 +42,7 @@ class GatewayAdmission:
         self._revocations = revocations
         self._world = world
         self._bucket = admission.open_admission(now_ms=world.clock.monotonic_ms(), rate_per_s=handshakes_per_s)
-        self._held = 0
+        self._queued_streams = 0
         self._queue_lock = asyncio.Lock()
 
     async def admit_session(self, call: ServerCall, certificate: CertificateFacts) -> GatewayIncarnation:
@@ -50,7 +50,7 @@ class GatewayAdmission:
         attempt = parse_decimal(call.metadata.get(ATTEMPT_METADATA))
         condition = self._condition()
         if admission.may_be_held(self._bucket, condition, attempt=attempt):
-            await self._hold(call)
+            await self._wait_in_queue(call)
             condition = self._condition()
         incarnation = self._incarnation()
         self._bucket, refused = admission.admit_session(
@@ -67,15 +67,15 @@ class GatewayAdmission:
         assert incarnation is not None, "a gateway between two leases is starting, and admits no session"
         return incarnation
 
-    async def _hold(self, call: ServerCall) -> None:
+    async def _wait_in_queue(self, call: ServerCall) -> None:
         """Queue a stream that was refused before until its turn comes: first come, first served."""
-        self._held += 1
+        self._queued_streams += 1
         try:
             async with self._queue_lock:
                 while not call.ended and (wait_ms := self._hold_ms()):  # noqa: ASYNC110 - it waits for time as well
                     await asyncio.sleep(wait_ms / 1000)
         finally:
-            self._held -= 1
+            self._queued_streams -= 1
         if call.ended:
             raise CallEnded(EndKind.CANCELLED, "the node left before its turn")
 
@@ -98,7 +98,7 @@ class GatewayAdmission:
         incarnation = self._incarnation()
         if incarnation is None or not self._revocations.first_read.is_set():
             return GatewayCondition(state=GatewayState.STARTING)
-        return incarnation.condition(room_elsewhere=self._peers.room_elsewhere, held=self._held)
+        return incarnation.condition(room_elsewhere=self._peers.room_elsewhere, held=self._queued_streams)
 
 
 def _source(address: str) -> str:

@@ -1,4 +1,4 @@
-"""Epoch-fenced disconnect writes, in batches: a gateway that stops closes thousands of sessions at once.
+"""Write the ends of sessions to the database, in batches: a gateway that stops closes thousands of sessions at once.
 
 A failed write is retried while the lease lasts, and then dropped. The Liveness controller later cleans up the stale
 session row. See docs/sessions.md, "The end".
@@ -24,7 +24,8 @@ log = structlog.get_logger("bettercompute.gateway.disconnects")
 
 BATCH_MAX = 500
 RETRY_S = 0.5
-# How long a disconnect waits for its session's facts to be written. A database outage must not delay it forever.
+# How long a disconnect waits for its session's facts (results, events, status) to be written. A database outage must
+# not delay it forever.
 FACTS_WAIT_S = 12.0
 
 
@@ -48,24 +49,24 @@ class DisconnectWriter:
 
     def add(self, key: SessionKey, *, reason: str, lease_term: int) -> None:
         """Record a session's disconnect as soon as its facts are written or have failed."""
-        end = Disconnect(key=key, reason=reason, outbox_id=self._world.ids.uuid7())
+        disconnect = Disconnect(key=key, reason=reason, outbox_id=self._world.ids.uuid7())
         if self._facts.pending(key.node_id):
-            task = asyncio.create_task(self._add_later(lease_term, end), name="disconnect-after-facts")
+            task = asyncio.create_task(self._add_later(lease_term, disconnect), name="disconnect-after-facts")
             self._waiting.add(task)
             task.add_done_callback(self._waiting.discard)
         else:
-            self._add_now(lease_term, end)
+            self._add_now(lease_term, disconnect)
 
-    async def _add_later(self, lease_term: int, end: Disconnect) -> None:
+    async def _add_later(self, lease_term: int, disconnect: Disconnect) -> None:
         try:
             async with asyncio.timeout(FACTS_WAIT_S):
-                await self._facts.settled(end.key.node_id)
+                await self._facts.settled(disconnect.key.node_id)
         except TimeoutError:
-            log.warning("disconnect written before its facts", node_id=end.key.node_id)
-        self._add_now(lease_term, end)
+            log.warning("disconnect written before its facts", node_id=disconnect.key.node_id)
+        self._add_now(lease_term, disconnect)
 
-    def _add_now(self, lease_term: int, end: Disconnect) -> None:
-        self._ready.append((lease_term, end))
+    def _add_now(self, lease_term: int, disconnect: Disconnect) -> None:
+        self._ready.append((lease_term, disconnect))
         self._woken.set()
 
     @property
@@ -100,18 +101,21 @@ class DisconnectWriter:
     async def _write(self) -> None:
         batch, self._ready = self._ready[:BATCH_MAX], self._ready[BATCH_MAX:]
         # A node may disconnect twice in one batch. Only its newest epoch can match, and a statement updates a row once.
-        newest = {end.key.node_id: (term, end) for term, end in sorted(batch, key=lambda entry: entry[1].key.epoch)}
-        while ends := [end for term, end in newest.values() if self._fence.holds(term)]:
+        newest = {
+            disconnect.key.node_id: (term, disconnect)
+            for term, disconnect in sorted(batch, key=lambda entry: entry[1].key.epoch)
+        }
+        while disconnects := [disconnect for term, disconnect in newest.values() if self._fence.holds(term)]:
             try:
                 await sessions.disconnect(
-                    self._database, lease=self._lease, ends=ends, event_type=telemetry.EVENT_NODE_DISCONNECTED
+                    self._database, lease=self._lease, ends=disconnects, event_type=telemetry.EVENT_NODE_DISCONNECTED
                 )
             except Unavailable as error:
                 if error.reason == Reason.FENCED:
                     return
                 await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
             except BetterComputeError:
-                log.exception("disconnects not written", nodes=len(ends))
+                log.exception("disconnects not written", nodes=len(disconnects))
                 return
             else:
                 return

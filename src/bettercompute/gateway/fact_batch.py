@@ -1,4 +1,4 @@
-"""Merge the facts of all sessions into the rows of one group commit.
+"""Merge facts (the results, events, status and inventory that nodes report) into the rows of one group commit.
 
 The functions are pure. The highest state of a command wins, so acked, running and succeeded in one batch cost one row
 write. The last status of a node wins. Events are ordered by seq and acked up to the first gap. See

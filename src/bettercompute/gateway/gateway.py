@@ -180,12 +180,14 @@ class Gateway:
         Raises `Refused` if it cannot listen.
         """
         if self._tls is not None:
-            self._server = await self._listen(self.handler, self.config.port, tls=self._tls, keys="host and port")
+            self._server = await self._listen(
+                self.handler, self.config.port, tls=self._tls, config_keys="host and port"
+            )
             self._port = self._server.port
         if self._internal_tls is not None and self.config.internal_url:
             origin, _, port = self.config.internal_url.rpartition(":")
             self._internal_server = await self._listen(
-                self.tunnels.relay, int(port), tls=self._internal_tls, keys="host and internal_url"
+                self.tunnels.relay, int(port), tls=self._internal_tls, config_keys="host and internal_url"
             )
             self._internal_url = f"{origin}:{self._internal_server.port}"
         listener = NotificationListener(
@@ -214,7 +216,9 @@ class Gateway:
         ):
             self._tasks.append(asyncio.create_task(self._supervise(name, work), name=f"gateway-{name}"))
 
-    async def _listen(self, handler: Handler, port: int, *, tls: Callable[[], ssl.SSLContext], keys: str) -> Server:
+    async def _listen(
+        self, handler: Handler, port: int, *, tls: Callable[[], ssl.SSLContext], config_keys: str
+    ) -> Server:
         host = self.config.host
         try:
             return await serve(handler, host=host, port=port, tls=tls, world=self._world)
@@ -222,7 +226,7 @@ class Gateway:
             raise refuse(
                 Reason.INVALID_CONFIG,
                 f"gateway: cannot listen on {host} port {port}: {error.strerror or error}; choose another address "
-                f"with {keys} under [gateway]",
+                f"with {config_keys} under [gateway]",
             ) from None
 
     async def _supervise(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -303,7 +307,7 @@ class Gateway:
         )
 
     def _tunnel_ended(self) -> None:
-        """Report the number of tunnels at once to an operator who waits for a drain."""
+        """During a drain, renew the lease now: it publishes the tunnel count, which the operator is watching."""
         if self.incarnation is not None and self.incarnation.handover.draining:
             self.incarnation.renew_now()
 

@@ -59,7 +59,7 @@ class Handover:
 
     @property
     def giving(self) -> bool:
-        """Return whether this gateway held more than its share at the last check."""
+        """Return whether a rebalance is moving sessions away from this gateway."""
         return self._rebalance.giving
 
     def drain(self, wanted: bool) -> None:
@@ -75,7 +75,7 @@ class Handover:
             if self.draining:
                 await self._drain_turn()
             else:
-                await self._check()
+                await self._rebalance_turn()
 
     async def _drain_turn(self) -> None:
         """Send Drain to every session that has not had one. A Hello that began before the drain may add a session."""
@@ -88,7 +88,7 @@ class Handover:
                 return
         await self._pause(IDLE_S)
 
-    async def _check(self) -> None:
+    async def _rebalance_turn(self) -> None:
         """Decide how many sessions leave before the next check, and ask them, evenly spread."""
         period_s = self._config.rebalance_every_ms / 1000
         chosen = self._pick_sessions(self._decide()) if self._admitting() else []
@@ -102,10 +102,11 @@ class Handover:
         await self._pause(period_s / (len(chosen) + 1))
 
     def _decide(self) -> int:
+        """Return how many sessions to send away before the next check."""
         staying = sum(session.state.drain_at_ms is None for session in self._registry)
-        own = GatewayLoad(sessions=staying, sessions_max=self._config.streams_max)
+        own_load = GatewayLoad(sessions=staying, sessions_max=self._config.streams_max)
         self._rebalance, count = handover.plan_rebalance(
-            self._rebalance, own=own, others=self._peers.loads, returned=sum(1 for _ in self._reconnected_here())
+            self._rebalance, own=own_load, others=self._peers.loads, returned=sum(1 for _ in self._reconnected_here())
         )
         return count
 

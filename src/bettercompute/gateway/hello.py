@@ -2,8 +2,8 @@
 
 One statement locks the node's session row and a later one reads everything else, so that the read sees every commit
 made during the wait for the lock. `session.gateway.hello.decide` makes the plan, and at most two more statements write
-it. Each statement checks the lease. Facts of the node that wait in this gateway's queue are committed first. Any
-failure closes the stream, so that every open session has a row. See docs/sessions.md, "Hello".
+it. Each statement checks the lease. The node's reports (facts) that wait in this gateway's queue are committed first.
+Any failure closes the stream, so that every open session has a row. See docs/sessions.md, "Hello".
 
 If the outcome of the commit is unknown, the gateway writes a disconnect for exactly that session.
 """
@@ -82,7 +82,7 @@ class HelloTransactions:
         self._world = world
         self._metrics = metrics
         self._pending_max = pending_max
-        self._uncertain = uncertain
+        self._on_uncertain_commit = uncertain
         self.pending = 0
         """How many Hellos run or wait."""
         self._idle = asyncio.Event()
@@ -123,7 +123,7 @@ class HelloTransactions:
         except (Unavailable, StatementFailed) as error:
             log.warning("hello not committed", node_id=hello.node_id, error=error.message)
             for key in written:
-                self._uncertain(key)
+                self._on_uncertain_commit(key)
             raise admission.refuse_database(drawn=self._world.dice.uniform(0, 1)) from error
         finally:
             took_ms = self._world.clock.monotonic_ms() - started_ms

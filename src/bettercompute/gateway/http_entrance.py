@@ -87,7 +87,7 @@ class HttpEndpoint:
             await send({"type": "http.response.body", "body": _HELP_TEXT})
 
     async def _authenticate(self, call: WebSocketCall, path: str) -> None:
-        """Verify the node's proof, and let the call answer with the gateway's own."""
+        """Verify the node's proof, and add the gateway's own proof to the response headers."""
         if path not in websocket.STREAM_PATHS:
             raise refuse(Reason.NOT_FOUND, f"no WebSocket at {path[:100]!a}: connect to {websocket.SESSION_PATH}")
         if websocket.SUBPROTOCOL not in call.subprotocols:

@@ -1,8 +1,8 @@
 """One gateway id between its first lease and its retirement: its sessions, and the loops that serve them.
 
 A retired id never serves again: the gateway then drops this incarnation and begins another under a new id. A watch task
-shows the lease's thread that the event loop is alive, and measures the loop's lag. It also drops the sessions of an
-earlier lease term before the next term admits any.
+shows the lease's thread that the event loop is alive, and measures the loop's lag. A lease that lapses and is then
+renewed starts a new *lease term*. The watch task drops the sessions of the old term before the new one admits any.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.gateway")
 
 WATCH_S = 0.25
-# How long an orderly stop waits for facts and disconnect writes; the Liveness controller finds the rest.
+# How long an orderly stop waits for facts and disconnect writes; the Liveness controller later ends the sessions whose
+# disconnects were not written.
 STOP_WAIT_S = 10.0
 LANE_CREDITS = {int(lane): granted for lane, granted in DEFAULT_CREDITS.items()}
 

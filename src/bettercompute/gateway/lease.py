@@ -2,9 +2,9 @@
 
 The id is generated at process start and never used again. The keeper renews the row every 5 s by name and token, on a
 connection that nothing else uses, and pauses while the main loop is blocked: a gateway that hangs must lose its lease.
-A renewal that matches no row means that the id was retired: the fence closes for good, and the process starts over
-under a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs it as a task. See
-docs/gateway.md, "Lease and fence".
+A renewal that matches no row means that the id was retired: `LeaseFence` blocks all further sends and writes, and the
+process starts over under a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs
+it as a task. See docs/gateway.md, "Lease and fence".
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class LeaseKeeper:
         self._world = world
         self._row = row
         self._streams = streams
-        self._changed = changed
+        self._on_fence_change = changed
         self._poked = asyncio.Event()
         self._stopping = False
 
@@ -99,7 +99,7 @@ class LeaseKeeper:
             self._fence.retire()
         else:
             self._fence.renewed(started_ms=started_ms)
-        self._changed()
+        self._on_fence_change()
         return matched
 
     async def _end(self) -> None:

@@ -63,8 +63,8 @@ class LeaseRow:
     def _same_database(self, timeline: str) -> bool:
         """Return whether the database is on the same PostgreSQL timeline as when the lease was claimed.
 
-        A standby that was promoted, or a backup that was restored, may lack facts that were acked to nodes. Only the
-        next Hello of each node finds out, so this gateway id ends, and every session with it.
+        A standby that was promoted, or a backup that was restored, may lack facts that were acked to nodes. Such a loss
+        is only detected at a node's next Hello. So the gateway retires its id, which makes every node reconnect.
         """
         if self._timeline is None:
             self._timeline = timeline

@@ -97,8 +97,8 @@ class LivenessLoop:
 
     async def _flush_chunk(self, chunk: tuple[FlushRow, ...], live: dict[str, LiveSession]) -> None:
         matched = await sessions.flush_last_seen(self._database, lease=self._lease, rows=chunk)
-        absent = frozenset(epochs.zombies((row.node_id for row in chunk), matched=matched))
+        superseded = frozenset(epochs.zombies((row.node_id for row in chunk), matched=matched))
         for row in chunk:
-            if row.node_id in absent:
+            if row.node_id in superseded:
                 self._metrics.zombies.inc()
                 live[row.session_id].handle(ZombieFound())

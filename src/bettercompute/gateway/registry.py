@@ -33,7 +33,7 @@ class SessionRegistry:
         return tuple(self._by_serial.get(serial, ()))
 
     def add(self, session: LiveSession) -> None:
-        """Add a session. An older one of the same node ends ABORTED: its row belongs to the new session already."""
+        """Add a session. An older one of the same node ends ABORTED: the new one has taken over its row."""
         older = self._by_node.get(session.node_id)
         assert older is None or older.state.epoch < session.state.epoch, "Hellos of a node are taken one after another"
         self._by_node[session.node_id] = session

@@ -59,9 +59,9 @@ class SessionHost:
     fence: LeaseFence
     server_time: ServerTime
     record: Callable[[LiveSession, Sequence[Fact]], None]
-    """Adds facts to the group commit; the session gets the outcome as an input."""
+    """Queues the node's reports (facts) for the next group commit; the session gets the outcome as an input."""
     room: Callable[[LiveSession], Awaitable[None]]
-    """Waits until the facts that the session has queued are within its share."""
+    """Waits until the session is within its share of the write queue. This slows a node that reports too fast."""
     put_back: Callable[[LiveSession, PutBack], None]
     credits_freed: Callable[[LiveSession], None]
     request_spec: Callable[[LiveSession], None]

@@ -97,7 +97,7 @@ class SessionOpener:
     ) -> LiveSession:
         spec = None
         if plan.send_spec:
-            # A database failure must not hold up Welcome. The poll then delivers the spec later.
+            # A database failure must not hold up Welcome. The dispatcher's poll then delivers the spec later.
             with contextlib.suppress(BetterComputeError):
                 found = await sessions.newer_specs(self._database, generations={plan.node_id: 0})
                 spec = found.get(plan.node_id)
@@ -144,7 +144,7 @@ async def _first_frame(call: ServerCall, certificate: CertificateFacts) -> messa
 
 
 def _notify_clone(incarnation: GatewayIncarnation, node_id: str, refused: RefusedHello) -> None:
-    """Tell the clone that is connected here why its certificate has just been revoked."""
+    """If this Hello exposed two machines with one identity, tell the one that is connected here why it is revoked."""
     writes = refused.writes
     clone = incarnation.registry.get(node_id)
     if writes is None or writes.notice is None or clone is None:

@@ -1,8 +1,9 @@
 """Relay tunnels between the API and the nodes of this gateway, without reading their content.
 
-The API asks for a tunnel. The gateway checks the ticket and forwards the request over the node's session. The node then
-opens a call, which the gateway connects to the API's call. An open tunnel belongs to the node's connection, not to its
-session: a drain, a renewed certificate and a new trust bundle leave it open. See docs/tunnels.md, "How a tunnel runs".
+The API asks for a tunnel with a ticket, a signed permission to open it. The gateway checks the ticket and forwards the
+request over the node's session. The node then opens a call, which the gateway connects to the API's call. An open
+tunnel belongs to the node's connection, not to its session: a drain, a renewed certificate and a new trust bundle leave
+it open. See docs/tunnels.md, "How a tunnel runs".
 
 If the session ends, only tunnels that the node has not opened yet fail. Messages are relayed one at a time, so that a
 slow reader slows the writer.
@@ -126,7 +127,7 @@ class GatewayTunnels:
         self._trust_domain = trust_domain
         self._server_time = server_time
         self._metrics = metrics
-        self._ended = ended
+        self._on_tunnel_ended = ended
         self._pending: dict[tuple[str, str], asyncio.Future[NodeTunnel]] = {}
         """The tunnels that the API is waiting for, by node id and tunnel id."""
         self._open: set[NodeTunnel] = set()
@@ -214,7 +215,7 @@ class GatewayTunnels:
         finally:
             self._open.discard(tunnel)
             self._metrics.tunnels.dec()
-            self._ended()
+            self._on_tunnel_ended()
 
     def end_barred(self) -> None:
         """End the tunnels of nodes that are revoked or locked."""

@@ -96,10 +96,10 @@ def canonical_bytes(message: messages.ProtoMessage) -> bytes:
 
 def has_unknown_fields(message: messages.ProtoMessage) -> bool:
     """Return whether this message, or a message inside it, has fields that this release does not know."""
-    known = type(message)()
-    known.CopyFrom(message)
-    known.DiscardUnknownFields()
-    return known.ByteSize() != message.ByteSize()
+    stripped = type(message)()
+    stripped.CopyFrom(message)
+    stripped.DiscardUnknownFields()
+    return stripped.ByteSize() != message.ByteSize()
 
 
 def unknown_field_numbers(message: messages.ProtoMessage) -> tuple[int, ...]:

@@ -1,8 +1,8 @@
 """BUSY: the daemon refuses a command for now, and the gateway puts it back to pending after a back-off.
 
-BUSY does not end a command, and the journal does not keep it. It is rare, because the gateway counts credits. It
-happens when the credit counts of gateway and daemon differ for a moment, or when the journal is full. See
-docs/sessions.md, "BUSY".
+BUSY does not end a command, and the journal does not keep it. It is rare, because the gateway counts credits: the
+daemon's free slots for commands. It happens when the credit counts of gateway and daemon differ for a moment, or when
+the journal is full. See docs/sessions.md, "BUSY".
 """
 
 from __future__ import annotations

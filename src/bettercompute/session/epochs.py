@@ -1,8 +1,8 @@
-"""Epochs number the sessions of a node, and fences keep an old session from writing.
+"""Epochs number the sessions of a node, so that the writes of an old session can be rejected (fenced).
 
 Writes of routing and liveness are fenced: they name epoch, session and gateway, and match no row after the node has
 connected elsewhere. Facts are not fenced: results, events and status are true whichever session carried them. The
-daemon records the epoch and never fences on it. See docs/sessions.md.
+daemon only records the epoch, for its next Hello. See docs/sessions.md.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class CommandInFlight:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandEnd:
-    """The end of a command by a resume rule. It is written only while the command is in flight."""
+    """A final state that `session.resume` gave a command. It is written only while the command is in flight."""
 
     command_id: str
     state: CommandState

@@ -52,7 +52,7 @@ def check_period_ms(interval_ms: int) -> int:
 
 
 def live_window_ms(interval_ms: int) -> int:
-    """Return how long after its last heartbeat a session counts as live, for duplicate identity."""
+    """Return how long after its last heartbeat a session counts as live when checking for cloned machines."""
     return MISSED_MAX * interval_ms + FLUSH_PERIOD_MS
 
 
@@ -170,11 +170,11 @@ def record_pass(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
     """Return the watch after a pass. An outage or a jump of the database's clock starts a 5-minute grace period."""
     quiet_until_ms = watch.quiet_until_ms
     if watch.database_ms is not None:
-        elapsed_ms = database_ms - watch.database_ms
-        outage = elapsed_ms > OUTAGE_MS or elapsed_ms < -OUTAGE_MS
+        database_elapsed_ms = database_ms - watch.database_ms
+        outage = database_elapsed_ms > OUTAGE_MS or database_elapsed_ms < -OUTAGE_MS
         if watch.monotonic_ms is not None:
-            passed_ms = monotonic_ms - watch.monotonic_ms
-            outage = passed_ms > OUTAGE_MS or abs(elapsed_ms - passed_ms) > OUTAGE_MS
+            host_elapsed_ms = monotonic_ms - watch.monotonic_ms
+            outage = host_elapsed_ms > OUTAGE_MS or abs(database_elapsed_ms - host_elapsed_ms) > OUTAGE_MS
         if outage:
             quiet_until_ms = monotonic_ms + GRACE_MS
     return replace(watch, database_ms=database_ms, monotonic_ms=monotonic_ms, quiet_until_ms=quiet_until_ms)

@@ -171,9 +171,9 @@ class AtStart(StrEnum):
     """The outcome of a command that an earlier process left unfinished. Its programs have been ended."""
 
     SUCCEEDED = "succeeded"
-    """The kind's own proof holds."""
+    """The command had its expected effect, such as a new boot id after a reboot."""
     NO_EFFECT = "no-effect"
-    """A self-terminating command without a proof: failed, and never run again. Otherwise it could reboot for ever."""
+    """A reboot or similar command shows no effect. It fails and never runs again, which prevents a reboot loop."""
     INTERRUPTED = "interrupted"
     """Started and not retry-safe: failed."""
     MAY_RUN_AGAIN = "may-run-again"

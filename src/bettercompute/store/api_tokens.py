@@ -66,7 +66,7 @@ async def create(
 ) -> bool:
     """Insert a token. False: the name is taken.
 
-    `lifetime_ms` None: the token does not expire. `login` None: that of its role.
+    `lifetime_ms` None: the token does not expire. `login` None: the role's default.
     """
     row = await queries.fetch_one(
         "api_tokens.insert",

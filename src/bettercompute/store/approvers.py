@@ -98,9 +98,9 @@ async def sets(queries: Queries) -> list[StoredSet]:
 async def next_epoch(transaction: Transaction) -> int:
     """Return an epoch that every node accepts: higher than any that the database or a node knows."""
     newest = await transaction.fetch_one("approvers.highest_epoch", believed_max=0)
-    known = 0 if newest is None else newest["epoch"]
-    row = await transaction.fetch_one("approvers.highest_epoch", believed_max=known + EPOCH_STEP_MAX)
-    return (known if row is None else int(row["epoch"])) + 1
+    stored_epoch = 0 if newest is None else newest["epoch"]
+    row = await transaction.fetch_one("approvers.highest_epoch", believed_max=stored_epoch + EPOCH_STEP_MAX)
+    return (stored_epoch if row is None else int(row["epoch"])) + 1
 
 
 async def propose(

@@ -11,7 +11,7 @@ from bettercompute.store.database import Queries, Transaction
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DueUpdate:
-    """A finished command of an attested kind that has no verdict yet."""
+    """A finished command whose result the node had to sign, and whose signature has not been checked yet."""
 
     command_id: str
     node_id: str

@@ -15,9 +15,9 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store.statements import statements
 from bettercompute.world import Clock
 
-# How long a session relies on one report. This plus the 15 s of a lease must stay below 23 s: the 20 s by which session
-# time may run ahead of a report, and the 3 s that a lease keeps in reserve. Otherwise a gateway that hung would not see
-# that its lease has expired.
+# How long a session relies on one report. Session time stops 20 s after the last report. A gateway that hung must still
+# see its lease expire, which for its writes is 12 s after a renewal (15 s less a reserve of 3 s). So this interval must
+# stay below 8 s.
 REPORT_EVERY_MS = 5_000
 # The longest round trip of a report. After a slower one, it is unclear when the server read its clock.
 ANSWER_MS = 10_000

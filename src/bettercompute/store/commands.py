@@ -352,8 +352,8 @@ async def request_cancel(
     """
     rows = await transaction.fetch("commands.lock", command_ids=list(command_ids))
     pending = [row["command_id"] for row in rows if row["state"] == CommandState.PENDING]
-    stopped = {CommandState.DISPATCHED} if only_unacked else IN_FLIGHT
-    in_flight = [row["command_id"] for row in rows if row["state"] in stopped]
+    cancellable_states = {CommandState.DISPATCHED} if only_unacked else IN_FLIGHT
+    in_flight = [row["command_id"] for row in rows if row["state"] in cancellable_states]
     request = {"requested_by": requested_by, "cancel_reason": reason}
     if pending:
         await transaction.execute(

@@ -1,7 +1,7 @@
 """Connect to the primary of a PostgreSQL cluster, even if several hosts claim to be the primary.
 
-After a failover an old primary may still accept writes. The host with the newest timeline is the real one, and this
-process closes its connections to older ones.
+After a failover an old primary may still accept writes. The host with the newest timeline (PostgreSQL's count of
+promotions) is the real one, and this process closes its connections to older ones.
 """
 
 from __future__ import annotations
@@ -103,18 +103,18 @@ async def connect_to_primary(
 
     async def attempt(server: Mapping[str, Any]) -> _Candidate:
         with connecting(server):
-            driver = {**server, **_tls(address), **options}
-            connection = await asyncpg.connect(**driver)
+            driver_options = {**server, **_tls(address), **options}
+            connection = await asyncpg.connect(**driver_options)
         try:
             _check_version(connection)
             with connecting(server):
                 _keep_alive(connection)
                 major = connection.get_server_version().major
-                wanted = {**settings, **limits.settings_of_version(major)}
-                row = await connection.fetchrow(_APPLY_SETTINGS, list(wanted), list(wanted.values()))
+                all_settings = {**settings, **limits.settings_of_version(major)}
+                row = await connection.fetchrow(_APPLY_SETTINGS, list(all_settings), list(all_settings.values()))
                 assert row is not None, "an aggregate returns one row"
                 if row["process"] != connection.get_server_pid() and server not in _SESSION_POOLERS:
-                    await _refuse_transaction_pooler(connection, driver)
+                    await _refuse_transaction_pooler(connection, driver_options)
                     _SESSION_POOLERS.append(server)
                 return await _with_timeline(connection)
         except BaseException:
@@ -271,11 +271,11 @@ async def _refuse_transaction_pooler(
 def _keep_alive(connection: asyncpg.Connection[asyncpg.Record]) -> None:
     """Let the kernel detect a server host that has disappeared."""
     transport = cast("Any", connection)._transport  # noqa: SLF001 - the driver has no option for it
-    found = transport.get_extra_info("socket")
-    if found is None or found.family == socket.AF_UNIX:
+    loop_socket = transport.get_extra_info("socket")
+    if loop_socket is None or loop_socket.family == socket.AF_UNIX:
         return
     # The event loop's socket object accepts no options, so set them through a duplicate.
-    with socket.socket(fileno=os.dup(found.fileno())) as duplicate:
+    with socket.socket(fileno=os.dup(loop_socket.fileno())) as duplicate:
         duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
         duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)

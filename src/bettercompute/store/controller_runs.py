@@ -13,6 +13,7 @@ class LastRun:
 
     name: str
     holder: str
+    """The process that ran the controller."""
     ran_at_ms: int
     grace_until_ms: int | None
     now_ms: int

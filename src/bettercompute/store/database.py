@@ -111,18 +111,18 @@ _Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record] | asyncpg.pool.Pool
 async def _transaction(connection: _Connection) -> AsyncIterator[Transaction]:
     """Commit at the end of the block. Roll back after any exception, also after a cancellation."""
     with translate_errors():
-        opened = connection.transaction()
-        await opened.start()
+        driver_transaction = connection.transaction()
+        await driver_transaction.start()
     transaction = Transaction(connection)
     try:
         yield transaction
     except BaseException:
         # If the rollback fails, the connection is lost and the server rolls back by itself.
         with contextlib.suppress(asyncpg.PostgresError, asyncpg.InterfaceError, OSError):
-            await opened.rollback()
+            await driver_transaction.rollback()
         raise
     with translate_errors():
-        await opened.commit()
+        await driver_transaction.commit()
     for name, arguments in transaction.deferred:
         with contextlib.suppress(Unavailable):  # the commit stands, so the caller must not retry
             await transaction.execute(name, **arguments)

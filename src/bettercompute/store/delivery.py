@@ -1,7 +1,7 @@
 """Store daemons' facts in batches, and make the command transitions that need a session: dispatch, put-back, cancel.
 
-These are typed wrappers of `queries/delivery.sql`. Facts carry no epoch; dispatch and put-back compare epoch, session
-and gateway.
+These are typed wrappers of `queries/delivery.sql`. Facts are what nodes report, and are stored whichever session
+brought them. Dispatch and put-back (requeueing a command that a busy node refused) compare epoch, session and gateway.
 """
 
 from __future__ import annotations
@@ -271,7 +271,7 @@ async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> No
 async def dispatch(
     queries: Queries, demands: Sequence[DispatchDemand], *, lease: FencingToken
 ) -> dict[str, list[OutgoingCommand]]:
-    """Mark as many commands as the sessions can take, in one statement. Return them by node, in seq order."""
+    """Claim as many commands as the sessions can take, in one statement. Return them by node, in seq order."""
     lane_demands = [
         (
             demand.node_id,

@@ -148,12 +148,12 @@ def for_client_program(dsn: str, server: Server) -> tuple[str, str]:
     """Return the password and libpq's connection string for one server of an address."""
     parameters = _parameters(dsn)
     password = parameters.pop("password", "")
-    kept = {name: value for name, value in parameters.items() if name in _IN_URL or name in _ARGUMENTS}
+    libpq_parameters = {name: value for name, value in parameters.items() if name in _IN_URL or name in _ARGUMENTS}
     settings = [f"-c {name}={_ESCAPED.sub(_BACKSLASH, value)}" for name, value in read(dsn).settings.items()]
     options = " ".join([parameters["options"], *settings] if "options" in parameters else settings)
-    kept |= {"host": server.host, "port": str(server.port), "target_session_attrs": "primary"}
-    kept |= ({"hostaddr": server.ip} if server.ip else {}) | ({"options": options} if options else {})
-    quoted = {name: re.sub(r"(['\\\\])", _BACKSLASH, value) for name, value in kept.items()}
+    libpq_parameters |= {"host": server.host, "port": str(server.port), "target_session_attrs": "primary"}
+    libpq_parameters |= ({"hostaddr": server.ip} if server.ip else {}) | ({"options": options} if options else {})
+    quoted = {name: re.sub(r"(['\\\\])", _BACKSLASH, value) for name, value in libpq_parameters.items()}
     connection = " ".join(f"{name}='{value}'" for name, value in quoted.items())
     return password, connection
 
@@ -171,8 +171,8 @@ def _host_and_port(host: str, port: int | None) -> dict[str, Any]:
 
 
 def _read_url(rest: str) -> dict[str, str]:
-    before, _, query = rest.partition("?")
-    authority, _, database = before.partition("/")
+    location, _, query = rest.partition("?")
+    authority, _, database = location.partition("/")
     if "@" in database:
         raise _refuse("the user or password contains a character that is reserved in URLs: write / as %2F and ? as %3F")
     parameters: dict[str, str] = {}

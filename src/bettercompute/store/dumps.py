@@ -113,13 +113,13 @@ async def take_snapshot(dsn: str, *, read: Callable[[], T]) -> tuple[Snapshot, T
         await trust.lock(transaction)
         # The first query after the lock takes the snapshot. Rolling back to the savepoint releases only the lock.
         [row] = await transaction.query("SELECT max(version) AS schema FROM schema_migrations")
-        found = read()
+        read_result = read()
         await transaction.script("ROLLBACK TO SAVEPOINT turn; RELEASE SAVEPOINT turn")
         [exported] = await transaction.query("SELECT pg_export_snapshot() AS snapshot")
         snapshot = Snapshot(
             exported["snapshot"], server=connection.server, schema=row["schema"], transaction=stack.pop_all()
         )
-        return snapshot, found
+        return snapshot, read_result
 
 
 @contextlib.contextmanager

@@ -209,11 +209,12 @@ class EmbeddedPostgres:
             )
             self._new_cluster.rename(self._cluster)
             return
-        wanted = embedded_binaries.major_version(bin_dir)
-        found = (self._cluster / "PG_VERSION").read_text(encoding="ascii").strip()
-        if found != wanted:
+        server_major = embedded_binaries.major_version(bin_dir)
+        data_major = (self._cluster / "PG_VERSION").read_text(encoding="ascii").strip()
+        if data_major != server_major:
             self._upgrade(
-                self._accessible_bin_dir(embedded_binaries.upgradable(self._cluster, found, to=wanted)), bin_dir
+                self._accessible_bin_dir(embedded_binaries.upgradable(self._cluster, data_major, to=server_major)),
+                bin_dir,
             )
 
     def _initialise(self, bin_dir: Path, *options: str) -> None:
@@ -246,8 +247,8 @@ class EmbeddedPostgres:
         finally:
             _end(recovering)
         # Both clusters must have checksums, or neither. They are the default since PostgreSQL 18.
-        facts = self._run_tool([str(old_bin / "pg_controldata"), "-D"], self._cluster)
-        has_checksums = re.search(r"^Data page checksum version: +[1-9]", facts, re.MULTILINE)
+        control_data = self._run_tool([str(old_bin / "pg_controldata"), "-D"], self._cluster)
+        has_checksums = re.search(r"^Data page checksum version: +[1-9]", control_data, re.MULTILINE)
         self._initialise(new_bin, "--data-checksums" if has_checksums else "--no-data-checksums")
         for cluster in (self._cluster, self._new_cluster):
             self._write_auth_files(cluster, user=self._owner.user)
@@ -516,11 +517,15 @@ def _socket_dir(data_dir: Path, owner: _Owner) -> Path:
     if note.exists():
         folder = Path(note.read_text(encoding="utf-8").strip())
         try:
-            found = folder.lstat()
+            folder_stat = folder.lstat()
         except OSError:
             pass
         else:
-            if stat.S_ISDIR(found.st_mode) and found.st_uid == owner.user and stat.S_IMODE(found.st_mode) == 0o700:
+            if (
+                stat.S_ISDIR(folder_stat.st_mode)
+                and folder_stat.st_uid == owner.user
+                and stat.S_IMODE(folder_stat.st_mode) == 0o700
+            ):
                 return folder
         # The server was stopped normally. Reusing the name keeps the dsn.
         try:

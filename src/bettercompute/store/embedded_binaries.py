@@ -20,7 +20,7 @@ CACHES = (Path("/var/cache/better-compute"), Path("/opt/better-compute"), Path("
 
 def installed() -> Path:
     """Return the bin folder of the newest PostgreSQL in the wheel."""
-    return max(all_installed(), key=_number)
+    return max(all_installed(), key=_version_in_path)
 
 
 def upgradable(cluster: Path, found: str, *, to: str) -> Path:
@@ -36,7 +36,7 @@ def upgradable(cluster: Path, found: str, *, to: str) -> Path:
     )
 
 
-def _number(bin_dir: Path) -> int:
+def _version_in_path(bin_dir: Path) -> int:
     return int(bin_dir.parent.name.removeprefix("pginstall") or "0")
 
 
@@ -72,14 +72,14 @@ def reachable(source: Path | None = None, *, for_other_user: bool) -> Path:
     digest = hashlib.sha256((source / "postgres").read_bytes()).hexdigest()[:16]
     relative_bin = source.relative_to(source.parents[2])
     for cache in CACHES:
-        home = cache / f"postgresql-{digest}"  # the first release's `postgres-` copies lack the tools
-        if not (home / relative_bin / "postgres").exists():
+        copy_dir = cache / f"postgresql-{digest}"  # the first release's `postgres-` copies lack the tools
+        if not (copy_dir / relative_bin / "postgres").exists():
             try:
-                _copy(source.parents[2], relative_bin.parent, home)
+                _copy(source.parents[2], relative_bin.parent, copy_dir)
             except OSError:
                 continue
-        if _open_to_all(home / relative_bin / "postgres") and home.stat().st_uid == os.getuid():
-            return home / relative_bin
+        if _open_to_all(copy_dir / relative_bin / "postgres") and copy_dir.stat().st_uid == os.getuid():
+            return copy_dir / relative_bin
     raise refuse(
         Reason.CONFLICT,
         f"PostgreSQL does not run as root, other users may not enter {source}, and none of "
@@ -88,10 +88,10 @@ def reachable(source: Path | None = None, *, for_other_user: bool) -> Path:
     )
 
 
-def _copy(site_packages: Path, install: Path, home: Path) -> None:
+def _copy(site_packages: Path, install: Path, copy_dir: Path) -> None:
     """Copy the server's files (40 MB) to a temporary folder and rename it, so that no partial copy is ever used."""
-    home.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    staging = Path(tempfile.mkdtemp(prefix=".copy-", dir=home.parent))
+    copy_dir.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    staging = Path(tempfile.mkdtemp(prefix=".copy-", dir=copy_dir.parent))
     try:
         for part in ("share", "lib", "bin"):
             shutil.copytree(
@@ -108,9 +108,9 @@ def _copy(site_packages: Path, install: Path, home: Path) -> None:
             if not path.is_symlink():
                 path.chmod(0o755 if path.is_dir() or path.parent.name == "bin" else 0o644)
         try:
-            staging.rename(home)
+            staging.rename(copy_dir)
         except OSError:
-            if not home.exists():
+            if not copy_dir.exists():
                 raise
     finally:
         shutil.rmtree(staging, ignore_errors=True)

@@ -40,7 +40,7 @@ _TRANSIENT_CLASSES = ("08", "53", "57")
 _TRANSIENT_STATES = frozenset({"25P03", "25P04"})  # idle timeout, transaction timeout
 _READ_ONLY = "25006"
 # A prepared statement is missing, or exists already, because another client used the same server connection.
-_SHARED = frozenset({"26000", "42P05"})
+_SHARED_CONNECTION_STATES = frozenset({"26000", "42P05"})
 SHARED_CONNECTION = (
     "the address of the database leads to a pooler (such as PgBouncer) that shares one connection between several "
     "clients, and this program needs connections of its own: set pool_mode = session there, or name the server itself "
@@ -124,7 +124,7 @@ def connecting(server: Mapping[str, Any]) -> Iterator[None]:
 
 def _translate(error: asyncpg.PostgresError) -> Unavailable | Refused | StatementFailed:
     sqlstate = error.sqlstate or ""
-    if sqlstate in _SHARED:
+    if sqlstate in _SHARED_CONNECTION_STATES:
         return refuse(Reason.CONFLICT, SHARED_CONNECTION)
     if sqlstate == _READ_ONLY:
         return Unavailable(

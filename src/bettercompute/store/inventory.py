@@ -1,7 +1,7 @@
 """Inventory sections of nodes, and the hashes that each daemon last reported.
 
-An inventory is complete when every stored section matches its reported hash. These rows are facts from the node, so no
-session epoch guards them.
+An inventory is complete when every stored section matches its reported hash. A report is true whichever session brought
+it, so these writes do not check the session's epoch.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class StoredSection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnlabelledSection:
-    """A section whose system labels are not set. `received_at` is PostgreSQL's text form of the time."""
+    """A section from which no system labels have been derived yet. `received_at` is in PostgreSQL's text form."""
 
     node_id: str
     section: str
@@ -112,7 +112,7 @@ async def disagreeing(queries: Queries, *, node_id: str) -> tuple[str, ...]:
 
 
 async def unlabelled(queries: Queries, *, page_size: int) -> list[UnlabelledSection]:
-    """Return sections whose system labels are not set."""
+    """Return sections from which no system labels have been derived yet."""
     rows = await queries.fetch("inventory.unlabelled", page_size=page_size)
     return [UnlabelledSection(**{name: row[name] for name in UnlabelledSection.__dataclass_fields__}) for row in rows]
 
@@ -120,9 +120,9 @@ async def unlabelled(queries: Queries, *, page_size: int) -> list[UnlabelledSect
 async def set_labels(transaction: Transaction, labels: Sequence[tuple[str, str, str]]) -> None:
     """Set system labels: node id, key and value. An empty value removes the label."""
     removed = [(node_id, key) for node_id, key, value in labels if not value]
-    kept = sorted(label for label in labels if label[2])
+    to_set = sorted(label for label in labels if label[2])
     await transaction.execute("inventory.remove_labels", **columns(removed, "node_ids", "keys"))
-    await transaction.execute("inventory.set_labels", **columns(kept, "node_ids", "keys", "values"))
+    await transaction.execute("inventory.set_labels", **columns(to_set, "node_ids", "keys", "values"))
 
 
 async def mark_labelled(transaction: Transaction, sections: Sequence[UnlabelledSection]) -> None:

@@ -105,7 +105,7 @@ class SessionHolder:
 
 
 async def claim(queries: Queries, lease: NewLease) -> bool:
-    """Insert the row, or extend it if an earlier claim lost its answer.
+    """Insert the row, or extend it if an earlier claim committed but its reply was lost.
 
     False: the id is retired or has another token.
     """
@@ -198,7 +198,7 @@ async def session_holder(queries: Queries, *, node_id: str) -> SessionHolder | N
 
 
 async def held(queries: Queries, *, name: str) -> GatewayNodes:
-    """Return the nodes that a gateway holds."""
+    """Return the nodes that are connected to a gateway."""
     row = await queries.fetch_one("leases.held", name=name, names_max=HELD_NAMES_MAX)
     assert row is not None, "an aggregate returns one row"
     return GatewayNodes(nodes=row["nodes"], names=tuple(row["names"]))

@@ -21,7 +21,7 @@ class OverdueSession:
     last_seen_age_ms: int
     heartbeat_interval_ms: int
     lease_expired_ms: int | None
-    """None while the gateway's lease is valid."""
+    """How long ago the gateway's lease expired. None while it is valid."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

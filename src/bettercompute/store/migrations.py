@@ -124,12 +124,12 @@ async def status(dsn: str, *, folder: Path = FOLDER) -> SchemaStatus:
 
 async def require_current(dsn: str, *, folder: Path = FOLDER) -> None:
     """Refuse a schema that lacks an expand migration, or that a newer release has contracted."""
-    found = await status(dsn, folder=folder)
-    _refuse_changed(found)
-    missing = [migration for migration in found.pending if migration.phase is MigrationPhase.EXPAND]
+    schema = await status(dsn, folder=folder)
+    _refuse_changed(schema)
+    missing = [migration for migration in schema.pending if migration.phase is MigrationPhase.EXPAND]
     if missing:
         raise _refusal(f"the database lacks migration {_title(missing[0])}: run `better-compute db migrate` first")
-    contracted = [migration for migration in found.newer if migration.phase is MigrationPhase.CONTRACT]
+    contracted = [migration for migration in schema.newer if migration.phase is MigrationPhase.CONTRACT]
     if contracted:
         raise _refuse_newer(contracted[-1])
 
@@ -156,12 +156,12 @@ async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Pa
     try:
         await _create_own_tables(lock_connection)
         async with _runner_lock(lock_connection):
-            found = _compare(await _applied(runner), read(folder))
-            _refuse_changed(found)
-            if found.newer:
-                raise _refuse_newer(found.newer[-1])
-            pending = list(found.pending)
-            while pending and found.applied and not contract and pending[-1].phase is MigrationPhase.CONTRACT:
+            schema = _compare(await _applied(runner), read(folder))
+            _refuse_changed(schema)
+            if schema.newer:
+                raise _refuse_newer(schema.newer[-1])
+            pending = list(schema.pending)
+            while pending and schema.applied and not contract and pending[-1].phase is MigrationPhase.CONTRACT:
                 pending.pop()
             for migration in pending:
                 await _apply(runner, migration)
@@ -237,11 +237,11 @@ async def _apply(connection: DedicatedConnection, migration: Migration) -> None:
 
 
 async def _create_own_tables(connection: DedicatedConnection) -> None:
-    for last in (False, True):
+    for last_attempt in (False, True):
         try:
             await connection.script(_OWN_TABLES)
         except StatementFailed as failure:
-            if last or failure.sqlstate not in _CREATED_CONCURRENTLY:
+            if last_attempt or failure.sqlstate not in _CREATED_CONCURRENTLY:
                 raise
         else:
             return
@@ -272,10 +272,10 @@ def _title(migration: Migration | Applied) -> str:
     return f"{migration.version:04d}_{migration.name}.{migration.phase.value}"
 
 
-def _refuse_changed(found: SchemaStatus) -> None:
-    if found.changed:
+def _refuse_changed(schema: SchemaStatus) -> None:
+    if schema.changed:
         raise _refusal(
-            f"migration {_title(found.changed[0])} was changed after it was applied to this database: "
+            f"migration {_title(schema.changed[0])} was changed after it was applied to this database: "
             "restore the file as released; put schema changes in a new file"
         )
 

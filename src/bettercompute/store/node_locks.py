@@ -98,8 +98,8 @@ async def holder(transaction: Transaction, *, node_id: str) -> str | None:
     The caller holds the lock on the node's session row.
     """
     [row] = await transaction.fetch("node_locks.lock_node", node_id=node_id)
-    found: str | None = row["gateway_id"]
-    return found
+    gateway_id: str | None = row["gateway_id"]
+    return gateway_id
 
 
 async def forget(

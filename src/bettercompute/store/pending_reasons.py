@@ -11,8 +11,8 @@ from bettercompute.store import approvers, channels, commands
 from bettercompute.store.database import Queries, Transaction
 
 ABANDONED_REASON = "abandoned"
-# How many commands that hold a credit are listed. A lane has at most eight credits, but a session whose credits were
-# reduced may still hold more.
+# How many commands that hold a credit (one of the node's slots for commands) are listed. A lane has at most eight
+# credits, but a session whose credits were reduced may still hold more.
 HOLDERS_MAX = 32
 # Commands ahead in the queue are counted only up to this number.
 AHEAD_MAX = 10_000

@@ -6,7 +6,7 @@ from bettercompute.store.database import Queries
 
 
 async def consume(queries: Queries, *, purpose: str, jti: str, expires_at_ms: int) -> bool:
-    """Use an id. False: it was used before. `expires_at_ms` is the time at which the proof itself expires."""
+    """Mark the id `jti` of a signed proof as used. False: it was used before. The proof expires at `expires_at_ms`."""
     return await queries.fetch_one("replay.consume", purpose=purpose, jti=jti, expires_at_ms=expires_at_ms) is not None
 
 

@@ -44,6 +44,7 @@ class RolloutTerms:
     canaries_named: bool = False
     """The operator picked the canaries with a selector."""
     soak_ms: int = 0
+    """How long to wait after the canaries before the other nodes start."""
     hours: str = ""
     """The maintenance window. Empty: any time."""
     timeout_ms: int = 0
@@ -285,7 +286,7 @@ async def halted(queries: Queries) -> list[HaltedRollout]:
 
 
 async def progress(transaction: Transaction, *, rollout_id: str) -> Progress:
-    """Return the progress of a locked rollout, without its ready nodes."""
+    """Return the progress of a locked rollout. `ready` finds the nodes that can start now."""
     row = await transaction.fetch_one("rollouts.progress", rollout_id=rollout_id)
     assert row is not None, "an aggregate has one row"
     return Progress(**dict(row))
@@ -338,8 +339,8 @@ async def start(transaction: Transaction, rollout: StoredRollout, started: Seque
 async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> int:
     """Requeue these nodes and return how many were requeued. Their approved, unsent commands are held back again."""
     if nodes and rollout.held:
-        wanted = [node.command_id for node in nodes if node.command_id is not None]
-        rows = await transaction.fetch("rollouts.hold_again", command_ids=wanted)
+        command_ids = [node.command_id for node in nodes if node.command_id is not None]
+        rows = await transaction.fetch("rollouts.hold_again", command_ids=command_ids)
         unsent = {row["command_id"] for row in rows}
         nodes = [node for node in nodes if node.command_id in unsent]
     if nodes:

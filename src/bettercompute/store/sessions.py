@@ -47,7 +47,7 @@ HELLO_STATEMENTS = ("sessions.lock_for_hello", "sessions.hello_facts", "sessions
 
 @dataclass(frozen=True, slots=True)
 class FencingToken:
-    """The lease that a fenced statement checks: the gateway id, and this process's token for it."""
+    """A gateway id and this process's token for it. A fenced statement writes only while they name a valid lease."""
 
     gateway_id: str
     token: str

@@ -1,6 +1,7 @@
 """Choose the signing key. The transaction that stores a signature also looks up the current command root.
 
 So all processes switch to a new root at the same instant: when `pki rotate-command-root --stage switch` commits.
+A command root is the key that certifies the worker keys, which sign commands and specs.
 """
 
 from __future__ import annotations

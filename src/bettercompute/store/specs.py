@@ -36,6 +36,7 @@ class Generation:
     signed: bool
     patch_base_generation: int | None
     changed: tuple[str, ...]
+    """The names of the sections that changed."""
     body_bytes: int
     issued_at_ms: int
     issued_by: str

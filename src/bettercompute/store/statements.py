@@ -1,8 +1,8 @@
 """Parse the named SQL statements in `queries/*.sql`, which contain all SQL of the product.
 
-A statement begins with `-- name: group.statement`, where the group is the file's name, and `-- fenced`, `-- fact` or
-`-- other: reason`. A fenced statement checks the session's epoch. A fact statement stores what a node reported,
-whatever the epoch. Arguments are written `:name` and become `$n` in the order of their first use.
+A statement begins with `-- name: group.statement`, where the group is the file's name. The next line is its *mark*: `--
+fenced`, `-- fact` or `-- other: reason`. A fenced statement checks the session's epoch. A fact statement stores what a
+node reported, whatever the epoch. Arguments are written `:name` and become `$n` in the order of their first use.
 `{node_fields}` stands for the branches of a CASE with a value for each name in `delivery.selectors.NODE_FIELDS`.
 """
 

@@ -73,9 +73,9 @@ async def publish(
     newest = await current(transaction)
     if newest is not None and newest.content_sha256 == content_sha256:
         return newest
-    known = 0 if newest is None else newest.version
-    row = await transaction.fetch_one("trust.highest_held", believed_max=known + LOST_VERSIONS_MAX)
-    version = max(known, 0 if row is None else row["version"]) + 1
+    stored_version = 0 if newest is None else newest.version
+    row = await transaction.fetch_one("trust.highest_held", believed_max=stored_version + LOST_VERSIONS_MAX)
+    version = max(stored_version, 0 if row is None else row["version"]) + 1
     await transaction.execute(
         "trust.insert", version=version, content_sha256=content_sha256, signed_bundle=sign(version)
     )

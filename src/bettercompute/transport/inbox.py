@@ -37,7 +37,10 @@ class Inbox:
             self._changed.set()
 
     async def get(self) -> bytes | None:
-        """Return the next message, or None at the normal end. After an abort, it always raises `CallEnded`."""
+        """Return the next message, or None at the normal end.
+
+        After an abort, it returns the messages that are still queued, and then raises `CallEnded`.
+        """
         while not self._messages:
             if self._ended:
                 if self._end is not None:

@@ -1,6 +1,6 @@
 """Admission: which streams, Joins and Hellos a gateway accepts, and when refused daemons must return.
 
-Cheap checks come first, and a refusal spends nothing: the gateway's own state, the stream limit, the revocation set,
+Cheap checks come first, and a refusal uses no token: the gateway's own state, the stream limit, the revocation set,
 and only then the token bucket for handshakes. The bucket refuses with an *appointment*, a reserved retry time: the k-th
 refused daemon returns after k/rate, so a storm of daemons passes at the bucket's rate and none of them polls. A daemon
 that was refused twice despite its appointments is *held*: its stream stays open and waits in a queue. The bucket's size
@@ -23,14 +23,14 @@ RATE_PER_S = 200
 """Handshakes per second that one gateway core can do while serving its sessions (docs/performance.md)."""
 STREAMS_MAX = 5_000
 PENDING_HELLOS_MAX = 64
-"""The limit on concurrent Hello transactions. More would delay lease renewal until the gateway fences itself."""
+"""The limit on concurrent Hello transactions. More would delay lease renewal until the gateway loses its lease."""
 HORIZON_MS = 60_000
 """How far ahead an appointment may be. Beyond that, the gateway may no longer exist."""
 JITTER = 0.1
 WAITED_ATTEMPTS = 2
 """A daemon gets priority after the bucket has refused it this many times."""
 RESERVED_SHARE = 4
-"""A quarter of the pending Hellos is reserved for such daemons.
+"""A quarter of the slots for pending Hellos is reserved for daemons with priority.
 
 They may also overdraw the bucket by a quarter of a second's tokens. The debt is repaid before any other daemon is
 admitted, so the rate stays the same.
@@ -146,7 +146,7 @@ def admit_session(
     if locked is not None:
         return state, locked
     state = _refill(state, now_ms=now_ms)
-    waited = _has_waited(attempt)
+    waited = _has_priority(attempt)
     may_enter = waited or not (condition.held or (attempt == 0 and state.next_at_ms > now_ms))
     if may_enter and _wait_ms(state, condition, waited=waited) == 0:
         return replace(state, tokens=state.tokens - 1), None
@@ -155,7 +155,7 @@ def admit_session(
 
 def may_be_held(state: AdmissionState, condition: GatewayCondition, *, attempt: int | None) -> bool:
     """Return whether a stream may wait behind the held ones instead of being refused."""
-    return _has_waited(attempt) and condition.held < HELD_S * state.rate_per_s
+    return _has_priority(attempt) and condition.held < HELD_S * state.rate_per_s
 
 
 def hold_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) -> int:
@@ -165,7 +165,7 @@ def hold_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) 
     return _wait_ms(_refill(state, now_ms=now_ms), condition, waited=True)
 
 
-def _has_waited(attempt: int | None) -> bool:
+def _has_priority(attempt: int | None) -> bool:
     return attempt is not None and attempt >= WAITED_ATTEMPTS
 
 
@@ -227,14 +227,14 @@ def admit_hello(*, pending: int, recent_hello_ms: float, drawn: float, pending_m
 def hello_time_ms(*, took_ms: int, pending: int) -> float:
     """Return one Hello's share of its elapsed time. `pending` counts the concurrent Hellos, including this one.
 
-    They share the database, so each takes about as long as all of them. With the whole time, a pushback in a storm
-    would be `pending` times too long.
+    They share the database, so each takes about as long as all of them. Without the division, the retry delay of a
+    refused Hello would be `pending` times too long.
     """
     return took_ms / max(1, pending)
 
 
 def admit_pending_stream(*, node_id: str, opening: int, drawn: float) -> None:
-    """Refuse a stream of a node that has `opening` pending streams, before it costs a token.
+    """Refuse a stream, before it costs a token, if its node has too many pending ones. `opening` is their number.
 
     The gateway serves one Hello per node and second, so the pushback is the time needed for all pending streams.
     """
@@ -342,7 +342,7 @@ def _refused_by_condition(condition: GatewayCondition, *, drawn: float) -> Refus
 
 
 def _refuse_with_appointment(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[AdmissionState, Refused]:
-    """Refuse a stream with the next free appointment, or without one beyond the horizon."""
+    """Refuse a stream with the next free appointment, or with a random delay if that is beyond `HORIZON_MS`."""
     next_at_ms = max(state.next_at_ms, now_ms) + 1000 / state.rate_per_s
     if next_at_ms - now_ms > HORIZON_MS:
         wait_ms = _random_between(BEYOND_HORIZON_MS, drawn)

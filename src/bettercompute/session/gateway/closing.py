@@ -1,8 +1,8 @@
 """The causes that end a session, in one table.
 
 Each cause has the status that the daemon gets, the reason in node.disconnected, and whether the end is written to the
-node's session row. A superseded or fenced session writes nothing: the row belongs to another session. Commands in
-flight keep their state for the next session's replay. See docs/sessions.md, "The end".
+node's session row. Nothing is written if a newer session owns the row (superseded) or the gateway has lost its lease
+(fenced). Commands in flight keep their state for the next session's replay. See docs/sessions.md, "The end".
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Detects several machines that use one certificate.
 
 There are two signs. The boot id changes while the previous session is live: a clone, or a machine that crashed and came
-back. The continuity nonce does not match the stored one: the identity has forked. This also detects a clone of a
-running VM, which has the same boot and journal ids. A takeover of a live session with either sign is an *alternation*.
-After too many, the certificate is quarantined only with proof of two machines: a boot id that came back, or a fork. A
-machine in a crash loop has a new boot id each time and proves nothing. See docs/sessions.md, "Duplicate identities".
+back. Or the chain of nonces breaks: each Hello repeats the nonce of the one before, so a mismatch with the stored nonce
+shows that the identity has *forked*. This also detects a clone of a running VM, which has the same boot and journal
+ids. A takeover of a live session with either sign is an *alternation*. After too many, the certificate is quarantined
+only with proof of two machines: a boot id that came back, or a fork. A machine in a crash loop has a new boot id each
+time and proves nothing. See docs/sessions.md, "Duplicate identities".
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ class SendFrame:
 
 @dataclass(frozen=True, slots=True)
 class RecordFacts:
-    """Add facts to the group commit. `FactsCommitted`, `FactsFailed` or `FactsPoisoned` is the answer."""
+    """Queue the node's reports for a commit. `FactsCommitted`, `FactsFailed` or `FactsPoisoned` is the answer."""
 
     facts: tuple[Fact, ...]
 

@@ -1,4 +1,4 @@
-"""Handle a daemon's frames at the gateway: record facts, free credits and requeue refused commands.
+"""Handle a daemon's frames at the gateway: store its reports (facts), free credits and requeue refused commands.
 
 A frame that breaks the protocol raises, and `state_machine` ends the session. A valid frame never raises, whatever
 state it reports. See docs/sessions.md.
@@ -128,9 +128,9 @@ def without(state: GatewaySession, command_ids: Collection[str]) -> GatewaySessi
     """Return the state without these commands: their credits are free, and they are not held back any more."""
     lane_states, sent, held = dict(state.lanes), dict(state.sent), state.held
     for command_id in command_ids:
-        key = sent.pop(command_id, None)
-        if key is not None and key in lane_states:
-            lane_states[key] = lanes.on_freed(lane_states[key], command_id)
+        lane = sent.pop(command_id, None)
+        if lane is not None and lane in lane_states:
+            lane_states[lane] = lanes.on_freed(lane_states[lane], command_id)
     if held:
         held = tuple(command for command in held if command.command_id not in command_ids)
     return fast_replace(state, lanes=lane_states, sent=sent, held=held)

@@ -65,6 +65,7 @@ class Rebalance:
     asked: int = 0
     """Sessions sent away since the last decision about a pause."""
     returned: int = 0
+    """How many of those sessions reconnected to this gateway."""
     pause_looks: int = 0
     """The length of the last pause, in checks; 0: sessions stay away, or none was sent yet."""
     paused_left: int = 0
@@ -81,8 +82,8 @@ def plan_rebalance(
 ) -> tuple[Rebalance, int]:
     """Return the new state, and the number of sessions to send away until the next check.
 
-    `others` are the live gateways that do not drain. `returned` is the number of sessions that the last check sent away
-    and that are here again.
+    `own` is this gateway's load. `others` are the live gateways that do not drain. `returned` is the number of sessions
+    that the last check sent away and that are here again.
     """
     state = _update_pause(replace(state, returned=state.returned + returned))
     if state.paused_left > 0:
@@ -100,16 +101,16 @@ def plan_rebalance(
     return replace(state, giving=shedding, looks_beyond=imbalanced_checks, asked=state.asked + count), count
 
 
-def _excess(own: GatewayLoad, others: Sequence[GatewayLoad]) -> float:
+def _excess(own_load: GatewayLoad, others: Sequence[GatewayLoad]) -> float:
     """Return the number of sessions above this gateway's share, by the sizes of the gateways."""
-    total_sessions = sum(other.sessions for other in others) + own.sessions
-    total_capacity = sum(other.sessions_max for other in others) + own.sessions_max
-    return own.sessions - total_sessions * own.sessions_max / total_capacity
+    total_sessions = sum(other.sessions for other in others) + own_load.sessions
+    total_capacity = sum(other.sessions_max for other in others) + own_load.sessions_max
+    return own_load.sessions - total_sessions * own_load.sessions_max / total_capacity
 
 
-def _sessions_to_shed(own: GatewayLoad, *, excess: float) -> int:
+def _sessions_to_shed(own_load: GatewayLoad, *, excess: float) -> int:
     """Return a bounded part of the excess: other gateways may rebalance too, and the counts are seconds old."""
-    bounded = min(math.ceil(excess / 2), math.ceil(own.sessions * SHED_SHARE_MAX), SHED_MAX)
+    bounded = min(math.ceil(excess / 2), math.ceil(own_load.sessions * SHED_SHARE_MAX), SHED_MAX)
     return min(max(bounded, 1), math.floor(excess))
 
 

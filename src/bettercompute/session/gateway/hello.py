@@ -126,22 +126,22 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: du
     )
     epoch = epochs.next_epoch(row_epoch=row.session_epoch, last_epoch=hello.last_epoch)
     results = _results(hello, authenticated_only=gateway.signed_only)
-    stored = frozenset(map(attrgetter("command_id"), results))
+    result_ids = frozenset(map(attrgetter("command_id"), results))
     replayed = replay(
         facts,
-        _reconnect(facts, row, hello, verdict, journal, results=stored | frozenset(hello.done_ids)),
-        stored=stored,
+        _reconnect(facts, row, hello, verdict, journal, results=result_ids | frozenset(hello.done_ids)),
+        stored=result_ids,
         upgrade_only=negotiated.upgrade_required,
         withheld=journal.rolled_back,
     )
-    reported = dict(hello.inventory_hashes)
+    reported_hashes = dict(hello.inventory_hashes)
     observed_generation = desired_state.known_at_hello(
         generation=facts.node.spec_generation,
         spec_sha256=facts.node.spec_sha256,
         observed_generation=hello.observed_generation,
         held_sha256=hello.spec_sha256,
     )
-    ahead = max(observed_generation, hello.applied_generation) > facts.node.spec_generation
+    daemon_spec_ahead = max(observed_generation, hello.applied_generation) > facts.node.spec_generation
     spec_due = desired_state.due_at_welcome(
         generation=facts.node.spec_generation,
         has_spec=facts.node.spec_generation > 0,
@@ -159,16 +159,16 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: du
         capability_labels=capabilities.labels(
             hello.capabilities, drivers=[(driver.name, driver.version) for driver in hello.drivers]
         ),
-        inventory_hashes=reported,
+        inventory_hashes=reported_hashes,
         conditions=hello_events.conditions(facts, verdict),
         event_gap=None if gap is None else MissingEvents(*gap),
-        wake_nodes=ahead or verdict.boot_changed or journal.changed,
+        wake_nodes=daemon_spec_ahead or verdict.boot_changed or journal.changed,
         protocol_version=negotiated.protocol_version,
         upgrade_required=negotiated.upgrade_required,
         new_journal=journal.rolled_back,
         send_trust=gateway.trust_version > hello.trust_version,
         send_spec=spec_due and not negotiated.upgrade_required and not journal.rolled_back,
-        request_sections=inventory.sections_to_request(stored=facts.inventory_hashes or {}, reported=reported),
+        request_sections=inventory.sections_to_request(stored=facts.inventory_hashes or {}, reported=reported_hashes),
         allowed_kinds=facts.certificate.allowed_kinds,
         tenant_controlled=facts.certificate.tenant_controlled,
         certificate_left_ms=facts.certificate.not_after_ms - facts.now_ms,
@@ -181,25 +181,26 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: du
 
 
 def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalComparison:
-    """Compare the daemon's journal with the session row. A fork, or an ack past the journal's end, means a rollback.
+    """Compare the daemon's journal with the session row.
 
+    The journal was rolled back if the Hello's nonces do not match (`forked`), or if more events were acked than it has.
     The row then keeps the id with the `ROLLED_BACK` prefix, and the next Hello with the same id counts as rolled back
     even if its nonce matches. Otherwise a lost Welcome would leave the old journal in use.
     """
-    same = row.journal_id == hello.journal_id
+    same_journal = row.journal_id == hello.journal_id
     rolled_back = (
         forked
         or row.journal_id == ROLLED_BACK + hello.journal_id
-        or (same and row.acked_event_seq > hello.last_event_seq)
+        or (same_journal and row.acked_event_seq > hello.last_event_seq)
     )
     if rolled_back:
         return JournalComparison(changed=True, rolled_back=True, cursor=events.Cursor(acked_seq=0, gap=None))
     cursor = events.cursor_at_hello(
-        row_acked_seq=row.acked_event_seq if same else 0,
+        row_acked_seq=row.acked_event_seq if same_journal else 0,
         first_unacked_seq=hello.first_unacked_event_seq,
         last_seq=hello.last_event_seq,
     )
-    return JournalComparison(changed=bool(row.journal_id) and not same, rolled_back=False, cursor=cursor)
+    return JournalComparison(changed=bool(row.journal_id) and not same_journal, rolled_back=False, cursor=cursor)
 
 
 def _results(hello: messages.Hello, *, authenticated_only: bool) -> tuple[CommandFact, ...]:

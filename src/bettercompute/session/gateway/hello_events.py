@@ -103,7 +103,7 @@ def _duplicate_event(
 
 
 def conditions(facts: HelloFacts, verdict: duplicates.DuplicateVerdict) -> tuple[ConditionChange, ...]:
-    """Raise the conditions that this Hello proves; clear them after a window without an alternation."""
+    """Raise the conditions that this Hello proves; clear them after a window without a suspicious takeover."""
     changes: list[ConditionChange] = []
     if verdict.duplicate:
         times = "once" if verdict.alternations == 1 else f"{verdict.alternations} times"
@@ -115,8 +115,8 @@ def conditions(facts: HelloFacts, verdict: duplicates.DuplicateVerdict) -> tuple
         )
         changes.append(ConditionChange(type=duplicates.REBOOT_LOOP, holds=True, reason="reboot-loop", message=message))
     if verdict.alternations == 0 and facts.node.conditions:
-        owned = (duplicates.DUPLICATE_IDENTITY, duplicates.REBOOT_LOOP)
-        changes += [ConditionChange(type=name, holds=False) for name in owned if name in facts.node.conditions]
+        clearable = (duplicates.DUPLICATE_IDENTITY, duplicates.REBOOT_LOOP)
+        changes += [ConditionChange(type=name, holds=False) for name in clearable if name in facts.node.conditions]
     return tuple(changes)
 
 

@@ -218,6 +218,7 @@ class ConditionChange:
 
     type: str
     holds: bool
+    """True raises the condition, False clears it."""
     reason: str = ""
     message: str = ""
 
@@ -240,6 +241,7 @@ class Replay:
     resent: tuple[OutgoingCommand, ...]
     """Their `attempt` is already incremented."""
     held: tuple[HeldCommand, ...]
+    """Commands that cannot be sent yet, for example because their lane has no free credit."""
     running: Mapping[str, int]
     """Ids that keep their credit, with their lanes."""
     cancels: tuple[str, ...]

@@ -60,12 +60,12 @@ class CommandsMarked:
 
     commands: tuple[OutgoingCommand, ...]
     settled: tuple[str, ...] = ()
-    """Held commands that the session requested but that are no longer in flight."""
+    """Commands that the session had held back and now wanted to send, but that are no longer in flight."""
 
 
 @dataclass(frozen=True, slots=True)
 class MarkedCommandsFound:
-    """The rows marked for this session, read after a dispatch transaction whose outcome is unknown."""
+    """The commands marked as dispatched to this session, read after a dispatch transaction whose outcome is unknown."""
 
     commands: tuple[HeldCommand, ...]
 
@@ -107,7 +107,7 @@ class FactsFailed:
 
 @dataclass(frozen=True, slots=True)
 class FactsPoisoned:
-    """A batch of facts or put-backs failed, and bisection traced the fault to a frame of this session."""
+    """The database rejected a batch of writes, and bisection traced the fault to a frame of this session."""
 
     message: str
 
@@ -177,7 +177,7 @@ class ZombieFound:
 
 @dataclass(frozen=True, slots=True)
 class NodeRevoked:
-    """The certificate of this session is revoked: by the feed, by quarantine or by an operator."""
+    """The certificate of this session is revoked, for example by an operator or by a quarantine."""
 
     notice: messages.RevocationNotice
 

@@ -43,16 +43,16 @@ def replay(
             cancels.append(command.command_id)
     resent: list[OutgoingCommand] = []
     held: list[HeldCommand] = []
-    free = Counter(facts.gateway.lane_credits)
-    free.subtract(running.values())
+    free_credits = Counter(facts.gateway.lane_credits)
+    free_credits.subtract(running.values())
     for command in to_send:
         restricted = (upgrade_only and command.kind != UPGRADE_KIND) or (
             facts.gateway.signed_only and not command.signature
         )
-        if withheld or restricted or free[command.lane] <= 0:
+        if withheld or restricted or free_credits[command.lane] <= 0:
             held.append(HeldCommand.of(command))
         else:
-            free[command.lane] -= 1
+            free_credits[command.lane] -= 1
             resent.append(_sent_again(command))
     return Replay(
         ends=tuple(ends),

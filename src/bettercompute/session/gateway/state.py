@@ -30,6 +30,7 @@ class GatewaySession:
     upgrade_only: bool
     """The daemon is too old for this control plane, and gets no command but an upgrade."""
     signed_only: bool
+    """A proxy may terminate this session's TLS, so only signed commands and specs are sent."""
     allowed_kinds: frozenset[str] | None
     lacking: frozenset[str]
     """Kinds that need a capability which the daemon does not advertise."""
@@ -74,15 +75,16 @@ class LaneDemand:
 
     lane: int
     free: int
+    """The lane's free credits: how many more commands the daemon accepts."""
     held: tuple[str, ...]
-    """At most `free` ids in flight in this epoch to re-send: attempt + 1, `sent_boot_id` = boot_id."""
+    """Ids of held-back commands to send now, at most `free`. Each counts as a new attempt."""
     pending: int
     """How many pending commands may follow them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DispatchDemand:
-    """What the next dispatch transaction may mark for a session.
+    """Which commands the next dispatch transaction may claim for a session.
 
     All writes are fenced by epoch, session and gateway.
     """

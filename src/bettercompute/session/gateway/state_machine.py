@@ -65,7 +65,7 @@ def open_session(
     sent = dict(plan.replay.running)
     lane_states = {}
     for lane, granted in plan.lane_credits.items():
-        running = [command_id for command_id, key in plan.replay.running.items() if key == lane]
+        running = [command_id for command_id, command_lane in plan.replay.running.items() if command_lane == lane]
         lane_states[lane] = lanes.open_gateway_lane(granted=granted, running=running)
     for command in plan.replay.resent:
         sent[command.command_id] = command.lane

@@ -75,7 +75,7 @@ def command_frame(command: OutgoingCommand) -> messages.ServerFrame:
 
 
 def cancel_frame(command_id: str, *, reason: str = "") -> messages.ServerFrame:
-    """Return the frame that stops a command between two actions."""
+    """Return the frame that asks the daemon to cancel a command."""
     return messages.ServerFrame(cancel=messages.Cancel(command_id=command_id, reason=reason))
 
 

@@ -1,8 +1,8 @@
 """When a daemon dials again, and whether it keeps the connection.
 
 Attempt n waits a random time between 0 and min(60 s, 1 s x 2^n) ("full jitter"), so that many daemons spread over the
-window. After a pushback the daemon waits exactly that long, and the doubling starts over. A Welcome resets everything.
-See docs/sessions.md, "The end".
+window. If the gateway names a delay (a pushback), the daemon waits exactly that long, and the doubling starts over. A
+Welcome resets everything. See docs/sessions.md, "The end".
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bettercompute.session.node.effects import Redial
 BASE_MS = 1_000
 CAP_MS = 60_000
 SUPERSEDED_MIN_MS = 5_000
-"""The minimum wait after being superseded, so that two clones do not replace each other in a tight loop."""
+"""The minimum wait after being superseded, so that cloned machines do not evict each other in a tight loop."""
 KEEP_CONNECTION_MAX_MS = 30_000
 """The longest wait during which the connection stays open. Up to here, idling is cheaper than a new TLS handshake."""
 ATTEMPT_MAX = 1_000_000

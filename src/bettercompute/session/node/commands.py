@@ -142,8 +142,8 @@ def _journal_counts(state: DaemonSession) -> tuple[int, int]:
 def _has_same_body(entry: JournalEntry, delivery: _Delivery) -> bool:
     """Return whether a delivery has the body of the command that an earlier process left under its id.
 
-    The approval, the hourly count and the decision that it may run again belong to that body. A different body must not
-    inherit them, even with a valid signature.
+    The approval, the charge to the hourly allowance and the decision that it may run again belong to that body. A
+    different body must not inherit them, even with a valid signature.
     """
     if entry.kind != delivery.body.kind:
         return False
@@ -178,8 +178,8 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
         return _reject(state, delivery, approval.reason, approval.message, now_ms=now_ms)
     count_writes: tuple[DaemonEffect, ...] = ()
     if approval is Approval.UNBATCHED:
-        before = (body.command_id, state.unbatched)
-        state = fast_replace(state, unbatched=state.unbatched.ran(now_ms=now_ms), uncounted=before)
+        undo_count = (body.command_id, state.unbatched)
+        state = fast_replace(state, unbatched=state.unbatched.ran(now_ms=now_ms), uncounted=undo_count)
         count_writes = (CountUnbatched(state.unbatched),)
     started = JournalEntry(
         command_id=body.command_id,
@@ -219,7 +219,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
 def _approval_for(
     state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None, *, now_ms: int
 ) -> CommandRefusal | Approval:
-    """Return the approval that allows a command to start. A command that started before is not counted again."""
+    """Return the approval that allows a command to start. A command that started before needs none."""
     if entry is not None and entry.started:
         return Approval.NOT_NEEDED
     return authority.check_approval(
@@ -244,7 +244,7 @@ def on_journal_refusal(state: DaemonSession, command_id: str, *, now_ms: int) ->
         return state, ()
     if state.uncounted is not None and state.uncounted[0] == command_id:
         state = fast_replace(state, unbatched=state.uncounted[1], uncounted=None)
-    entries = {other: kept for other, kept in state.entries.items() if other != command_id}
+    entries = {other: other_entry for other, other_entry in state.entries.items() if other != command_id}
     state = updates.release_credit(fast_replace(state, entries=entries, journal_full=True), entry)
     if entry.done:
         return state, updates.stored_result(state, entry)

@@ -54,7 +54,7 @@ class CountUnbatched:
 
 @dataclass(frozen=True, slots=True)
 class FinishCommand:
-    """Store a terminal update before it is sent. The id is kept for 24 h after `done_mark_ms`."""
+    """Store a terminal update before it is sent. The id is kept for 24 h after `done_mark_ms`, a server time."""
 
     command_id: str
     state: CommandState
@@ -83,6 +83,7 @@ class RememberCancelled:
 
     command_id: str
     mark_ms: int
+    """The lower bound of server time at the cancel. It decides when the id may be forgotten."""
 
 
 @dataclass(frozen=True, slots=True)

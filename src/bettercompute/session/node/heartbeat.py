@@ -67,7 +67,7 @@ def _reason_to_end(state: DaemonSession, *, now_ms: int) -> EndSession | None:
 
 
 def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> Outcome:
-    """Send a heartbeat and raise the lower bound of server time. Once a minute, store it and delete old ids."""
+    """Send a heartbeat and raise the lower bound of server time. Once a minute, store it and forget old commands."""
     with_hashes = liveness.carries_hashes(heartbeats_sent=state.heartbeats_sent, inventory_changed=state.hashes_due)
     beat = messages.Heartbeat(
         lanes=[
@@ -78,8 +78,8 @@ def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> O
         applied_generation=state.advertised.applied_generation,
         inventory_hashes=state.advertised.inventory_hashes if with_hashes else {},
     )
-    before = state.clock
-    new_clock = clock.on_tick(before, wall_ms=tick.wall_ms, now_ms=now_ms)
+    old_clock = state.clock
+    new_clock = clock.on_tick(old_clock, wall_ms=tick.wall_ms, now_ms=now_ms)
     state = replace(
         state,
         clock=new_clock,
@@ -92,10 +92,10 @@ def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> O
         state, writes = _store_time(state, now_ms=now_ms)
         effects += writes
     effects.append(SendAgentFrame(messages.AgentFrame(heartbeat=beat)))
-    if new_clock.unconfirmed != before.unconfirmed:
+    if new_clock.unconfirmed != old_clock.unconfirmed:
         effects.append(clock_condition(new_clock))
-    if (new_clock.host_off, new_clock.unconfirmed) != (before.host_off, before.unconfirmed):
-        effects += host_clock_change(before, new_clock)
+    if (new_clock.host_off, new_clock.unconfirmed) != (old_clock.host_off, old_clock.unconfirmed):
+        effects += host_clock_change(old_clock, new_clock)
     if not state.refused_reported:
         # Report with the heartbeat, not at each refusal, or a gateway could trigger endless reports.
         state, report = report_status(state)

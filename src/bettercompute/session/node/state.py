@@ -51,13 +51,14 @@ class JournalFacts:
     journal_id: str
     entries: Mapping[str, JournalEntry]
     cancelled: Mapping[str, int]
-    """Ids that were cancelled before their delivery, with the server time mark at the cancel."""
+    """Ids that were cancelled before their delivery, each with the value of `mark_ms` at the cancel."""
     last_epoch: int
     last_event_seq: int
     acked_event_seq: int
     hello_nonce: bytes
     previous_hello_nonce: bytes
     mark_ms: int
+    """The stored lower bound of server time (see `clock`)."""
     confirmed_ms: int | None
     full: bool = False
     unbatched: UnbatchedRuns | None = None
@@ -98,6 +99,7 @@ class DaemonSession:
     advertised: Advertised
     clock: NodeClock
     unbatched: UnbatchedRuns
+    """Counts the destructive commands that ran without an approval, against the hourly allowance."""
     uncounted: tuple[str, UnbatchedRuns] | None = None
     """The last command that was counted in `unbatched`, and the count to restore if the journal refuses it."""
     authority: CommandAuthority = UNRESTRICTED

@@ -26,11 +26,11 @@ def journal_end(
 ) -> tuple[DaemonSession, FinishCommand]:
     """Mark a command as done. Return the new state, and the effect that writes its result to the journal."""
     serialized = update.SerializeToString()
-    ended = CommandState(update.state)
+    final_state = CommandState(update.state)
     mark_ms = state.clock.mark_ms
-    done = replace(entry, state=ended, update=serialized, done_mark_ms=mark_ms, command=b"")
+    done = replace(entry, state=final_state, update=serialized, done_mark_ms=mark_ms, command=b"")
     state = release_credit(fast_replace(state, entries={**state.entries, entry.command_id: done}), entry)
-    return state, FinishCommand(entry.command_id, ended, serialized, mark_ms)
+    return state, FinishCommand(entry.command_id, final_state, serialized, mark_ms)
 
 
 def unsent_results(state: DaemonSession) -> tuple[SendAgentFrame, ...]:
@@ -67,7 +67,7 @@ def stored_result(state: DaemonSession, entry: JournalEntry) -> tuple[DaemonEffe
 def update_of(
     state: DaemonSession, command_id: str, attempt: int, reached: CommandState, *, now_ms: int
 ) -> messages.CommandUpdate:
-    """Return an update of a command, with confirmed server time where there is any."""
+    """Return an update of a command, dated by the confirmed server time if known, else by the session's time."""
     confirmed = clock.confirmed_time(state.clock, now_ms=now_ms)
     at_ms = clock.session_time(state.clock, now_ms=now_ms) if confirmed is None else confirmed
     return messages.CommandUpdate(

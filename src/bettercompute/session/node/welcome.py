@@ -39,9 +39,9 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
 
     On a live session the caller then sends sections, results, events and status.
     """
-    before = state.clock
+    old_clock = state.clock
     new_clock = clock.on_welcome(
-        before,
+        old_clock,
         server_time_ms=welcome.server_time_ms,
         wall_ms=wall_ms,
         now_ms=now_ms,
@@ -80,7 +80,7 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     acks = (AckEvents(acked),) if acked > state.acked_event_seq else ()
     trust = (ApplyTrust(welcome.trust),) if welcome.HasField("trust") else ()
     live = _live(state, welcome, acked_event_seq=acked, now_ms=now_ms)
-    return live, (*writes, *acks, clock_condition(new_clock), *host_clock_change(before, new_clock), *trust)
+    return live, (*writes, *acks, clock_condition(new_clock), *host_clock_change(old_clock, new_clock), *trust)
 
 
 def _live(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: int, now_ms: int) -> DaemonSession:
@@ -114,7 +114,7 @@ def _live(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: i
 
 
 def clock_condition(new_clock: clock.NodeClock) -> SetCondition:
-    """Return the condition `ClockUnconfirmed`: this session's time is not kept beyond the session."""
+    """Return the condition `ClockUnconfirmed`: the server's time is so far ahead that only this session uses it."""
     return SetCondition(
         CLOCK_UNCONFIRMED,
         holds=new_clock.unconfirmed,
