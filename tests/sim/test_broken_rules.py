@@ -37,7 +37,8 @@ def rewrite_sql(patch: Patch, pattern: str, by: str) -> None:
 
 def epoch_predicate_dropped(patch: Patch) -> None:
     fenced = (
-        r"s\.session_epoch = input\.session_epoch AND s\.session_id = input\.session_id AND s\.gateway_id = (\$\d+)"
+        r"s\.session_epoch = input\.session_epoch AND s\.session_id = input\.session_id\s+"
+        r"AND coalesce\(s\.gateway_id = (\$\d+), false\)"
     )
     # The parameter stays in the statement, or PostgreSQL would not take it.
     rewrite_sql(patch, fenced, r"\1::text IS NOT NULL")

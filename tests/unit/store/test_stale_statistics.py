@@ -6,6 +6,8 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from bettercompute.delivery.commands import CommandState
 from bettercompute.session.gateway.state import DispatchDemand, LaneDemand
 from bettercompute.store import delivery, statements
@@ -70,6 +72,47 @@ async def test_dispatch_reads_no_more_than_it_marks(database: Database) -> None:
     assert named == NODES
     assert thrown_away <= NODES
     assert read <= 3 * NODES * EACH, "the 4,000 that wait are not among them"
+
+
+SESSIONS = """
+WITH made AS (
+  INSERT INTO nodes (node_id, site, role, attestor, state)
+  SELECT 'n' || i, 'site', 'node', 'join-token', 'connected' FROM generate_series($1::int, $2::int) i RETURNING node_id)
+INSERT INTO node_sessions (node_id, gateway_id, session_id, session_epoch, last_seen)
+SELECT node_id, $3, 's', 1, compute_now() FROM made
+"""
+
+
+@pytest.mark.parametrize("analyzed_with", [None, 1_000])
+@pytest.mark.parametrize(
+    "name", ["delivery.dispatch", "delivery.put_back", "sessions.flush_last_seen", "sessions.disconnect"]
+)
+async def test_a_fenced_write_does_not_compare_each_session_with_each_node(database, name, analyzed_with):
+    """The plan dates from before the gateway had its 2,000 sessions."""
+    await seed.add_lease(database)
+    if analyzed_with:
+        await database.query(SESSIONS, -analyzed_with, -1, None)
+        await database.query("ANALYZE")
+    node_ids = f"'{{{','.join(f'n{number}' for number in range(1, NODES + 1))}}}'"
+    literals = {
+        "gateway_id": f"'{seed.LEASE.gateway_id}'",
+        "lease_token": f"'{seed.LEASE.token}'",
+        **dict.fromkeys(("event_type", "outbox_channel"), "'test'"),
+        **dict.fromkeys(("node_ids", "command_ids", "outbox_ids", "reasons"), node_ids),
+        **dict.fromkeys(("session_epochs", "ages_ms", "outbox_payloads"), f"array_fill(1, ARRAY[{NODES}])"),
+        "session_ids": f"array_fill('s'::text, ARRAY[{NODES}])",
+    }
+    statement = statements.statements()[name]
+    run = f"EXECUTE fenced ({', '.join(literals.get(argument, 'NULL') for argument in statement.arguments)})"
+    async with database.transaction() as transaction:
+        for setting in GATEWAY_LIMITS.startup_settings().items():
+            if not setting[0].endswith("timeout"):
+                await transaction.query("SELECT set_config($1, $2, true)", *setting)
+        await transaction.script(f"PREPARE fenced AS {statement.sql}; {run}")
+        await transaction.query(SESSIONS, 1, 2_000, seed.LEASE.gateway_id)
+        [row] = await transaction.query(f"EXPLAIN (ANALYZE, FORMAT JSON) {run}")
+    steps = list(nodes(json.loads(row["QUERY PLAN"])[0]["Plan"]))
+    assert sum(step.get("Rows Removed by Join Filter", 0) * step["Actual Loops"] for step in steps) <= NODES
 
 
 async def explained(database: Database, statement: statements.Statement, arguments: dict[str, Any]) -> tuple[int, ...]:

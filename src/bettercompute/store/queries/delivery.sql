@@ -1,4 +1,6 @@
 -- Delivery: facts of all sessions in batches, dispatch, put-back. Lock order: node_sessions, nodes, commands, inserts.
+-- `(SELECT compute_now())` reads the clock once instead of for each row.
+-- sessions.sql explains why the gateway's id is compared inside `coalesce`.
 
 -- name: delivery.store_command_facts
 -- fact
@@ -18,10 +20,11 @@ WITH input AS MATERIALIZED (
   -- A higher state is stored, a lower one is stale, and a terminal one is final (delivery.commands.FACT_MERGE).
   UPDATE commands c
   SET state = input.state,
-    acked_at = CASE WHEN input.saw_acked OR input.saw_running THEN coalesce(c.acked_at, compute_now())
+    acked_at = CASE WHEN input.saw_acked OR input.saw_running THEN coalesce(c.acked_at, (SELECT compute_now()))
       ELSE c.acked_at END,
-    running_at = CASE WHEN input.saw_running THEN coalesce(c.running_at, compute_now()) ELSE c.running_at END,
-    finished_at = CASE WHEN input.state >= 5 THEN compute_now() END,
+    running_at = CASE WHEN input.saw_running THEN coalesce(c.running_at, (SELECT compute_now()))
+      ELSE c.running_at END,
+    finished_at = CASE WHEN input.state >= 5 THEN (SELECT compute_now()) END,
     reason = input.reason, message = input.message, result = input.result, update_signature = input.signature,
     unauthenticated = input.unauthenticated, progress = coalesce(input.progress, c.progress),
     started_at = coalesce(at_ms(input.started_at_ms), c.started_at), held_back = false
@@ -196,7 +199,7 @@ WITH input AS MATERIALIZED (
   -- A shared lock: either a Hello that takes over the node waits for this dispatch, or this sees its newer epoch.
   SELECT s.node_id, s.session_id, s.session_epoch, s.boot_id FROM node_sessions s
   WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM input)
-    AND s.gateway_id = :gateway_id AND (SELECT holds_lease(:gateway_id, :lease_token))
+    AND coalesce(s.gateway_id = :gateway_id, false) AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR SHARE OF s
 ), chosen AS MATERIALIZED (
@@ -206,7 +209,7 @@ WITH input AS MATERIALIZED (
     SELECT sendable.id FROM (
       (SELECT c.id, c.seq FROM commands c
        WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1 AND c.not_before IS NULL
-         AND c.cancel_requested_at IS NULL AND c.not_after > compute_now()
+         AND c.cancel_requested_at IS NULL AND c.not_after > (SELECT compute_now())
          AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
          AND (NOT input.signed_only OR c.signature IS NOT NULL)
        ORDER BY c.seq
@@ -215,8 +218,8 @@ WITH input AS MATERIALIZED (
       -- Scheduled commands that are due are merged by seq. The always-true bound selects the partial index.
       (SELECT c.id, c.seq FROM commands c
        WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1
-         AND c.not_before <= compute_now() AND c.not_before > '-infinity'
-         AND c.cancel_requested_at IS NULL AND c.not_after > compute_now()
+         AND c.not_before <= (SELECT compute_now()) AND c.not_before > '-infinity'
+         AND c.cancel_requested_at IS NULL AND c.not_after > (SELECT compute_now())
          AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
          AND (NOT input.signed_only OR c.signature IS NOT NULL)
        ORDER BY c.seq
@@ -237,7 +240,7 @@ WITH input AS MATERIALIZED (
 )
 UPDATE commands c
 SET state = greatest(c.state, 2), session_id = locked.session_id, session_epoch = locked.session_epoch,
-  attempt = c.attempt + 1, sent_boot_id = locked.boot_id, dispatched_at = compute_now(), held_back = false
+  attempt = c.attempt + 1, sent_boot_id = locked.boot_id, dispatched_at = (SELECT compute_now()), held_back = false
 FROM locked
 WHERE c.id = locked.id AND locked.cancel_requested_at IS NULL
   AND (locked.state = 1 OR (locked.state IN (2, 3, 4) AND locked.in_session))
@@ -262,7 +265,7 @@ WITH input AS MATERIALIZED (
 ), routed AS MATERIALIZED (
   SELECT s.node_id FROM node_sessions s
   WHERE (s.node_id, s.session_id, s.session_epoch) IN (SELECT node_id, session_id, session_epoch FROM input)
-    AND s.gateway_id = :gateway_id AND (SELECT holds_lease(:gateway_id, :lease_token))
+    AND coalesce(s.gateway_id = :gateway_id, false) AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR SHARE OF s
 ), locked AS MATERIALIZED (

@@ -1,4 +1,6 @@
 -- Sessions: the Hello transaction, liveness, closing. Lock order: node_sessions, nodes, node_certs, commands, inserts.
+-- `coalesce` around a comparison of `gateway_id` keeps the planner off that column's index. Statistics from before the
+-- nodes connected promise one row there, and the plan would compare each session of the gateway with each input row.
 
 -- name: sessions.lock_for_hello
 -- other: takes the lock under which the following statements of a Hello run
@@ -211,8 +213,8 @@ WITH input AS MATERIALIZED (
     AS u (node_id, session_id, session_epoch, age_ms, load)
 ), locked AS MATERIALIZED (
   SELECT s.node_id, input.age_ms, input.load FROM node_sessions s JOIN input ON input.node_id = s.node_id
-  WHERE s.session_epoch = input.session_epoch AND s.session_id = input.session_id AND s.gateway_id = :gateway_id
-    AND (SELECT holds_lease(:gateway_id, :lease_token))
+  WHERE s.session_epoch = input.session_epoch AND s.session_id = input.session_id
+    AND coalesce(s.gateway_id = :gateway_id, false) AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), flushed AS (
@@ -230,8 +232,8 @@ WITH input AS MATERIALIZED (
     AS u (node_id, session_id, session_epoch, reason, outbox_id, outbox_payload)
 ), locked AS MATERIALIZED (
   SELECT input.* FROM node_sessions s JOIN input ON input.node_id = s.node_id
-  WHERE s.session_epoch = input.session_epoch AND s.session_id = input.session_id AND s.gateway_id = :gateway_id
-    AND (SELECT holds_lease(:gateway_id, :lease_token))
+  WHERE s.session_epoch = input.session_epoch AND s.session_id = input.session_id
+    AND coalesce(s.gateway_id = :gateway_id, false) AND (SELECT holds_lease(:gateway_id, :lease_token))
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), closed AS (
