@@ -7,6 +7,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import httpx
 import pytest
 import uvloop
 
@@ -107,7 +109,15 @@ def dev_stack(*arguments: str) -> Iterator[Stack]:
 def stack() -> Iterator[Stack]:
     """One stack without nodes for all tests of this process that only add nodes of their own."""
     with dev_stack() as running:
+        # Starting the API blocks the event loop. The gateway refuses sessions until it has measured a short lag again.
+        until(lambda: loop_lag_s(running) < 0.1, what="an idle gateway")
         yield running
+
+
+def loop_lag_s(stack: Stack) -> float:
+    headers = {"authorization": f"Bearer {stack.ready['operator_token']}"}
+    metrics = httpx.get(f"{stack.ready['api']}/metrics", headers=headers, trust_env=False, timeout=WAIT_S).text
+    return float(re.findall(r"(?m)^\w+loop_lag_seconds (.+)", metrics)[0])
 
 
 def until(found: Callable[[], Any], *, what: str, timeout_s: float = WAIT_S) -> Any:
