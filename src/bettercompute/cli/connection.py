@@ -104,7 +104,7 @@ class Route:
             except (socket.gaierror, UnicodeError) as error:
                 raise ConnectionError(f"{self.host} has no address: {error}") from None
             except OSError:
-                # Some address may only be slow, and the error is just the last one's. Retry all with the full timeout.
+                # This attempt was short, and reports only the last address's error. Retry with the full timeout.
                 pass
         import asyncio
 

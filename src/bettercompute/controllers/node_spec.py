@@ -4,8 +4,8 @@ This happens after a restore from a backup. A daemon refuses generations below t
 the current spec gets a higher generation. See docs/desired-state.md, "After a database restore".
 
 During a rotation of the command root, this controller also signs specs again with the new root. Otherwise nodes could
-not verify them after the old root is retired. Each spec then also lists the new worker key for tunnel tickets, so that
-the old one, if leaked, opens no tunnel. See docs/rotation.md.
+not verify them after the old root is retired. Each re-signed spec lists the new worker key for tunnel tickets. A
+leak of the old worker key then opens no tunnel. See docs/rotation.md.
 
 It also signs the specs from before signing was switched on, because their nodes accept only signed ones.
 """

@@ -69,6 +69,6 @@ def checked_batch(fact: EventsFact, *, journal_id: str, next_seq: int) -> int:
 
 
 def batch_to_send(*, acked_seq: int, sent_seq: int, last_seq: int) -> tuple[int, int] | None:
-    """Return the last sent seq and the last one of the next batch; None: no event is due, or the window is full."""
+    """Return the next batch's range as `(after_seq, through_seq)`. None: no event is due, or the window is full."""
     through_seq = min(last_seq, sent_seq + BATCH_EVENTS_MAX, acked_seq + WINDOW_EVENTS)
     return (sent_seq, through_seq) if through_seq > sent_seq else None

@@ -106,7 +106,7 @@ class WaitingFacts:
     abandoned: tuple[Holder, ...] = ()
     """Commands of this session that an administrator abandoned: they may still hold a credit on the node."""
     led_by: str | None = None
-    """The user who drives its approved rolling run, while the run has not reached this command yet."""
+    """The user who releases the steps of an approved rolling run. Set only while this command waits for its step."""
 
 
 @dataclass(frozen=True, slots=True)

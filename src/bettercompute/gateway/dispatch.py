@@ -125,7 +125,7 @@ class Dispatcher:
                 self._check_woken.set()
 
     def request_spec(self, session: LiveSession) -> None:
-        """Read the node's spec, whatever the session was offered before."""
+        """Schedule a read of the node's spec, even if the session was already offered that generation."""
         self._requested_specs[session.node_id] = session
         self._check_woken.set()
 

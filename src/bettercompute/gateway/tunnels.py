@@ -234,7 +234,7 @@ class GatewayTunnels:
         if call.path != RELAY:
             refuse_unknown_method(call)
             return
-        call.never_bill(RELAY)
+        call.never_bill(RELAY)  # the API opens many tunnels, so exempt them from the abuse limit
         opening = decode_message(messages.OpenTunnel, await _first_message(call, what="an OpenTunnel"))
         tunnel = await self.open(call.metadata.get(NODE_METADATA, ""), opening)
         try:

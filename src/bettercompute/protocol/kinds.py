@@ -159,8 +159,8 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 roles=frozenset({NODE, SITE}),
                 payload=messages.DaemonUpgradePayload,
                 result=messages.DaemonUpgradeResult,
-                # The new version gets the same time again to open its first session. A busy gateway may delay that by
-                # 15 minutes.
+                # This timeout applies twice: to the upgrade, and then to the new version's wait for its first session.
+                # A busy gateway may delay that session by 15 minutes.
                 timeout_ms=30 * MINUTE_MS,
                 proof=Proof.DAEMON_VERSION,
             ),

@@ -40,7 +40,7 @@ def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bo
 
 
 def held_certificates(load: Callable[[], ServerSecrets]) -> Callable[[], HeldCertificates | None]:
-    """Return a loader of what a gateway reports about its certificate and CAs. It returns None if unreadable."""
+    """Return a function that describes a gateway's certificate and CAs, or returns None if it cannot read them."""
     cached: tuple[ServerSecrets, HeldCertificates] | None = None
 
     def current() -> HeldCertificates | None:
@@ -68,7 +68,7 @@ def _describe(secrets: ServerSecrets) -> HeldCertificates:
 
 def _certificates(folder: KeyFolder, names: list[str]) -> Mapping[str, x509.Certificate]:
     stems = [name + slot for name in names for slot in SLOTS]
-    return {slot: folder.certificate(slot) for slot in stems if folder.path(f"{slot}.pem").is_file()}
+    return {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
 
 
 def _disk(config: ServerConfig) -> DiskSpace:

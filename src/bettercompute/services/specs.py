@@ -134,7 +134,10 @@ async def publish(
 
 
 def with_sections(current: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
-    """Return a copy of `current` with each named part taken from the spec it maps to. None removes the part."""
+    """Return a copy of `current` with some parts replaced.
+
+    `sections` maps the name of a section or field to the spec to copy it from. None removes that part.
+    """
     spec = messages.NodeSpec()
     spec.CopyFrom(current)
     for name in sorted(sections):  # a whole section before its single fields

@@ -97,6 +97,7 @@ async def sets(queries: Queries) -> list[StoredSet]:
 
 async def next_epoch(transaction: Transaction) -> int:
     """Return an epoch that every node accepts: higher than any that the database or a node knows."""
+    # The query ignores epochs above `believed_max` that nodes report, so a false report cannot use up all epochs.
     newest = await transaction.fetch_one("approvers.highest_epoch", believed_max=0)
     stored_epoch = 0 if newest is None else newest["epoch"]
     row = await transaction.fetch_one("approvers.highest_epoch", believed_max=stored_epoch + EPOCH_STEP_MAX)

@@ -61,7 +61,7 @@ class RenewalParts:
     machine: Machine
     load_identity: Callable[[], Coroutine[None, None, LoadedIdentity]]
     server_time_ms: Callable[[int | None], int]
-    """Returns the time for a proof, from the server time in the last refusal if there was one."""
+    """Estimates the server's time. The argument is the time according to the server's last refusal, or None."""
     renewed: Callable[[LoadedIdentity], None]
     rejoin: Callable[[LoadedIdentity], Coroutine[None, None, LoadedIdentity]]
     """Joins again with an expired certificate, and stores the new identity."""

@@ -67,7 +67,7 @@ class Rebalance:
     returned: int = 0
     """How many of those sessions reconnected to this gateway."""
     pause_looks: int = 0
-    """The length of the last pause, in checks; 0: sessions stay away, or none was sent yet."""
+    """The length of the last pause, in checks. It is reset to 0 when enough shed sessions stay away."""
     paused_left: int = 0
     """How many more checks the current pause lasts."""
 

@@ -58,6 +58,7 @@ class RolloutRules:
             yield "no node gets the command twice", str(attempts)
 
     def _check_end(self, rollout: Values) -> Iterator[tuple[str, str]]:
+        # `met` counts the situations that the simulation has covered.
         self._frames.met[f"rollout-{rollout['state']}"] += 1
         self._frames.met.update(
             "rollout-turn-missed" for row in self._commands(rollout) if self._expired_unstarted(row)
