@@ -55,7 +55,7 @@ def not_given(patch: Patch, *kinds: type) -> None:
 
 
 def nothing_sent(patch: Patch) -> Scenario:
-    patch.setattr(gateway_state_machine, "wants", lambda _state: None)
+    patch.setattr(gateway_state_machine, "dispatch_demand", lambda _state: None)
     return QUIET
 
 

@@ -304,10 +304,10 @@ class Gateway:
     def _dispatch(self):
         moved = False
         for live in list(self.sessions.values()):
-            demand = gateway_state_machine.wants(live.state)
+            demand = gateway_state_machine.dispatch_demand(live.state)
             if demand is None:
                 continue
-            answer = gateway_state_machine.answered(demand, self._marked(demand))
+            answer = gateway_state_machine.dispatch_outcome(demand, self._marked(demand))
             if answer.commands or answer.settled:
                 self.give(live, answer)
                 moved = True

@@ -11,7 +11,7 @@ from collections import Counter, deque
 from bettercompute.delivery.commands import TERMINAL
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.session import liveness
-from bettercompute.session.liveness import Connectivity, NodeLiveness, Watch
+from bettercompute.session.liveness import Connectivity, NodeLiveness, OutageWatch
 from tests.stories import wording
 from tests.stories.control_plane import ControlPlane
 from tests.stories.transcript import Transcript
@@ -38,7 +38,7 @@ class Stage:
         self.dice = {"daemon": deque(), "gateway": deque()}
         self.watch = None
         """The Liveness controller; None while it does not run."""
-        self.last_watch = Watch()
+        self.last_watch = OutageWatch()
         self._grid_at_ms = 0
         self._names = Counter()
         self.ended = {}

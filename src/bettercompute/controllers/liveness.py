@@ -15,7 +15,7 @@ import structlog
 
 from bettercompute import telemetry
 from bettercompute.session import liveness as rules
-from bettercompute.session.liveness import Connectivity, NodeLiveness, Transition, Watch
+from bettercompute.session.liveness import Connectivity, NodeLiveness, OutageWatch, Transition
 from bettercompute.store import controller_runs, leases
 from bettercompute.store import liveness as store
 from bettercompute.store.database import Database
@@ -40,7 +40,9 @@ class Decision:
     retired_gateways: frozenset[str]
 
 
-def decide(overdue: Sequence[OverdueSession], away: Sequence[AwayNode], watch: Watch, *, monotonic_ms: int) -> Decision:
+def decide(
+    overdue: Sequence[OverdueSession], away: Sequence[AwayNode], watch: OutageWatch, *, monotonic_ms: int
+) -> Decision:
     """Return the changes for these sessions and nodes. There are none during the grace period after an outage."""
     session_transitions = rules.transitions(
         [_session(session) for session in overdue], watch, monotonic_ms=monotonic_ms
@@ -86,7 +88,7 @@ class LivenessController:
         self._world = world
         self._holder = holder
         # The times of the last run, from which an outage is detected.
-        self._watch: Watch | None = None
+        self._watch: OutageWatch | None = None
 
     async def reconcile(self) -> bool:
         """Check all sessions that may be over."""
@@ -111,17 +113,17 @@ class LivenessController:
         await self._mark_unreachable(decision)
         return len(decision.away) == PAGE
 
-    async def _record_run(self) -> Watch:
+    async def _record_run(self) -> OutageWatch:
         """Record this run, and start a grace period if the last run was long ago."""
         monotonic_ms = self._world.clock.monotonic_ms()
         last_run = await controller_runs.get(self._database, name=NAME)
         now_ms = await controller_runs.now_ms(self._database)
         if self._watch is None:
-            self._watch = Watch(database_ms=None if last_run is None else last_run.ran_at_ms)
+            self._watch = OutageWatch(database_ms=None if last_run is None else last_run.ran_at_ms)
             if last_run is not None and last_run.grace_until_ms is not None and last_run.grace_until_ms > now_ms:
                 # A previous process started a grace period that has not ended.
                 left_ms = min(rules.GRACE_MS, last_run.grace_until_ms - now_ms)
-                self._watch = Watch(database_ms=last_run.ran_at_ms, quiet_until_ms=monotonic_ms + left_ms)
+                self._watch = OutageWatch(database_ms=last_run.ran_at_ms, quiet_until_ms=monotonic_ms + left_ms)
         before = self._watch
         watch = rules.record_pass(before, database_ms=now_ms, monotonic_ms=monotonic_ms)
         in_grace = rules.in_grace(watch, monotonic_ms=monotonic_ms)

@@ -115,8 +115,10 @@ class RolloutController:
         ended: list[EndedNode] = []
         requeued: list[RunningNode] = []
         unanswered_command_ids: list[str] = []
-        silent_ms = workflows.silent_ms(timeout_ms=rollout.timeout_ms, held=rollout.held)
-        for node in await rollouts.running(transaction, rollout_id=rollout.rollout_id, silent_ms=silent_ms):
+        overdue_after_ms = workflows.overdue_after_ms(timeout_ms=rollout.timeout_ms, held=rollout.held)
+        for node in await rollouts.running(
+            transaction, rollout_id=rollout.rollout_id, overdue_after_ms=overdue_after_ms
+        ):
             step = next_step(WorkflowType(rollout.type), _workflow_status(rollout, node))
             if isinstance(step, End):
                 ended.append(

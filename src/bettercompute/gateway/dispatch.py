@@ -31,7 +31,7 @@ from bettercompute.session.gateway.effects import PutBack
 from bettercompute.session.gateway.inputs import (
     BackOffOver,
     CancelRequested,
-    FactsPoisoned,
+    FactsRejected,
     MarkedCommandsFound,
     PutBackCommitted,
     SpecPublished,
@@ -176,7 +176,7 @@ class Dispatcher:
                     parts += [part[middle:], part[:middle]]
                     continue
                 log.warning("poisoned put-back", node_id=part[0][0].node_id, error=error.message)
-                part[0][0].handle(FactsPoisoned(error.message))
+                part[0][0].handle(FactsRejected(error.message))
             except BaseException:
                 self._busy = [*part, *chain.from_iterable(reversed(parts)), *self._busy]
                 raise
@@ -224,7 +224,7 @@ class Dispatcher:
         live = {node_id: session for node_id in node_ids if (session := self._registry.get(node_id)) is not None}
         demands = []
         for session in live.values():
-            demand = state_machine.wants(session.state)
+            demand = state_machine.dispatch_demand(session.state)
             if demand is not None:
                 demands.append(demand)
             else:  # not queried, so commands may be pending
@@ -246,7 +246,7 @@ class Dispatcher:
 
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:
         """Hand a session its marked commands. If it has ended, the node's next Hello replays them."""
-        answer = state_machine.answered(demand, marked)
+        answer = state_machine.dispatch_outcome(demand, marked)
         count_by_lane = Counter(map(attrgetter("lane"), marked))
         # More may be pending in a lane that used all its credits, or that had none and was not queried.
         session.nothing_pending = len(demand.lanes) == len(session.state.lanes) and all(

@@ -27,7 +27,7 @@ from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.notifier import Notifier
 from bettercompute.gateway.session import LiveSession
-from bettercompute.session.gateway.inputs import FactsCommitted, FactsFailed, FactsPoisoned
+from bettercompute.session.gateway.inputs import FactsCommitted, FactsFailed, FactsRejected
 from bettercompute.store import delivery, inventory
 from bettercompute.store.database import Database
 from bettercompute.store.errors import Conflict, StatementFailed
@@ -226,7 +226,7 @@ class FactWriter:
                 log.warning("poisoned facts", node_id=session.node_id, error=str(error))
                 self._metrics.facts_poisoned.inc()
                 self._failed.add(session)
-                session.handle(FactsPoisoned(error.message))
+                session.handle(FactsRejected(error.message))
                 return
             middle = len(batch) // 2
             await self._commit_or_bisect(batch[:middle])

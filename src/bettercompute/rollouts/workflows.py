@@ -141,7 +141,7 @@ def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, 
     )
 
 
-def silent_ms(*, timeout_ms: int, held: bool) -> int:
+def overdue_after_ms(*, timeout_ms: int, held: bool) -> int:
     """Return how long a command may stay unfinished before the controller checks it. `held`: it is pre-approved."""
     return SENT_WITHIN_MS if held else SENT_WITHIN_MS + timeout_ms + ANSWER_GRACE_MS
 
@@ -180,7 +180,7 @@ def _after_missed_turn(status: WorkflowSnapshot, *, cancel: bool) -> Step:
 
 
 def _after_silence(status: WorkflowSnapshot) -> Step:
-    if status.now_ms < status.started_at_ms + silent_ms(timeout_ms=status.timeout_ms, held=False):
+    if status.now_ms < status.started_at_ms + overdue_after_ms(timeout_ms=status.timeout_ms, held=False):
         return Wait()
     return End(
         WorkflowState.FAILED, "no-answer", "the node has not answered for 30 minutes after the timeout", cancel=True

@@ -110,10 +110,10 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             raise _would_replace(f"{config.pki_path} holds other keys")
         with database(config) as dsn, asyncio.Runner() as runner:
             facts = runner.run(dumps.inspect(dsn))
-            if facts.users:
+            if facts.connected_processes:
                 raise refuse(
                     Reason.CONFLICT,
-                    f"the control plane is still running ({', '.join(facts.users)}): stop every "
+                    f"the control plane is still running ({', '.join(facts.connected_processes)}): stop every "
                     "`better-compute serve` of this database, and then restore the backup",
                 )
             if facts.relations and not facts.is_ours:

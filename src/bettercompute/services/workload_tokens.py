@@ -162,7 +162,7 @@ class WorkloadTokenIssuer:
 
         stored = await self._store.value(self._context.database, name=KEYS_SECRET)
         if stored is None or renew(stored) != stored:
-            stored = await self._store.change_own(self._context, name=KEYS_SECRET, change=renew)
+            stored = await self._store.update_internal(self._context, name=KEYS_SECRET, change=renew)
         return token_keys.read_keys(stored)
 
 

@@ -156,7 +156,7 @@ def transition(node: NodeLiveness) -> Transition | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class OutageWatch:
     """The times of the controller's last pass. A gap shows an outage."""
 
     database_ms: int | None = None
@@ -166,7 +166,7 @@ class Watch:
     """No transition before this time, on the monotonic clock."""
 
 
-def record_pass(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
+def record_pass(watch: OutageWatch, *, database_ms: int, monotonic_ms: int) -> OutageWatch:
     """Return the watch after a pass. An outage or a jump of the database's clock starts a 5-minute grace period."""
     quiet_until_ms = watch.quiet_until_ms
     if watch.database_ms is not None:
@@ -180,12 +180,14 @@ def record_pass(watch: Watch, *, database_ms: int, monotonic_ms: int) -> Watch:
     return replace(watch, database_ms=database_ms, monotonic_ms=monotonic_ms, quiet_until_ms=quiet_until_ms)
 
 
-def in_grace(watch: Watch, *, monotonic_ms: int) -> bool:
+def in_grace(watch: OutageWatch, *, monotonic_ms: int) -> bool:
     """Return whether transitions are suspended by a grace period."""
     return watch.quiet_until_ms is not None and monotonic_ms < watch.quiet_until_ms
 
 
-def transitions(nodes: Sequence[NodeLiveness], watch: Watch, *, monotonic_ms: int) -> tuple[Transition | None, ...]:
+def transitions(
+    nodes: Sequence[NodeLiveness], watch: OutageWatch, *, monotonic_ms: int
+) -> tuple[Transition | None, ...]:
     """Return the transition of each node, in order; all None during a grace period."""
     if in_grace(watch, monotonic_ms=monotonic_ms):
         return (None,) * len(nodes)

@@ -39,7 +39,7 @@ SELECT current_database() AS name,
        ARRAY(SELECT DISTINCT application_name || coalesce(' at ' || host(client_addr), '') FROM pg_stat_activity
               WHERE datname = current_database() AND application_name LIKE 'better-compute%'
                 AND application_name NOT LIKE 'better-compute db%'
-              ORDER BY 1 LIMIT 5) AS users
+              ORDER BY 1 LIMIT 5) AS connected_processes
 """
 # Empties the database. The schema gets the same owner as in a new database, so that later dumps do not differ.
 _EMPTY = """DROP SCHEMA public CASCADE;
@@ -62,7 +62,7 @@ class Facts:
     relations: int
     is_ours: bool
     """The database contains an installation of better-compute."""
-    users: tuple[str, ...]
+    connected_processes: tuple[str, ...]
     """The first five connected processes of the control plane."""
     server: Server
     """The primary among the hosts of the address."""
@@ -95,7 +95,7 @@ async def inspect(dsn: str) -> Facts:
             encrypted=row["encrypted"],
             relations=row["relations"],
             is_ours=row["is_ours"],
-            users=tuple(row["users"]),
+            connected_processes=tuple(row["connected_processes"]),
             server=connection.server,
         )
     finally:

@@ -298,8 +298,8 @@ async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> l
     return [ReadyNode(**dict(row)) for row in rows]
 
 
-async def running(transaction: Transaction, *, rollout_id: str, silent_ms: int) -> list[RunningNode]:
-    """Return running nodes that need a check: their command has ended, is missing, or began `silent_ms` ago."""
+async def running(transaction: Transaction, *, rollout_id: str, overdue_after_ms: int) -> list[RunningNode]:
+    """Return running nodes that need a check: their command has ended, is missing, or began `overdue_after_ms` ago."""
     return [
         RunningNode(
             workflow_id=row["workflow_id"],
@@ -313,7 +313,7 @@ async def running(transaction: Transaction, *, rollout_id: str, silent_ms: int) 
             command_message=row["command_message"] or "",
             report=row["report"],
         )
-        for row in await transaction.fetch("rollouts.running", rollout_id=rollout_id, silent_ms=silent_ms)
+        for row in await transaction.fetch("rollouts.running", rollout_id=rollout_id, overdue_after_ms=overdue_after_ms)
     ]
 
 

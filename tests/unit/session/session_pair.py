@@ -252,11 +252,11 @@ class SessionPair:
 
     def dispatch(self):
         """Run one dispatch transaction; say whether it marked anything."""
-        demand = None if self.gateway is None else gateway_session.wants(self.gateway)
+        demand = None if self.gateway is None else gateway_session.dispatch_demand(self.gateway)
         if demand is None:
             return False
         marked = self.control.dispatch(demand, gateway_id=self.gateway.gateway_id, now_ms=self.server_ms)
-        answer = gateway_session.answered(demand, marked)
+        answer = gateway_session.dispatch_outcome(demand, marked)
         self.tell_gateway(answer)
         return bool(answer.commands or answer.settled)
 

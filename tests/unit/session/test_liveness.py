@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from bettercompute.session import liveness
 from bettercompute.session.causes import Cause
-from bettercompute.session.liveness import Connectivity, FlushRow, NodeLiveness, Watch
+from bettercompute.session.liveness import Connectivity, FlushRow, NodeLiveness, OutageWatch
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_what_the_transitions_write():
 
 
 def passes(*readings, before=None):
-    watch = Watch(database_ms=before)
+    watch = OutageWatch(database_ms=before)
     for database_ms, monotonic_ms in readings:
         watch = liveness.record_pass(watch, database_ms=database_ms, monotonic_ms=monotonic_ms)
     return watch

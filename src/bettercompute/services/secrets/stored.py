@@ -70,7 +70,9 @@ class SecretStore:
                 raise refuse(Reason.NOT_FOUND, f"there is no secret {shown(name)}")
             await context.record(transaction, actor=deleted_by, action="secret.delete", target=f"secret/{name}")
 
-    async def change_own(self, context: ServiceContext, *, name: str, change: Callable[[bytes | None], bytes]) -> bytes:
+    async def update_internal(
+        self, context: ServiceContext, *, name: str, change: Callable[[bytes | None], bytes]
+    ) -> bytes:
         """Apply `change` to one of the control plane's own secrets, then store and return the new value."""
         async with context.database.transaction() as transaction:
             await secrets.lock(transaction)

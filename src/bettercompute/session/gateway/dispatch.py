@@ -24,7 +24,7 @@ from bettercompute.session.gateway.state import DispatchDemand, GatewaySession, 
 from bettercompute.session.gateway.welcome import command_frame
 
 
-def wants(state: GatewaySession) -> DispatchDemand | None:
+def dispatch_demand(state: GatewaySession) -> DispatchDemand | None:
     """Return what dispatch may mark for this session now; None when it can take nothing."""
     if state.closed or state.awaits_new_journal or state.drain_at_ms is not None:
         return None
@@ -75,7 +75,7 @@ def kinds_lacking(capabilities: Iterable[str]) -> frozenset[str]:
     )
 
 
-def answered(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) -> CommandsMarked:
+def dispatch_outcome(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) -> CommandsMarked:
     """Return the session's input after a dispatch commit. Held commands that were not dispatched count as settled."""
     commands = tuple(marked)
     settled: set[str] = set()

@@ -21,14 +21,14 @@ class SendFrame:
 
 @dataclass(frozen=True, slots=True)
 class RecordFacts:
-    """Queue the node's reports for a commit. `FactsCommitted`, `FactsFailed` or `FactsPoisoned` is the answer."""
+    """Queue the node's reports for a commit. `FactsCommitted`, `FactsFailed` or `FactsRejected` is the answer."""
 
     facts: tuple[Fact, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class PokeDispatch:
-    """A command may have become sendable: call `dispatch.wants` in the next dispatch transaction."""
+    """A command may have become sendable: call `dispatch.dispatch_demand` in the next dispatch transaction."""
 
 
 @dataclass(frozen=True, slots=True)

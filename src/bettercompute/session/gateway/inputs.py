@@ -106,7 +106,7 @@ class FactsFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class FactsPoisoned:
+class FactsRejected:
     """The database rejected a batch of writes, and bisection traced the fault to a frame of this session."""
 
     message: str
@@ -204,7 +204,7 @@ EndingInput = (
     SlowConsumer
     | StreamEndedByNode
     | FactsFailed
-    | FactsPoisoned
+    | FactsRejected
     | Superseded
     | ZombieFound
     | NodeRevoked

@@ -19,12 +19,12 @@ from bettercompute.session.causes import Cause
 from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.gateway import closing, inputs
 from bettercompute.session.gateway.dispatch import (
-    answered,
     back_off_over,
     commands_marked,
+    dispatch_demand,
+    dispatch_outcome,
     kinds_lacking,
     marks_found,
-    wants,
 )
 from bettercompute.session.gateway.effects import Close, GatewayEffect, PokeDispatch, SendFrame
 from bettercompute.session.gateway.frames import frame_received, without
@@ -32,7 +32,15 @@ from bettercompute.session.gateway.hello_records import HelloPlan
 from bettercompute.session.gateway.state import DispatchDemand, GatewaySession, LaneDemand, Outcome
 from bettercompute.session.gateway.welcome import cancel_frame, desired_frame, opening_frames, spec_to_offer
 
-__all__ = ["DispatchDemand", "GatewaySession", "LaneDemand", "answered", "open_session", "step", "wants"]
+__all__ = [
+    "DispatchDemand",
+    "GatewaySession",
+    "LaneDemand",
+    "dispatch_demand",
+    "dispatch_outcome",
+    "open_session",
+    "step",
+]
 
 DRAIN_GRACE_MS = 10_000
 """How long a draining daemon may stay past its reconnect time before the gateway ends the stream."""
@@ -170,7 +178,7 @@ def _closing_effects(event: inputs.EndingInput) -> tuple[GatewayEffect, ...]:
             return (closing.close(Cause.LOCKED, message, pushback_ms=pushback_ms),)
         case inputs.FactsFailed(message):
             return (closing.close(Cause.FACTS_FAILED, message),)
-        case inputs.FactsPoisoned(message):
+        case inputs.FactsRejected(message):
             return (closing.close(Cause.FACTS_POISONED, message),)
         case inputs.SlowConsumer(queued_bytes):
             message = f"{queued_bytes} bytes are queued for this daemon; it reads too slowly"

@@ -122,7 +122,7 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
   LEFT JOIN commands c ON c.id = w.command_id
   LEFT JOIN node_status report ON report.node_id = w.subject COLLATE "default" AND w.type = 'spec'
  WHERE w.rollout_id = :rollout_id AND w.state = 'running'
-   AND (c.id IS NULL OR c.state >= 5 OR w.started_at <= compute_now() - ms(:silent_ms))
+   AND (c.id IS NULL OR c.state >= 5 OR w.started_at <= compute_now() - ms(:overdue_after_ms))
  ORDER BY w.subject;
 
 -- name: rollouts.start

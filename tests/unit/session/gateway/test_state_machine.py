@@ -167,7 +167,7 @@ ENDINGS = {
     gateway_inputs.LeaseLost(): (Status.UNAVAILABLE, "fenced", False),
     gateway_inputs.NodeLocked("by ops", 5): (Status.PERMISSION_DENIED, "locked", True),
     gateway_inputs.FactsFailed("away"): (Status.UNAVAILABLE, "database", True),
-    gateway_inputs.FactsPoisoned("NUL"): (Status.INVALID_ARGUMENT, "invalid-frame", True),
+    gateway_inputs.FactsRejected("NUL"): (Status.INVALID_ARGUMENT, "invalid-frame", True),
     gateway_inputs.SlowConsumer(9): (Status.RESOURCE_EXHAUSTED, "slow-consumer", True),
     gateway_inputs.GatewayStopping(): (Status.UNAVAILABLE, "stopping", True),
     gateway_inputs.StreamEndedByNode(): (Status.OK, "stream-ended", True),
@@ -210,7 +210,7 @@ def test_a_closed_session_ignores_everything():
         gateway_inputs.CancelRequested("c-1"),
     ):
         assert step(state, given) == (state, ())
-    assert gateway_state_machine.wants(state) is None
+    assert gateway_state_machine.dispatch_demand(state) is None
 
 
 def test_silence_and_an_expired_certificate_close():
@@ -469,7 +469,7 @@ def test_a_drained_session_is_not_dispatched_to_and_ends_late():
     state, effects = step(session(), gateway_inputs.DrainRequested(5_000), 0)
     (frame,) = frames(effects)
     assert (frame.drain.reconnect_after_ms, frame.drain.reason) == (5_000, "draining")
-    assert gateway_state_machine.wants(state) is None
+    assert gateway_state_machine.dispatch_demand(state) is None
     assert step(state, gateway_inputs.Tick(), 14_999)[1] == ()
     _, effects = step(state, gateway_inputs.Tick(), 15_000)
     assert isinstance(effects[0], Close)
@@ -487,7 +487,7 @@ def test_marked_commands_go_out_in_order_within_credits():
 
 
 def demand(state):
-    wanted = gateway_state_machine.wants(state)
+    wanted = gateway_state_machine.dispatch_demand(state)
     assert wanted is not None
     return wanted
 
@@ -568,7 +568,7 @@ def test_what_was_held_and_is_settled_takes_no_place_for_ever():
     state, _ = step(state, MARKS_OF_EIGHT)
     asked = demand(state)
     assert (len(asked.lanes[0].held), asked.lanes[0].pending) == (8, 0)
-    state, effects = step(state, gateway_state_machine.answered(asked, (replace(marked(8), attempt=2),)))
+    state, effects = step(state, gateway_state_machine.dispatch_outcome(asked, (replace(marked(8), attempt=2),)))
     assert not state.held
     assert PokeDispatch() in effects
     assert demand(state).lanes[0].pending == 7
@@ -596,7 +596,7 @@ def test_demands_carry_the_fence_and_the_restrictions():
     assert demand(session(upgrade_only=True)).kinds == upgrade
     assert demand(session(upgrade_only=True, allowed_kinds=frozenset({"diag.nvml"}))).kinds == frozenset()
     assert demand(session(signed_only=True)).signed_only
-    assert gateway_state_machine.wants(session(awaits_new_journal=True)) is None
+    assert gateway_state_machine.dispatch_demand(session(awaits_new_journal=True)) is None
 
 
 def test_held_commands_that_the_session_may_not_carry_stay_held():
