@@ -98,7 +98,7 @@ def issue_gateway(
     if dropped := [name for name in current_names if name not in names]:
         output.note(
             f"warning: the new certificate does not list {', '.join(dropped)}, so nodes that dial it cannot reconnect; "
-            f"to undo this, repeat the command with --san {' --san '.join(map(shlex.quote, current_names))}"
+            f"if any do, repeat the command with --san {' --san '.join(map(shlex.quote, current_names))}"
         )
     if all(name.startswith("*.") for name in names):
         output.note("nodes cannot dial such a name: set advertise_url under [gateway] in the configuration")
