@@ -238,7 +238,8 @@ async def test_the_database_restarts_under_load(
         site.run(daemons)
         await site.all_connected()
         command_ids: list[str] = []
-        load = asyncio.create_task(keep_busy(site, command_ids))
+        enough = asyncio.Event()
+        load = asyncio.create_task(keep_busy(site, command_ids, enough))
         await until(lambda: len(begun) > 100, what="the load")
         if crash:
             os.kill(server.process_id, signal.SIGQUIT)
@@ -247,9 +248,8 @@ async def test_the_database_restarts_under_load(
         server.start()
         before = len(begun)
         await until(lambda: len(begun) > before + 100, what="the load after the restart")
-        load.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await load
+        enough.set()
+        await load
         await site.until_ended(command_ids)
         assert begun == Counter(command_ids), "every command was begun exactly once"
         await until(lambda: not any(len(daemon.events) for daemon in daemons), what="the acks of all events")
@@ -260,11 +260,11 @@ async def test_the_database_restarts_under_load(
         await site.assert_no_clones()
 
 
-async def keep_busy(site: Site, command_ids: list[str]) -> None:
-    """Have commands run and events happen all the time."""
+async def keep_busy(site: Site, command_ids: list[str], enough: asyncio.Event) -> None:
+    """Have commands run and events happen until `enough`. A cancel could leave a committed batch unlisted."""
     node_ids = [daemon.node_id for daemon in site.daemons]
     number = 0
-    while True:
+    while not enough.is_set():
         number += 1
         for daemon in site.daemons:
             daemon.record_events([EVENT])
