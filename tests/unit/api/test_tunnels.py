@@ -423,7 +423,9 @@ async def test_the_command_line_lists_shows_and_ends_tunnels(site, clients) -> N
         row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
         assert (row["node"], row["by"], row["state"], row["root"]) == ("n1", "a-admin", "open", "yes")
         assert (row["what"], row["why"]) == ("bash -l", "disk full")
-        assert "ends within 5 s" in await asyncio.to_thread(run, "end", row["tunnel"][:13])
+        answer = await asyncio.to_thread(run, "end", row["tunnel"][:13])
+        # The tunnel may end before the API has read it for its response.
+        assert f"{row['tunnel']}: ends within 5 s" in answer or f"{row['tunnel']}: has ended" in answer
         assert (await closed(client)).reason == "ended"
     await ended(clients["operator"])
     shown = await asyncio.to_thread(run, "show", row["tunnel"])
