@@ -11,19 +11,19 @@ from bettercompute.transport.calls import CallEnded
 class Inbox:
     """Queue of received messages with one reader. Flow control bounds it."""
 
-    __slots__ = ("_changed", "_end", "_ended", "_messages")
+    __slots__ = ("_end", "_ended", "_messages", "_waiter")
 
     def __init__(self) -> None:
         self._messages: deque[bytes] = deque()
         self._ended = False
         self._end: CallEnded | None = None
-        self._changed = asyncio.Event()
+        self._waiter: asyncio.Future[None] | None = None
 
     def put(self, message: bytes) -> None:
         """Add a message. Messages after the end are ignored."""
         if not self._ended:
             self._messages.append(message)
-            self._changed.set()
+            self._wake()
 
     def end(self, end: CallEnded | None) -> None:
         """Record the end of the call.
@@ -34,7 +34,7 @@ class Inbox:
         if not self._ended or (self._end is None and end is not None):
             self._ended = True
             self._end = end
-            self._changed.set()
+            self._wake()
 
     async def get(self) -> bytes | None:
         """Return the next message, or None at the normal end.
@@ -46,6 +46,14 @@ class Inbox:
                 if self._end is not None:
                     raise CallEnded(self._end.kind, self._end.message)
                 return None
-            self._changed.clear()
-            await self._changed.wait()
+            assert self._waiter is None, "a call has only one reader"
+            self._waiter = asyncio.get_running_loop().create_future()
+            try:
+                await self._waiter
+            finally:
+                self._waiter = None
         return self._messages.popleft()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
