@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
+from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.daemon.identity.store import IdentityStore
 from bettercompute.errors import Refused
 from bettercompute.gateway.tunnels import GatewayTunnels
@@ -46,7 +46,7 @@ class Tap:
         self.gateway._session_of(node_id).handle(TunnelRequested(self.opening.tunnel_id, self.opening.ticket))
 
 
-async def typed_into(site: Site, node_id: str) -> Tunnel:
+async def typed_into(site: Site, node_id: str) -> ClientTunnel:
     with site.api() as api:
         tunnel = await open_tunnel(api, node_id, SHOUT)
     await tunnel.send(b"password\n")
@@ -138,7 +138,7 @@ async def test_it_can_pose_neither_as_a_node_nor_as_the_api(rogue) -> None:
         assert (refusal.exit_code, refusal.reason) == (255, "bad-frame")
     # Only the key was wrong with those answers.
     tunnel = await open_answered_with(IdentityStore(rogue.site.nodes["n1"].config.state_dir).load().key)
-    assert isinstance(tunnel, Tunnel)
+    assert isinstance(tunnel, ClientTunnel)
     tunnel.close()
 
     readable = ticket_in(rogue.opening, one_use_key=write_point(own_key.public_key()))

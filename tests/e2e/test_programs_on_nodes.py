@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
+from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import ExecRequest
 from tests.e2e.in_process import Site
@@ -16,7 +16,7 @@ CERTIFICATE_S = 12
 WAIT_S = 120
 
 
-async def echoes(tunnel: Tunnel, text: bytes) -> None:
+async def echoes(tunnel: ClientTunnel, text: bytes) -> None:
     """Send through `cat` and read the same again."""
     await tunnel.send(text)
     answer = b""
@@ -39,7 +39,7 @@ async def test_a_program_outlives_the_certificate_under_which_it_began(in_proces
     assert node.running is not None
     with site.api() as api:
         tunnel = await open_tunnel(api, "n1", ExecRequest(argv=("cat",)))
-        assert isinstance(tunnel, Tunnel)
+        assert isinstance(tunnel, ClientTunnel)
         await echoes(tunnel, b"before")
         serials = {node.running[0].node.identity.present.record.certificate_serial}
         async with asyncio.timeout(WAIT_S):

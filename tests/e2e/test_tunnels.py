@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
+from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import ExecRequest, TerminalSize
 from bettercompute.server.config import TunnelsSection
@@ -21,7 +21,7 @@ WAIT_S = 60
 SHELL = ExecRequest(argv=("sh", "-c", "echo pid $$.; exec sleep 600"), terminal=TerminalSize(24, 80), why="a test")
 
 
-async def shown_pid(tunnel: Tunnel) -> int:
+async def shown_pid(tunnel: ClientTunnel) -> int:
     """Return the process id that the program prints."""
     text = b""
     while b"." not in text:
@@ -61,7 +61,7 @@ async def test_an_order_ends_a_recorded_terminal_on_the_host(in_process_site: Si
     async with asyncio.timeout(WAIT_S):
         with site.api() as api:
             tunnel = await open_tunnel(api, "n1", SHELL)
-            assert isinstance(tunnel, Tunnel)
+            assert isinstance(tunnel, ClientTunnel)
             pid = await shown_pid(tunnel)
             assert lives(pid)
             [found] = (await site.ask("get", "/v1/tunnels", open=True))["items"]

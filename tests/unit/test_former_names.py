@@ -23,10 +23,10 @@ def test_modules_of_the_first_release_have_their_names(module):
 
 
 def test_a_former_name_is_the_object_under_its_present_one():
-    from bettercompute.daemon.node import Node
+    from bettercompute.daemon.node import NodeRuntime
     from bettercompute.daemon.node_round import NodeRound
 
-    assert NodeRound is Node
+    assert NodeRound is NodeRuntime
 
 
 def test_a_name_that_never_was_is_missing():

@@ -39,7 +39,7 @@ class MeShape(BaseModel):
     """The address of a node's dashboard, with `{node}` for its id. Empty: there is none."""
 
 
-class SessionShape(BaseModel):
+class ApiSessionShape(BaseModel):
     """A session without its secret."""
 
     session_id: str
@@ -49,7 +49,7 @@ class SessionShape(BaseModel):
     expires_at: str | None
 
 
-class NewSessionShape(SessionShape):
+class NewSessionShape(ApiSessionShape):
     """A session with its secret, which is shown only here."""
 
     token: str
@@ -77,7 +77,7 @@ async def begin_session(context: Context, caller: Caller) -> NewSessionShape:
 
 
 @router.get("/sessions")
-async def list_sessions(context: Context, caller: Caller) -> list[SessionShape]:
+async def list_sessions(context: Context, caller: Caller) -> list[ApiSessionShape]:
     """List the sessions of the caller's API token, the newest first. An administrator sees all."""
     found = await api_sessions.list_all(context.database, token_id=None if _sees_all(caller) else caller.token_id)
     return [_shape(session) for session in found]
@@ -95,8 +95,8 @@ def _sees_all(caller: Principal) -> bool:
     return caller.role is Role.ADMIN
 
 
-def _shape(session: api_sessions.Session) -> SessionShape:
-    return SessionShape(
+def _shape(session: api_sessions.Session) -> ApiSessionShape:
+    return ApiSessionShape(
         session_id=session.session_id,
         name=session.name,
         created_at=rfc3339(session.created_at_ms),

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from bettercompute.cli import connection, profile
 from bettercompute.cli.ca_file import chosen_ca_file
-from bettercompute.cli.http_client import Answer, HttpClient, HttpError
+from bettercompute.cli.http_client import HttpClient, HttpError, HttpResponse
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.system import environment
@@ -155,7 +155,9 @@ class ApiClient:
         try:
             with self.http.stream("GET", path, params=params, headers=headers) as answer:
                 if not 200 <= answer.status < 300:
-                    raise explain_answer(Answer(answer.status, answer.read(), answer.headers), address=self.address)
+                    raise explain_answer(
+                        HttpResponse(answer.status, answer.read(), answer.headers), address=self.address
+                    )
                 name = data = ""
                 for raw_line in answer:
                     line = raw_line.decode(errors="replace").rstrip("\r\n")
@@ -209,7 +211,7 @@ def _missing_field(name: str) -> Refused:
     return _refuse(f"the response has no {name!a}: the address is wrong, or the API runs a different release")
 
 
-def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
+def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
     """Return the error for an unsuccessful response."""
     try:
         document = answer.json()
@@ -226,7 +228,7 @@ def explain_answer(answer: Answer, *, address: str) -> BetterComputeError:
     return Refused(sentence, status=_HTTP_STATUS.get(answer.status_code, Status.UNKNOWN), reason=reason)
 
 
-def _not_the_api(answer: Answer, *, address: str) -> BetterComputeError:
+def _not_the_api(answer: HttpResponse, *, address: str) -> BetterComputeError:
     """Return the error for a response that must have come from a proxy or another server."""
     if answer.status_code >= 500:
         return Unavailable(f"the API at {address} did not answer: a proxy returned HTTP {answer.status_code}")

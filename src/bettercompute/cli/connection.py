@@ -36,7 +36,7 @@ PROBE_S = 3.0
 _PROXY_VARIABLES = frozenset({"http_proxy", "https_proxy", "all_proxy"})
 
 
-class Route:
+class ApiEndpoint:
     """The connection settings for one API."""
 
     def __init__(
@@ -142,9 +142,9 @@ def _run_blocking(connect: Coroutine[Any, Any, socket.socket]) -> socket.socket:
 
 
 class RoutedConnection(http.client.HTTPConnection):
-    """An `http.client` connection that connects through a `Route`."""
+    """An `http.client` connection that connects through a `ApiEndpoint`."""
 
-    def __init__(self, route: Route, *, timeout_s: float) -> None:
+    def __init__(self, route: ApiEndpoint, *, timeout_s: float) -> None:
         super().__init__(route.host, route.port)
         # The Host header omits the default port.
         self.default_port = route.default_port

@@ -23,7 +23,14 @@ from types import FrameType
 from typing import IO, Final, TypeVar
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import SCRATCH_PREFIX, CopyFailed, Progress, copied_name, exchange, script_request
+from bettercompute.cli.copy_exchange import (
+    SCRATCH_PREFIX,
+    CopyFailed,
+    CopyProgress,
+    copied_name,
+    exchange,
+    script_request,
+)
 from bettercompute.cli.light_command import end_by_signal, say
 from bettercompute.cli.tunnel_streams import LocalStreams
 from bettercompute.errors import Refused
@@ -73,7 +80,7 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
     if not folder.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
     request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why)
-    progress = Progress(source)
+    progress = CopyProgress(source)
     read_fd, write_fd = os.pipe()
     with scratch_folder(folder) as scratch, tempfile.TemporaryFile() as messages:
         stream = _HashedStream(read_fd, progress)
@@ -139,13 +146,13 @@ def _show(messages: bytes) -> None:
 class _HashedStream(io.BufferedReader):
     """A pipe whose bytes are hashed and counted as they are read."""
 
-    def __init__(self, descriptor: int, progress: Progress) -> None:
+    def __init__(self, descriptor: int, progress: CopyProgress) -> None:
         self.digest = hashlib.sha256()
         super().__init__(_HashedPipe(descriptor, self.digest, progress), MIB)
 
 
 class _HashedPipe(io.RawIOBase):
-    def __init__(self, descriptor: int, digest: hashlib._Hash, progress: Progress) -> None:
+    def __init__(self, descriptor: int, digest: hashlib._Hash, progress: CopyProgress) -> None:
         self._descriptor, self._digest, self._progress = descriptor, digest, progress
 
     def readable(self) -> bool:
@@ -163,7 +170,7 @@ class _HashedPipe(io.RawIOBase):
         super().close()
 
 
-def _unpack(stream: _HashedStream, scratch: Path, progress: Progress) -> list[str]:
+def _unpack(stream: _HashedStream, scratch: Path, progress: CopyProgress) -> list[str]:
     """Write the copy to `data` in the scratch folder, and return the names of entries that cannot be copied."""
     kind, *numbers = stream.readline(_HEADER_BYTES_MAX).split() or [b""]
     skipped: list[str] = []

@@ -32,7 +32,7 @@ class CopyFailed(Unavailable):
     """The script on the node failed, and has printed the reason on standard error."""
 
 
-class Progress:
+class CopyProgress:
     """A progress line for a copy, shown only on a terminal."""
 
     def __init__(self, name: str, total: int | None = None) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import Progress, copied_name, exchange, script_request
+from bettercompute.cli.copy_exchange import CopyProgress, copied_name, exchange, script_request
 from bettercompute.cli.light_command import say
 from bettercompute.cli.tunnel_streams import LocalStreams
 from bettercompute.errors import Refused
@@ -93,7 +93,7 @@ def upload(
     """
     entries = [entry for source in sources for entry in _entries(source, recursive=recursive)]
     total = sum(_size(path) for path, _ in entries)
-    progress = Progress(sources[0] if len(sources) == 1 else f"{len(sources)} files", total)
+    progress = CopyProgress(sources[0] if len(sources) == 1 else f"{len(sources)} files", total)
     several = len(sources) > 1 or not copied_name(sources[0])
     request = script_request(SCRIPT, target, "several" if several else "", root=root, why=why)
     read_fd, write_fd = os.pipe()
@@ -136,7 +136,7 @@ def _size(path: Path) -> int:
     return path.stat().st_size
 
 
-def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: Progress) -> None:
+def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: CopyProgress) -> None:
     """Write the archive. It ends without the member `sum` if anything fails, so that the node discards it."""
     names: list[bytes] = []
     digest = hashlib.sha256()
@@ -199,7 +199,7 @@ class _CountedSink:
 class _HashedFile(io.RawIOBase):
     """A file whose bytes are hashed and counted as they are read."""
 
-    def __init__(self, file: IO[bytes], digest: hashlib._Hash, progress: Progress) -> None:
+    def __init__(self, file: IO[bytes], digest: hashlib._Hash, progress: CopyProgress) -> None:
         self._file, self._digest, self._progress = file, digest, progress
 
     def read(self, size: int = -1) -> bytes:

@@ -10,7 +10,7 @@ import signal
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.light_command import Argument, LightCommand, TrailingArguments
 from bettercompute.cli.raw_terminal import EscapeKeys, RawTerminal, window_size
-from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
+from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.cli.tunnel_ends import finish
 from bettercompute.cli.tunnel_streams import LocalStreams, attach
 from bettercompute.protocol.statuses import Reason, refuse
@@ -86,7 +86,7 @@ async def _run(api: ApiClient, node: str, request: ExecRequest, *, with_input: b
         tunnel.close()
 
 
-async def _in_terminal(tunnel: Tunnel) -> Closed:
+async def _in_terminal(tunnel: ClientTunnel) -> Closed:
     loop = asyncio.get_running_loop()
     with RawTerminal(0, 1 if os.isatty(1) else None) as terminal:
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.light_command import Argument, LightCommand, say
-from bettercompute.cli.tunnel_client import Tunnel, open_tunnel
+from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.cli.tunnel_ends import describe_close
 from bettercompute.cli.tunnel_streams import both_ways
 from bettercompute.errors import BetterComputeError
@@ -115,11 +115,11 @@ async def _forward_connection(
     api: ApiClient, node: str, request: TcpRequest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     """Forward one connection. On failure, print a line and reset the client's connection."""
-    tunnel: Tunnel | Closed | None = None
+    tunnel: ClientTunnel | Closed | None = None
     prefix = f"{authority_of(request.host, request.port)}: "  # the node's own messages begin with it too
     try:
         tunnel = await open_tunnel(api, node, request)
-        if isinstance(tunnel, Tunnel):
+        if isinstance(tunnel, ClientTunnel):
             closed = await both_ways(_to_local(tunnel, writer), _to_node(tunnel, reader))
         else:
             closed = tunnel
@@ -132,7 +132,7 @@ async def _forward_connection(
     except OSError:
         pass  # the local client has gone
     finally:
-        if isinstance(tunnel, Tunnel):
+        if isinstance(tunnel, ClientTunnel):
             tunnel.close()
         if not writer.is_closing():
             _reset(writer)
@@ -146,13 +146,13 @@ def _reset(writer: asyncio.StreamWriter) -> None:
     writer.transport.abort()
 
 
-async def _to_node(tunnel: Tunnel, reader: asyncio.StreamReader) -> None:
+async def _to_node(tunnel: ClientTunnel, reader: asyncio.StreamReader) -> None:
     while data := await reader.read(DATA_BYTES_MAX):
         await tunnel.send(data)
     tunnel.end_input()
 
 
-async def _to_local(tunnel: Tunnel, writer: asyncio.StreamWriter) -> Closed:
+async def _to_local(tunnel: ClientTunnel, writer: asyncio.StreamWriter) -> Closed:
     while True:
         frame = await tunnel.receive()
         if isinstance(frame, Closed):

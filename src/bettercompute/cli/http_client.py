@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-from bettercompute.cli.connection import Route, RoutedConnection
+from bettercompute.cli.connection import ApiEndpoint, RoutedConnection
 from bettercompute.system import environment
 
 
@@ -26,7 +26,7 @@ class HttpError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class HttpResponse:
     """A complete response."""
 
     status_code: int
@@ -49,12 +49,12 @@ class HttpClient:
     def __init__(
         self, address: str, *, headers: Mapping[str, str], timeout_s: float, ca_file: Path | None = None
     ) -> None:
-        """Raises `ValueError` for anything but an http(s) URL with a host, and `Refused` as `Route` does."""
+        """Raises `ValueError` for anything but an http(s) URL with a host, and `Refused` as `ApiEndpoint` does."""
         url = urlsplit(address)
         if url.scheme not in {"http", "https"} or not url.hostname:
             raise ValueError("a scheme, http or https, or a host is missing")
         secure = url.scheme == "https"
-        self.route = Route(url.hostname, url.port, secure=secure, ca_file=ca_file, environment=environment())
+        self.route = ApiEndpoint(url.hostname, url.port, secure=secure, ca_file=ca_file, environment=environment())
         self.folder = url.path.rstrip("/")
         """The URL's path prefix, for an API behind a reverse proxy."""
         self.headers = headers
@@ -66,10 +66,10 @@ class HttpClient:
         if (idle := self._take_idle()) is not None:
             idle.close()
 
-    def request(self, method: str, path: str, **options: Any) -> Answer:
+    def request(self, method: str, path: str, **options: Any) -> HttpResponse:
         """Return the answer; the options are those of `stream`. Raises as `stream` does."""
         with self.stream(method, path, **options) as response:
-            return Answer(response.status, response.read(), response.headers)
+            return HttpResponse(response.status, response.read(), response.headers)
 
     @contextmanager
     def stream(

@@ -117,7 +117,7 @@ def describe_progress(progress: dict[str, Any] | None) -> str:
     return output.printable(" ".join(part for part in (progress.get("stage", ""), share) if part))
 
 
-class Progress:
+class RunProgress:
     """A bar on a terminal, a line per node elsewhere, nothing when the output is for programs."""
 
     def __init__(self, total: int, *, kind: str, quiet: bool, lines: bool = True) -> None:
@@ -138,7 +138,7 @@ class Progress:
         )
         self._task = self._bar.add_task(kind, total=total)
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> RunProgress:
         self._bar.start()
         return self
 

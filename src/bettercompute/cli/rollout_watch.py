@@ -16,7 +16,7 @@ import typer
 from bettercompute.cli import output, signals
 from bettercompute.cli.batch_run import RESTART_S, STOP_S, TERMINAL, retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.live_output import Live, LiveOutput, Progress
+from bettercompute.cli.live_output import Live, LiveOutput, RunProgress
 from bettercompute.cli.node_names import fold
 from bettercompute.errors import Refused, Unavailable
 
@@ -141,7 +141,7 @@ def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: boo
     nodes = rollout["nodes"]
     title = rollout["kind"] or ", ".join(rollout["sections"])
     try:
-        with signals.termination_interrupts(), Progress(nodes["total"], kind=title, quiet=quiet) as progress:
+        with signals.termination_interrupts(), RunProgress(nodes["total"], kind=title, quiet=quiet) as progress:
             watch.follow(progress)
     except KeyboardInterrupt:
         _pause(client, rollout["rollout_id"])

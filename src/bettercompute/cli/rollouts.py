@@ -10,7 +10,7 @@ import typer
 from bettercompute.cli import options, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.json_arguments import read_object
-from bettercompute.cli.live_output import Progress
+from bettercompute.cli.live_output import RunProgress
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.rollout_watch import FINAL_STATES, RolloutWatch, follow_own_rollout, resume_hint
@@ -118,7 +118,7 @@ def watch(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     client = output.run(lambda: ApiClient.from_environment(api))
     watcher = RolloutWatch(client, output.run(lambda: client.get(path_of("rollouts", rollout))))
     counts = watcher.rollout["nodes"]
-    with Progress(
+    with RunProgress(
         counts["waiting"] + counts["running"], kind=_describe_change(watcher.rollout), quiet=json
     ) as progress:
         output.run(lambda: watcher.follow(progress))

@@ -29,7 +29,7 @@ from bettercompute.cli.batch_run import (
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.durations import format_age, parse_duration_ms
 from bettercompute.cli.json_arguments import read_object
-from bettercompute.cli.live_output import Live, LiveOutput, Progress
+from bettercompute.cli.live_output import Live, LiveOutput, RunProgress
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.results import print_outcome
 from bettercompute.cli.rollout_watch import follow_own_rollout, read_outcome
@@ -404,7 +404,7 @@ def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> l
 
 def _proceed(started: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
     live = None if quiet else LiveOutput(started.client)
-    with Progress(started.state.total, kind=started.state.kind, quiet=quiet) as progress:
+    with RunProgress(started.state.total, kind=started.state.kind, quiet=quiet) as progress:
         proceed(started, live=live, progress=progress)
     return retry_unavailable(
         lambda: list(started.client.pages("/v1/commands", batch_id=started.state.batch_id)),

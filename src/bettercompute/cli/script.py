@@ -22,7 +22,7 @@ import typer
 from bettercompute.cli import confirmation, options, output
 from bettercompute.cli.batch_run import RESTART_S, STOP_S, retry_unavailable, stop_rest
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.live_output import FOLLOWED_MAX, Progress
+from bettercompute.cli.live_output import FOLLOWED_MAX, RunProgress
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.program_words import words_of
@@ -173,7 +173,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
 
     def follow() -> RolloutOutcome:
         nonlocal interrupted
-        with Progress(rollout["nodes"]["total"], kind=rollout["kind"], quiet=json, lines=False) as progress:
+        with RunProgress(rollout["nodes"]["total"], kind=rollout["kind"], quiet=json, lines=False) as progress:
             try:
                 watch.follow(progress)
             except KeyboardInterrupt:
@@ -269,7 +269,7 @@ class _RunFollower:
 
     def _follow(self, *, live: LiveStreams | None, quiet: bool) -> None:
         def follow() -> None:
-            with Progress(self._state.total, kind=self._state.kind, quiet=quiet, lines=False) as bar:
+            with RunProgress(self._state.total, kind=self._state.kind, quiet=quiet, lines=False) as bar:
 
                 def progress(node_id: str, state: str) -> None:
                     self._last_result_at = time.monotonic()

@@ -31,7 +31,7 @@ _COLOURS = re.compile(r"\x1b\[[\d;]*m", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
+class OutputTail:
     """The retained tail of a program's stdout or stderr."""
 
     data: bytes = b""
@@ -43,10 +43,10 @@ class Stream:
         return _COLOURS.sub("", self.data.decode(errors="replace"))
 
 
-def stream_of(command: Mapping[str, Any], name: str) -> Stream:
+def stream_of(command: Mapping[str, Any], name: str) -> OutputTail:
     """Return `stdout` or `stderr` of a command's result."""
     fields = (command["result"] or {}).get(name, {})
-    return Stream(base64.b64decode(fields.get("data", "")), int(fields.get("dropped_bytes", 0)))
+    return OutputTail(base64.b64decode(fields.get("data", "")), int(fields.get("dropped_bytes", 0)))
 
 
 def exit_code_of(command: Mapping[str, Any]) -> int | None:
@@ -95,15 +95,15 @@ def _note_dropped(dropped_bytes: int, *, what: str = "") -> None:
 def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Yield `commands` (at most `FOLLOWED_MAX`). One that ended without a result gets its live output as `stdout`."""
     offsets = {command["id"]: 0 for command in commands if command["result"] is None and command["state"] in TERMINAL}
-    written: dict[str, Stream] = {}
+    written: dict[str, OutputTail] = {}
     while offsets:
         path = path_of("batches", commands[0]["batch_id"], "output")
         answer = client.get(path, command=[f"{command_id}:{offset}" for command_id, offset in offsets.items()])
         offsets = {item["id"]: item["next_offset"] for item in answer["items"] if item["pieces"]}
         for item in answer["items"]:
             for piece in item["pieces"]:
-                before = written.get(item["id"], Stream())
-                written[item["id"]] = Stream(
+                before = written.get(item["id"], OutputTail())
+                written[item["id"]] = OutputTail(
                     before.data + base64.b64decode(piece["data_base64"]), before.dropped_bytes + piece["dropped_bytes"]
                 )
     for command in commands:
@@ -156,7 +156,7 @@ class Report:
     total: int = 0
     answered: int = 0
     _nodes_by_failure: dict[str, list[str]] = field(default_factory=dict)
-    _outputs: dict[tuple[str, str, Stream], list[str]] = field(default_factory=dict)
+    _outputs: dict[tuple[str, str, OutputTail], list[str]] = field(default_factory=dict)
 
     @property
     def succeeded(self) -> int:
@@ -187,7 +187,7 @@ class Report:
             if failure:
                 output.error_console.print(output.one_line(f"{fold(node_ids)}: {failure}"), style="red", markup=False)
 
-    def _print_output(self, head: str, name: str, stream: Stream, *, lines_max: int | None) -> None:
+    def _print_output(self, head: str, name: str, stream: OutputTail, *, lines_max: int | None) -> None:
         console = output.console if name == "stdout" else output.error_console
         # Flush, so that stdout and stderr appear in order on a terminal.
         sys.stdout.flush()

@@ -23,7 +23,7 @@ from websockets.uri import WebSocketURI
 
 from bettercompute.cli.client import ApiClient, explain_answer, path_of
 from bettercompute.cli.connection import explain_failure
-from bettercompute.cli.http_client import Answer, HttpError
+from bettercompute.cli.http_client import HttpError, HttpResponse
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import tunnel_frames
 from bettercompute.protocol.addresses import plain_host
@@ -54,7 +54,7 @@ class TunnelLost(Unavailable):
     """The connection to the API ended before it reported the tunnel's outcome."""
 
 
-class Tunnel:
+class ClientTunnel:
     """An open tunnel. One task receives; any may send."""
 
     def __init__(self, link: _WebSocketLink) -> None:
@@ -87,7 +87,7 @@ class Tunnel:
 
 async def open_tunnel(
     api: ApiClient, node_id: str, request: TunnelRequest, *, alive_interval_s: float = ALIVE_INTERVAL_S
-) -> Tunnel | Closed:
+) -> ClientTunnel | Closed:
     """Return an open tunnel, or the `Closed` frame if it was refused.
 
     Raises:
@@ -105,7 +105,7 @@ async def open_tunnel(
             failure.__cause__ = error
             raise explain_failure(failure, address=api.address) from None
         link.send_text(json.dumps(request_fields(request)))
-        tunnel = Tunnel(link)
+        tunnel = ClientTunnel(link)
         async with asyncio.timeout(OPEN_TIMEOUT_S):
             first = await tunnel.receive()
     except TimeoutError:
@@ -159,7 +159,7 @@ class _WebSocketLink(asyncio.Protocol):
             headers = Message()
             for name, value in self._response.headers.raw_items():
                 headers[name] = value
-            answer = Answer(self._response.status_code, bytes(self._response.body), headers)
+            answer = HttpResponse(self._response.status_code, bytes(self._response.body), headers)
             raise explain_answer(answer, address=self._api.address)
         raise refuse(
             Reason.INVALID_CONFIG,

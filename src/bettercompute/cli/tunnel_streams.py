@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from bettercompute.cli.tunnel_client import Tunnel
+from bettercompute.cli.tunnel_client import ClientTunnel
 from bettercompute.protocol.tunnel_frames import Closed, Data, InputEnd
 from bettercompute.session.tunnels import DATA_BYTES_MAX
 
@@ -78,7 +78,7 @@ def _settle(future: asyncio.Future[Any], result: Any, error: Exception | None) -
         future.set_exception(error)
 
 
-async def attach(tunnel: Tunnel, streams: LocalStreams) -> Closed:
+async def attach(tunnel: ClientTunnel, streams: LocalStreams) -> Closed:
     """Carry bytes both ways until the tunnel is closed, and return its closing frame.
 
     Raises:
@@ -102,7 +102,7 @@ async def both_ways(receive: Coroutine[Any, Any, Closed], send: Coroutine[Any, A
         await asyncio.gather(receiving, sending, return_exceptions=True)
 
 
-async def _send(tunnel: Tunnel, streams: LocalStreams) -> None:
+async def _send(tunnel: ClientTunnel, streams: LocalStreams) -> None:
     descriptor = streams.input
     if descriptor is not None:
         reader = BlockingThread()
@@ -116,7 +116,7 @@ async def _send(tunnel: Tunnel, streams: LocalStreams) -> None:
     tunnel.end_input()
 
 
-async def _receive(tunnel: Tunnel, streams: LocalStreams) -> Closed:
+async def _receive(tunnel: ClientTunnel, streams: LocalStreams) -> Closed:
     writer = BlockingThread()
     try:
         while True:

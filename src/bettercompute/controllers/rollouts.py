@@ -26,8 +26,8 @@ from bettercompute.rollouts.pace import (
     FinishRollout,
     Halt,
     Pace,
-    Progress,
     ReplaceCanaries,
+    RolloutProgress,
     RolloutState,
     StartNodes,
     WaitsFor,
@@ -37,7 +37,7 @@ from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     CommandSnapshot,
-    End,
+    EndWorkflow,
     Requeue,
     WorkflowSnapshot,
     WorkflowState,
@@ -120,7 +120,7 @@ class RolloutController:
             transaction, rollout_id=rollout.rollout_id, overdue_after_ms=overdue_after_ms
         ):
             step = next_step(WorkflowType(rollout.type), _workflow_status(rollout, node))
-            if isinstance(step, End):
+            if isinstance(step, EndWorkflow):
                 ended.append(
                     EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=step.message)
                 )
@@ -386,7 +386,9 @@ def pace_of(rollout: StoredRollout) -> Pace:
     )
 
 
-def with_ready(progress: Progress, ready: Sequence[ReadyNode], rollout: StoredRollout, *, unapproved: bool) -> Progress:
+def with_ready(
+    progress: RolloutProgress, ready: Sequence[ReadyNode], rollout: StoredRollout, *, unapproved: bool
+) -> RolloutProgress:
     """Return the progress with the nodes that can start now."""
     updated = replace(progress, ready=len(ready), unapproved=unapproved)
     if rollout.canaries_chosen:

@@ -1,6 +1,6 @@
-"""The process of `bcd node`: it runs a `Node`, and starts a new one whenever that ends, until it is stopped.
+"""The process of `bcd node`: it runs a `NodeRuntime`, and starts a new one whenever that ends, until it is stopped.
 
-A journal that is found damaged in use, or a re-join under another name, ends the `Node` but not the process. The
+A journal that is found damaged in use, or a re-join under another name, ends the `NodeRuntime` but not the process. The
 process ends with a message only for a fault that a person must correct: no identity, the identity of another machine,
 or a wrong configuration. After any other fault it waits and retries. See docs/daemon.md, "Commands" and
 docs/architecture.md, "Layers".
@@ -29,7 +29,7 @@ from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import LoadedIdentity
 from bettercompute.daemon.journal.journal import Journal
 from bettercompute.daemon.maintenance import JoinRequest, join_with, rejoined
-from bettercompute.daemon.node import Node, NodeParts, boot_id_of
+from bettercompute.daemon.node import NodeParts, NodeRuntime, boot_id_of
 from bettercompute.daemon.state_folder import FolderLock
 from bettercompute.daemon.status.control import ControlServer, Rejoined, RejoinRequest
 from bettercompute.errors import Bug, Refused, Unavailable
@@ -42,7 +42,7 @@ JOURNAL_RETRY_S = 10.0
 
 
 class Agent:
-    """Runs one `Node` at a time on a state folder. `stop` may be set at any time."""
+    """Runs one `NodeRuntime` at a time on a state folder. `stop` may be set at any time."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Agent:
         self.stop = asyncio.Event()
         self._renamed = asyncio.Event()
         self._rejoining = asyncio.Lock()
-        self.node: Node | None = None
+        self.node: NodeRuntime | None = None
         self._parts = parts
         self._config_path = config_path
         self._adopt = adopt
@@ -104,7 +104,7 @@ class Agent:
         try:
             identity = await self._identity()
             self._renamed.clear()
-            self.node = Node(self._parts, journal=journal, identity=identity, boot_id=boot_id_of(self._parts))
+            self.node = NodeRuntime(self._parts, journal=journal, identity=identity, boot_id=boot_id_of(self._parts))
             control = ControlServer(self._parts.config.value.state_dir, self._rejoin)
             try:
                 await self.node.start()
@@ -118,7 +118,7 @@ class Agent:
         finally:
             await journal.close()
 
-    async def _until_ended(self, node: Node, journal: Journal) -> None:
+    async def _until_ended(self, node: NodeRuntime, journal: Journal) -> None:
         stopped = asyncio.ensure_future(self.stop.wait())
         damaged = asyncio.ensure_future(journal.damaged.wait())
         failed = asyncio.ensure_future(node.failed())
@@ -142,7 +142,7 @@ class Agent:
             await asyncio.gather(*waiters, return_exceptions=True)
 
     async def _rejoin(self, request: RejoinRequest) -> Rejoined:
-        """Join again with an operator's token. If that changes the node's name, another `Node` starts under it."""
+        """Join again with an operator's token. If that changes the node's name, another `NodeRuntime` starts under it."""
         if self._rejoining.locked():
             raise refuse(Reason.CONFLICT, "another re-join of this node is in progress: wait for it, or cancel it")
         node, parts = self.node, self._parts

@@ -110,7 +110,7 @@ class NodeParts:
     """None: this daemon cannot replace its own program."""
 
 
-class Node:
+class NodeRuntime:
     """A node between the opening of its journal and its closing."""
 
     def __init__(self, parts: NodeParts, *, journal: Journal, identity: LoadedIdentity, boot_id: str) -> None:

@@ -34,7 +34,7 @@ TUNNEL_KEY: Final = jwe.SealedPurpose(
 )
 
 
-class Direction(Enum):
+class FrameDirection(Enum):
     """The direction of a frame. The value is the prefix of the frame's nonce."""
 
     TO_NODE = b"\x00\x00\x00\x01"
@@ -44,7 +44,7 @@ class Direction(Enum):
 class FrameSealer:
     """Encrypts the frames of one direction, in order."""
 
-    def __init__(self, key: bytes, direction: Direction) -> None:
+    def __init__(self, key: bytes, direction: FrameDirection) -> None:
         self._cipher = AESGCM(key)
         self._direction = direction.value
         self._sequence = 0
@@ -60,7 +60,7 @@ class FrameSealer:
 class FrameOpener:
     """Decrypts the frames of one direction, in order."""
 
-    def __init__(self, key: bytes, direction: Direction) -> None:
+    def __init__(self, key: bytes, direction: FrameDirection) -> None:
         self._cipher = AESGCM(key)
         self._direction = direction.value
         self._sequence = 0

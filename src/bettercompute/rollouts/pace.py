@@ -64,7 +64,7 @@ class Pace:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class RolloutProgress:
     """The progress of a rollout. `failed` excludes failures that an operator has forgiven by resuming."""
 
     ready: int = 0
@@ -134,7 +134,7 @@ class FinishRollout:
 Decision: TypeAlias = StartNodes | ReplaceCanaries | WaitToStart | Halt | FinishRollout
 
 
-def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
+def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
     """Return the next step of a running rollout."""
     if not progress.waiting and not progress.running:
         return FinishRollout(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
@@ -163,7 +163,7 @@ def decide(pace: Pace, progress: Progress, *, now_ms: int) -> Decision:
     return StartNodes(min(free_slots, progress.ready)) if progress.ready else WaitToStart(WaitsFor.NODES)
 
 
-def _decide_canary_phase(pace: Pace, progress: Progress, *, free_slots: int, now_ms: int) -> Decision | None:
+def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: int, now_ms: int) -> Decision | None:
     """Return the next step of the canary phase, or None if the other nodes may follow."""
     if progress.canaries_ready and free_slots > 0:
         return StartNodes(min(free_slots, progress.canaries_ready), canaries_only=True)

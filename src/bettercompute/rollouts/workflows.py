@@ -97,7 +97,7 @@ class Requeue:
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class EndWorkflow:
     """The work on the node is over."""
 
     state: WorkflowState
@@ -107,7 +107,7 @@ class End:
     """Cancel the command, so that the node does not begin it when it returns."""
 
 
-Step: TypeAlias = Wait | Requeue | End
+Step: TypeAlias = Wait | Requeue | EndWorkflow
 
 # The reason that a node gives if the command arrived too late to start.
 TOO_LATE: Final = "rejected-expired"
@@ -154,9 +154,9 @@ def next_step(workflow_type: WorkflowType, status: WorkflowSnapshot) -> Step:
 def _after_command(status: WorkflowSnapshot) -> Step:
     command = status.command
     if command is None:
-        return End(WorkflowState.FAILED, "command-gone", "its command no longer exists")
+        return EndWorkflow(WorkflowState.FAILED, "command-gone", "its command no longer exists")
     if command.state is CommandState.SUCCEEDED:
-        return End(WorkflowState.SUCCEEDED)
+        return EndWorkflow(WorkflowState.SUCCEEDED)
     # In both cases the command never started: it expired before the node accepted it, or it arrived too late.
     if (command.state is CommandState.EXPIRED or command.reason == TOO_LATE) and not command.held:
         return _after_missed_turn(status, cancel=False)
@@ -169,42 +169,42 @@ def _after_command(status: WorkflowSnapshot) -> Step:
     if command.state in IN_FLIGHT or command.state is CommandState.PENDING:
         return _after_silence(status)
     if command.state is CommandState.CANCELLED:
-        return End(WorkflowState.FAILED, "cancelled", command.message)
-    return End(WorkflowState.FAILED, command.reason or command.state.name.lower(), command.message)
+        return EndWorkflow(WorkflowState.FAILED, "cancelled", command.message)
+    return EndWorkflow(WorkflowState.FAILED, command.reason or command.state.name.lower(), command.message)
 
 
 def _after_missed_turn(status: WorkflowSnapshot, *, cancel: bool) -> Step:
     if not status.last_attempt:
         return Requeue()
-    return End(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
+    return EndWorkflow(WorkflowState.FAILED, "not-taken", "the node did not accept the command in any attempt", cancel)
 
 
 def _after_silence(status: WorkflowSnapshot) -> Step:
     if status.now_ms < status.started_at_ms + overdue_after_ms(timeout_ms=status.timeout_ms, held=False):
         return Wait()
-    return End(
+    return EndWorkflow(
         WorkflowState.FAILED, "no-answer", "the node has not answered for 30 minutes after the timeout", cancel=True
     )
 
 
 def _after_upgrade(status: WorkflowSnapshot) -> Step:
     step = _after_command(status)
-    if isinstance(step, End) and step.reason in NOT_UPGRADED:
-        return End(WorkflowState.SKIPPED, step.reason, step.message)
+    if isinstance(step, EndWorkflow) and step.reason in NOT_UPGRADED:
+        return EndWorkflow(WorkflowState.SKIPPED, step.reason, step.message)
     return step
 
 
 def _after_section(status: WorkflowSnapshot) -> Step:
     section = status.section or SectionSnapshot()
     if section.converged and section.unchanged:
-        return End(WorkflowState.SKIPPED, UNCHANGED, SPEC_UNCHANGED)
+        return EndWorkflow(WorkflowState.SKIPPED, UNCHANGED, SPEC_UNCHANGED)
     if section.converged:
-        return End(WorkflowState.SUCCEEDED)
+        return EndWorkflow(WorkflowState.SUCCEEDED)
     if section.failed:
-        return End(WorkflowState.FAILED, section.reason or "failed", section.message)
+        return EndWorkflow(WorkflowState.FAILED, section.reason or "failed", section.message)
     if status.now_ms < status.started_at_ms + CONVERGE_MS:
         return Wait()
-    return End(WorkflowState.FAILED, "no-answer", "the node has not applied the section within 15 minutes")
+    return EndWorkflow(WorkflowState.FAILED, "no-answer", "the node has not applied the section within 15 minutes")
 
 
 _STEPS: Mapping[WorkflowType, Callable[[WorkflowSnapshot], Step]] = MappingProxyType(

@@ -15,7 +15,7 @@ LIFETIME_MS: Final = 12 * 3_600_000
 SECRET_BYTES: Final = 24
 
 
-class Caller(Protocol):
+class SessionCaller(Protocol):
     """The token of a request: `api.auth.Principal`."""
 
     @property
@@ -34,7 +34,7 @@ class Caller(Protocol):
         ...
 
 
-async def begin(context: ServiceContext, caller: Caller) -> tuple[Session, str]:
+async def begin(context: ServiceContext, caller: SessionCaller) -> tuple[Session, str]:
     """Create a session for the caller's API token, and return it with its secret. Refuses a session token."""
     if caller.session_id is not None:
         raise refuse(Reason.ACCESS_DENIED, "a session cannot begin another one: sign in with an API token")

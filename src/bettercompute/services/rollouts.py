@@ -46,7 +46,7 @@ from bettercompute.store import approvers, commands, controller_runs, idempotenc
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.nodes import SelectedNode
-from bettercompute.store.rollouts import EndedNode, NewRollout, NewWorkflow, StartedNode, StoredRollout
+from bettercompute.store.rollouts import EndedNode, NewWorkflow, RolloutInsert, StartedNode, StoredRollout
 from bettercompute.text.quantities import format_duration
 from bettercompute.text.quoting import shown
 
@@ -307,7 +307,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     canaries, canary_ids = await _canaries(transaction, request, plan)
     held_commands = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
     total = len(plan.nodes)
-    rollout = NewRollout(
+    rollout = RolloutInsert(
         rollout_id=rollout_id,
         type=plan.type,
         kind=plan.kind,
@@ -432,7 +432,7 @@ async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _P
     )
 
 
-async def _skip_unchanged(transaction: Transaction, rollout: NewRollout, workflows: Sequence[NewWorkflow]) -> None:
+async def _skip_unchanged(transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow]) -> None:
     if workflows:
         message = f"the node runs {rollout.version} already" if rollout.version else SPEC_UNCHANGED
         ended = [
@@ -494,7 +494,7 @@ async def _adopt(context: ServiceContext, transaction: Transaction, *, batch_id:
         )
     statuses = await commands.states_of_batch(transaction, batch_id=batch_id)
     [first] = await commands.get_many(transaction, command_ids=[statuses[0].command_id])
-    rollout = NewRollout(
+    rollout = RolloutInsert(
         rollout_id=batch_id,
         type=WorkflowType.COMMAND,
         kind=batch.kind,

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki import certificates
 from bettercompute.pki.tickets import Ticket, sign_ticket, write_point
-from bettercompute.pki.tunnel_cipher import Direction, FrameOpener, FrameSealer, accept_key
+from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSealer, accept_key
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.frames import ProtocolError, decode_message
 from bettercompute.protocol.statuses import REASON_TRAILER, Reason
@@ -348,8 +348,8 @@ class _Tunnel:
         opened = messages.TunnelFrame(opened=messages.TunnelOpened(tunnel_id=self.tunnel_id))
         await self._client.send(opened.SerializeToString())
         return await _race(
-            self._from_node(call, FrameOpener(key, Direction.FROM_NODE)),
-            self._from_client(call, FrameSealer(key, Direction.TO_NODE)),
+            self._from_node(call, FrameOpener(key, FrameDirection.FROM_NODE)),
+            self._from_client(call, FrameSealer(key, FrameDirection.TO_NODE)),
             self._probe_client(call),
         )
 

@@ -16,7 +16,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import dsn as addresses
 from bettercompute.store import embedded_binaries
-from bettercompute.store.dsn import Server
+from bettercompute.store.dsn import ServerInfo
 
 PROGRAMS = ("pg_dump", "pg_restore", "psql")
 # Folders of packaged versions: Debian and Ubuntu, then PostgreSQL's own packages for RHEL.
@@ -37,7 +37,7 @@ class ClientPrograms:
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class ClientAddress:
     """A database address for client programs. The password is in the environment, which other users cannot read."""
 
     connection: str
@@ -62,14 +62,14 @@ def find(*, major: int, encrypted: bool) -> ClientPrograms:
     )
 
 
-def address(dsn: str, server: Server) -> Address:
+def address(dsn: str, server: ServerInfo) -> ClientAddress:
     """Return the address of `server` alone.
 
     With all hosts of `dsn`, the program could connect to an old primary that came back after a failover.
     """
     password, connection = addresses.for_client_program(dsn, server)
     environment = {name: value for name, value in os.environ.items() if name != "PGHOSTADDR"}
-    return Address(connection, environment | ({"PGPASSWORD": password} if password else {}))
+    return ClientAddress(connection, environment | ({"PGPASSWORD": password} if password else {}))
 
 
 def _installed(*, bundled: bool) -> Iterator[ClientPrograms]:

@@ -150,7 +150,7 @@ class CancelOutcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Batch:
+class BatchCounts:
     """The commands of one run, counted by state. Kind and creator are those of its first command."""
 
     batch_id: str
@@ -271,11 +271,11 @@ async def nodes_of_batch(queries: Queries, *, batch_id: str) -> list[str]:
     return [row["node_id"] for row in await queries.fetch("commands.nodes_of_batch", batch_id=batch_id)]
 
 
-async def newest_batches(queries: Queries, *, before: str = NEWEST, page_size: int) -> list[Batch]:
+async def newest_batches(queries: Queries, *, before: str = NEWEST, page_size: int) -> list[BatchCounts]:
     """Return the next older batches before the id `before`, newest first."""
     rows = await queries.fetch("commands.newest_batches", before=before, page_size=page_size)
     return [
-        Batch(
+        BatchCounts(
             batch_id=row["batch_id"],
             kind=row["kind"],
             created_by=row["created_by"],

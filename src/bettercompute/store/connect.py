@@ -45,7 +45,7 @@ else:
     _DriverConnection = asyncpg.Connection
 
 
-class ServerConnection(_DriverConnection):
+class CheckedConnection(_DriverConnection):
     """A connection that knows the server's timeline, and when its session last got this host's time."""
 
     timeline = 0
@@ -91,7 +91,7 @@ async def connect_to_primary(
         command_timeout = (limits.statement_timeout_ms + CLIENT_GRACE_MS) / 1000
     options = {
         **options,
-        "connection_class": ServerConnection,
+        "connection_class": CheckedConnection,
         "timeout": CONNECT_TIMEOUT_MS / 1000,
         "command_timeout": command_timeout,
         "statement_cache_size": PREPARED_STATEMENTS_MAX,
@@ -129,7 +129,7 @@ async def connect_to_primary(
             "since; stop it, or make it a standby of the new one; if it was restored on purpose, restart this program",
             reason=Reason.DATABASE,
         )
-    cast("ServerConnection", candidate.connection).timeline = candidate.timeline
+    cast("CheckedConnection", candidate.connection).timeline = candidate.timeline
     return candidate.connection
 
 

@@ -17,7 +17,7 @@ from bettercompute.errors import BetterComputeError, Bug, Unavailable
 from bettercompute.protocol.statuses import Reason
 from bettercompute.store import dsn as addresses
 from bettercompute.store.clock import SteadyTime
-from bettercompute.store.connect import CLIENT_GRACE_MS, ServerConnection, connect_to_primary
+from bettercompute.store.connect import CLIENT_GRACE_MS, CheckedConnection, connect_to_primary
 from bettercompute.store.errors import Conflict, translate_errors
 from bettercompute.store.limits import NO_LIMITS, RoleLimits
 from bettercompute.store.statements import statements
@@ -190,7 +190,7 @@ class Database(Queries):
                 max_inactive_connection_lifetime=0 if rehearsed else IDLE_CONNECTION_MS / 1000,
                 max_queries=QUERIES_MAX,
                 connect=connect,
-                connection_class=ServerConnection,
+                connection_class=CheckedConnection,
                 reset=_keep_settings,
             )
         time = None if clock is None else SteadyTime(clock)
@@ -260,7 +260,7 @@ class Database(Queries):
                 if self._time is not None:
                     with translate_errors():
                         # The pool returns a proxy with the methods of the connection.
-                        await cast("ServerConnection", connection).keep_clock(self._time)
+                        await cast("CheckedConnection", connection).keep_clock(self._time)
                 yield connection
             finally:
                 with translate_errors():
@@ -292,15 +292,15 @@ class DedicatedConnection(Queries):
         return cls(connection, time=time)
 
     @property
-    def server(self) -> addresses.Server:
+    def server(self) -> addresses.ServerInfo:
         """The server that this connection leads to."""
         driver = cast("Any", self._connection)  # the driver has no public attribute for it
         if isinstance(driver._addr, str):  # noqa: SLF001 - a socket: FOLDER/.s.PGSQL.PORT
             folder, _, name = driver._addr.rpartition("/")  # noqa: SLF001
-            return addresses.Server(host=folder, port=int(name.rpartition(".")[2]), timeline=driver.timeline)
+            return addresses.ServerInfo(host=folder, port=int(name.rpartition(".")[2]), timeline=driver.timeline)
         host, port = driver._addr  # noqa: SLF001
         ip = driver._transport.get_extra_info("peername")[0]  # noqa: SLF001
-        return addresses.Server(host=host, port=port, ip=ip, timeline=driver.timeline)
+        return addresses.ServerInfo(host=host, port=port, ip=ip, timeline=driver.timeline)
 
     async def keep_clock(self) -> None:
         """Send this host's time to PostgreSQL unless that was done recently (see `store.clock`).
@@ -309,7 +309,7 @@ class DedicatedConnection(Queries):
         """
         if self._time is not None:
             with translate_errors():
-                await cast("ServerConnection", self._connection).keep_clock(self._time)
+                await cast("CheckedConnection", self._connection).keep_clock(self._time)
 
     async def until_lost(self) -> None:
         """Return when the connection is lost. Raises Unavailable when the server does not answer on it."""

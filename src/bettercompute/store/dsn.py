@@ -91,7 +91,7 @@ class Address:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Server:
+class ServerInfo:
     """The server at the other end of a connection."""
 
     host: str
@@ -144,7 +144,7 @@ def check(dsn: str) -> str:
     return dsn.strip()
 
 
-def for_client_program(dsn: str, server: Server) -> tuple[str, str]:
+def for_client_program(dsn: str, server: ServerInfo) -> tuple[str, str]:
     """Return the password and libpq's connection string for one server of an address."""
     parameters = _parameters(dsn)
     password = parameters.pop("password", "")

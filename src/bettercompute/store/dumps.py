@@ -21,7 +21,7 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store import client_programs, migrations, roles, trust
 from bettercompute.store.client_programs import ClientPrograms
 from bettercompute.store.database import DedicatedConnection
-from bettercompute.store.dsn import Server
+from bettercompute.store.dsn import ServerInfo
 
 APPLICATION = "better-compute db"
 CHUNK_BYTES = 1 << 20
@@ -64,14 +64,14 @@ class Facts:
     """The database contains an installation of better-compute."""
     connected_processes: tuple[str, ...]
     """The first five connected processes of the control plane."""
-    server: Server
+    server: ServerInfo
     """The primary among the hosts of the address."""
 
 
 class Snapshot:
     """A snapshot of a database. Other connections can read it until `release`."""
 
-    def __init__(self, name: str, *, server: Server, schema: int, transaction: contextlib.AsyncExitStack) -> None:
+    def __init__(self, name: str, *, server: ServerInfo, schema: int, transaction: contextlib.AsyncExitStack) -> None:
         self.name = name
         self.server = server
         """Only this server has the snapshot."""
@@ -211,7 +211,7 @@ def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts) -> None:
             raise _failed("pg_restore", read_errors)
 
 
-async def finish_restore(dsn: str, *, restored: Server) -> None:
+async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
     """Migrate a restored database to this release. Grant the gateways' role its privileges, as no dump has them.
 
     Raises Unavailable if another server became the primary after the restore began.

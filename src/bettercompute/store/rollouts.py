@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol.statuses import Reason
-from bettercompute.rollouts.pace import Progress
+from bettercompute.rollouts.pace import RolloutProgress
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.store import channels, json_columns
 from bettercompute.store.database import Queries, Row, Transaction
@@ -60,7 +60,7 @@ class RolloutTerms:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NewRollout(RolloutTerms):
+class RolloutInsert(RolloutTerms):
     """A rollout to store."""
 
     payload: Mapping[str, Any] = field(default_factory=dict)
@@ -196,9 +196,9 @@ class HaltedRollout:
     message: str
 
 
-async def insert(transaction: Transaction, rollout: NewRollout, workflows: Sequence[NewWorkflow]) -> None:
+async def insert(transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow]) -> None:
     """Store a rollout with its nodes."""
-    fields = {name: getattr(rollout, name) for name in NewRollout.__dataclass_fields__}
+    fields = {name: getattr(rollout, name) for name in RolloutInsert.__dataclass_fields__}
     await transaction.execute(
         "rollouts.insert",
         **{**fields, "payload": json_columns.encode(rollout.payload), "sections": list(rollout.sections)},
@@ -285,11 +285,11 @@ async def halted(queries: Queries) -> list[HaltedRollout]:
     return [HaltedRollout(**dict(row)) for row in await queries.fetch("rollouts.halted")]
 
 
-async def progress(transaction: Transaction, *, rollout_id: str) -> Progress:
+async def progress(transaction: Transaction, *, rollout_id: str) -> RolloutProgress:
     """Return the progress of a locked rollout. `ready` finds the nodes that can start now."""
     row = await transaction.fetch_one("rollouts.progress", rollout_id=rollout_id)
     assert row is not None, "an aggregate has one row"
-    return Progress(**dict(row))
+    return RolloutProgress(**dict(row))
 
 
 async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> list[ReadyNode]:

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki.tickets import Ticket, verify_ticket
-from bettercompute.pki.tunnel_cipher import KEY_BYTES, Direction, FrameOpener, FrameSealer, offer_key
+from bettercompute.pki.tunnel_cipher import KEY_BYTES, FrameDirection, FrameOpener, FrameSealer, offer_key
 from bettercompute.protocol import messages, service
 from bettercompute.session.tunnels import FAILED_EXIT_CODE, TUNNELS_PER_NODE_MAX, TunnelReason
 from bettercompute.transport.calls import ClientCall, Connection
@@ -43,8 +43,8 @@ class FakeTunnel:
     def __init__(self, call: ClientCall, ticket: Ticket, key: bytes) -> None:
         self.ticket = ticket
         self.call = call
-        self._sealer = FrameSealer(key, Direction.FROM_NODE)
-        self._opener = FrameOpener(key, Direction.TO_NODE)
+        self._sealer = FrameSealer(key, FrameDirection.FROM_NODE)
+        self._opener = FrameOpener(key, FrameDirection.TO_NODE)
 
     async def read(self) -> messages.TunnelFrame | None:
         """Return the API's next frame, None when it sends nothing more. Raises `CallEnded` when the tunnel is cut."""

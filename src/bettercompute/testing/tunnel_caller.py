@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bettercompute.pki.certificates import generate_key
 from bettercompute.pki.jwt import make_key_set
 from bettercompute.pki.tickets import Ticket, sign_ticket, write_point
-from bettercompute.pki.tunnel_cipher import Direction, FrameOpener, FrameSealer, accept_key
+from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSealer, accept_key
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.tunnel_requests import ExecRequest, TunnelRequest
@@ -31,8 +31,8 @@ class CalledTunnel:
     def __init__(self, call: ClientCall, key: bytes, *, tunnel_id: str) -> None:
         self.call = call
         self.tunnel_id = tunnel_id
-        self._sealer = FrameSealer(key, Direction.TO_NODE)
-        self._opener = FrameOpener(key, Direction.FROM_NODE)
+        self._sealer = FrameSealer(key, FrameDirection.TO_NODE)
+        self._opener = FrameOpener(key, FrameDirection.FROM_NODE)
 
     async def read(self) -> messages.TunnelFrame | None:
         """Return the node's next frame. None: nothing follows. Raises `CallEnded` when the tunnel is cut."""

@@ -12,7 +12,7 @@ from bettercompute.pki import certificates
 from bettercompute.pki.identity import NodeIdentity
 from bettercompute.pki.jwt import make_key_set
 from bettercompute.pki.tickets import verify_ticket
-from bettercompute.pki.tunnel_cipher import KEY_BYTES, Direction, FrameOpener, FrameSealer, offer_key
+from bettercompute.pki.tunnel_cipher import KEY_BYTES, FrameDirection, FrameOpener, FrameSealer, offer_key
 from bettercompute.protocol import messages
 from bettercompute.services.access import TicketSigner
 from bettercompute.store import certificates as stored
@@ -47,8 +47,8 @@ class PlayedTunnel:
 
     def begin(self, ticket: Any, key: bytes) -> None:
         self.ticket = ticket
-        self._sealer = FrameSealer(key, Direction.FROM_NODE)
-        self._opener = FrameOpener(key, Direction.TO_NODE)
+        self._sealer = FrameSealer(key, FrameDirection.FROM_NODE)
+        self._opener = FrameOpener(key, FrameDirection.TO_NODE)
 
     async def read(self) -> messages.TunnelFrame:
         return self._opener.open(await self._to_node.get())

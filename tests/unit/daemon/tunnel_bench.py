@@ -20,7 +20,7 @@ from bettercompute.delivery.spec_generations import spec_sha256
 from bettercompute.pki import certificates, intent, trust
 from bettercompute.pki.tickets import Ticket, sign_ticket, write_point
 from bettercompute.pki.trust import CommandRoot
-from bettercompute.pki.tunnel_cipher import Direction, FrameOpener, FrameSealer, accept_key
+from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSealer, accept_key
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Status
 from bettercompute.protocol.tunnel_requests import TunnelRequest
@@ -39,8 +39,8 @@ class Tunnel:
     def __init__(self, call: ServerCall, key: bytes) -> None:
         self.call = call
         self.state = TunnelState.OPEN
-        self._sealer = FrameSealer(key, Direction.TO_NODE)
-        self._opener = FrameOpener(key, Direction.FROM_NODE)
+        self._sealer = FrameSealer(key, FrameDirection.TO_NODE)
+        self._opener = FrameOpener(key, FrameDirection.FROM_NODE)
 
     async def send(self, data: bytes = b"", **frame: object) -> None:
         """Send data, or another frame, and wait until the node reads."""

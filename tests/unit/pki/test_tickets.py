@@ -14,7 +14,7 @@ from bettercompute.pki.jwe import base64url, base64url_decode
 from bettercompute.pki.jwt import make_key_set
 from bettercompute.pki.signatures import sign_raw
 from bettercompute.pki.tickets import LIFETIME_S, SKEW_S, Ticket, sign_ticket, verify_ticket, write_point
-from bettercompute.pki.tunnel_cipher import Direction, FrameOpener, FrameSealer, accept_key, offer_key
+from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSealer, accept_key, offer_key
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason
 from bettercompute.protocol.tunnel_requests import ExecRequest, TcpRequest
@@ -140,13 +140,13 @@ def test_only_the_tickets_maker_learns_the_tunnels_key():
 
 
 def test_frames_arrive_once_whole_and_in_order():
-    sealer, opener = FrameSealer(b"k" * 32, Direction.TO_NODE), FrameOpener(b"k" * 32, Direction.TO_NODE)
+    sealer, opener = FrameSealer(b"k" * 32, FrameDirection.TO_NODE), FrameOpener(b"k" * 32, FrameDirection.TO_NODE)
     sent = [messages.TunnelFrame(data=messages.TunnelData(data=bytes([number]))) for number in range(4)]
     first, second, third, fourth = map(sealer.seal, sent)
     assert sent[0].data.data not in first[4:-16]
     assert opener.open(first) == sent[0]
     plain = messages.TunnelFrame(data=messages.TunnelData(data=b"rm -rf /")).SerializeToString()
-    backwards = FrameSealer(b"k" * 32, Direction.FROM_NODE)
+    backwards = FrameSealer(b"k" * 32, FrameDirection.FROM_NODE)
     for wrong in (first, third, second[:-1] + bytes([second[-1] ^ 1]), plain, backwards.seal(sent[1])):
         with pytest.raises(Refused):
             opener.open(wrong)

@@ -7,7 +7,7 @@ from bettercompute.rollouts.pace import (
     FinishRollout,
     Halt,
     Pace,
-    Progress,
+    RolloutProgress,
     RolloutState,
     StartNodes,
     WaitsFor,
@@ -22,7 +22,7 @@ CANARY = Pace(at_once=3, failures_max=1, canaries=2, soak_ms=60_000)
 
 
 def step(pace=PACE, *, now_ms=NOW_MS, **progress):
-    return decide(pace, Progress(**progress), now_ms=now_ms)
+    return decide(pace, RolloutProgress(**progress), now_ms=now_ms)
 
 
 def test_it_asks_as_many_as_there_is_room_for():

@@ -8,7 +8,7 @@ from bettercompute.rollouts.workflows import (
     CONVERGE_MS,
     SENT_WITHIN_MS,
     CommandSnapshot,
-    End,
+    EndWorkflow,
     Requeue,
     SectionSnapshot,
     Wait,
@@ -51,9 +51,11 @@ def test_what_approvers_signed_is_not_asked_again_after_its_deadline():
 
 
 def test_ends_keep_their_reason():
-    assert after(CommandState.SUCCEEDED) == End(WorkflowState.SUCCEEDED)
+    assert after(CommandState.SUCCEEDED) == EndWorkflow(WorkflowState.SUCCEEDED)
     assert after(CommandState.CANCELLED, message="by anna").reason == "cancelled"
-    assert after(CommandState.FAILED, reason="exit-code", message="3") == End(WorkflowState.FAILED, "exit-code", "3")
+    assert after(CommandState.FAILED, reason="exit-code", message="3") == EndWorkflow(
+        WorkflowState.FAILED, "exit-code", "3"
+    )
 
 
 def test_nodes_that_must_not_upgrade_are_skipped():
@@ -68,8 +70,12 @@ def test_nodes_that_must_not_upgrade_are_skipped():
     ("section", "later_ms", "step"),
     [
         (None, CONVERGE_MS - 1, Wait()),
-        (SectionSnapshot(converged=True), 0, End(WorkflowState.SUCCEEDED)),
-        (SectionSnapshot(failed=True, reason="no-room", message="m"), 0, End(WorkflowState.FAILED, "no-room", "m")),
+        (SectionSnapshot(converged=True), 0, EndWorkflow(WorkflowState.SUCCEEDED)),
+        (
+            SectionSnapshot(failed=True, reason="no-room", message="m"),
+            0,
+            EndWorkflow(WorkflowState.FAILED, "no-room", "m"),
+        ),
     ],
 )
 def test_a_section_ends_by_the_nodes_report(section, later_ms, step):

@@ -116,7 +116,7 @@ def test_any_text_is_read_or_refused(text):
 
 @given(WORDS, WORDS)
 def test_a_client_program_is_led_to_one_server_with_everything_else_that_the_address_says(user, value):
-    here = dsn.Server(host="b", port=5433, ip="192.0.2.2")
+    here = dsn.ServerInfo(host="b", port=5433, ip="192.0.2.2")
     url = f"postgresql://{quote(user, safe='')}:hidden@a,b/fleet?sslmode=require&search_path={quote(value, safe='')}"
     password, text = dsn.for_client_program(url, here)
     assert password == "hidden"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bettercompute.pki.tunnel_cipher import Direction, FrameOpener, FrameSealer
+from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSealer
 from bettercompute.protocol import messages
 from bettercompute.session.tunnels import TunnelState, after_client, after_node
 from bettercompute.transport.calls import CallEnded, ClientCall, EndKind
@@ -14,8 +14,8 @@ class TunnelStream:
     def __init__(self, call: ClientCall, key: bytes) -> None:
         self._call = call
         self._state = TunnelState.OPEN
-        self._sealer = FrameSealer(key, Direction.FROM_NODE)
-        self._opener = FrameOpener(key, Direction.TO_NODE)
+        self._sealer = FrameSealer(key, FrameDirection.FROM_NODE)
+        self._opener = FrameOpener(key, FrameDirection.TO_NODE)
 
     async def receive(self) -> messages.TunnelFrame:
         """Return the client's next frame.

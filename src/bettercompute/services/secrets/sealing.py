@@ -30,7 +30,7 @@ class SealingKey:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SealedSecret:
+class EncryptedSecret:
     """An encrypted secret, and the key that opens it."""
 
     sealed: bytes = field(repr=False)
@@ -62,12 +62,12 @@ class SecretKeyFile:
         """Write the file with a new key."""
         self._folder.write_file(FILE, Fernet.generate_key() + b"\n")
 
-    def seal(self, name: str, value: bytes) -> SealedSecret:
+    def seal(self, name: str, value: bytes) -> EncryptedSecret:
         """Encrypt a secret together with its name, so that the ciphertext cannot be copied to another secret."""
         first = self.keys()[0]
-        return SealedSecret(sealed=first.cipher.encrypt(name.encode() + b"\0" + value), key_id=first.key_id)
+        return EncryptedSecret(sealed=first.cipher.encrypt(name.encode() + b"\0" + value), key_id=first.key_id)
 
-    def open(self, name: str, secret: SealedSecret) -> bytes:
+    def open(self, name: str, secret: EncryptedSecret) -> bytes:
         """Decrypt a secret. Raises Unavailable without its key, naming the file to copy."""
         for key in self.keys():
             if key.key_id == secret.key_id:
@@ -81,7 +81,7 @@ class SecretKeyFile:
             "process that has it, or from a backup"
         )
 
-    def _open(self, name: str, secret: SealedSecret, key: SealingKey) -> bytes:
+    def _open(self, name: str, secret: EncryptedSecret, key: SealingKey) -> bytes:
         try:
             sealed_name, _, value = key.cipher.decrypt(secret.sealed).partition(b"\0")
         except InvalidToken:

@@ -12,7 +12,7 @@ from bettercompute.protocol.limits import KIB
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.references import NAME_FORM, OWN_PREFIX
-from bettercompute.services.secrets.sealing import SealedSecret, SecretKeyFile, key_ids
+from bettercompute.services.secrets.sealing import EncryptedSecret, SecretKeyFile, key_ids
 from bettercompute.store import secrets
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.text.quoting import shown
@@ -89,7 +89,7 @@ class SecretStore:
         found = await secrets.get(queries, name=name)
         if found is None:
             return None
-        return self.keys.open(name, SealedSecret(sealed=found.sealed, key_id=found.key_id))
+        return self.keys.open(name, EncryptedSecret(sealed=found.sealed, key_id=found.key_id))
 
     async def reseal(self, context: ServiceContext, *, asked_by: str) -> int:
         """Seal all secrets under the first key, and return how many had another key. Safe to repeat."""
@@ -109,7 +109,7 @@ class SecretStore:
             return 0
         page = await secrets.under_other_keys(transaction, key_id=keys[0].key_id, page_size=RESEAL_BATCH)
         for secret in page:
-            value = self.keys.open(secret.name, SealedSecret(sealed=secret.sealed, key_id=secret.key_id))
+            value = self.keys.open(secret.name, EncryptedSecret(sealed=secret.sealed, key_id=secret.key_id))
             sealed = self.keys.seal(secret.name, value)
             await secrets.reseal(transaction, name=secret.name, sealed=sealed.sealed, key_id=sealed.key_id)
         return len(page)
