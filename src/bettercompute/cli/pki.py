@@ -105,7 +105,7 @@ def issue_gateway(
     if bundle is not None:
         output.note(f"copy {bundle.folder} to the gateway's host as its key folder ([pki] dir)")
     elif not json:
-        # `serve` uses a folder given by --dir only if [pki] dir in the configuration names it.
+        # The suggested command has no --dir: `serve` takes its key folder from [pki] dir in the configuration.
         lead = "a running gateway uses it without a restart; to start one" if current_names else "next"
         output.note(f"{lead}: {serve_command(config)}")
 

@@ -82,7 +82,7 @@ def set_spec(
         if status is not None:
             _print_status(status)
     if status is not None and (status["generation"], status["state"]) != (result["generation"], "applied"):
-        output.fail(_why_not(status, result["generation"], waited=wait or ""))
+        output.fail(_why_not_applied(status, result["generation"], waited=wait or ""))
 
 
 @app.command("diff")
@@ -194,7 +194,7 @@ def _wait(client: ApiClient, node_id: str, generation: int, *, timeout_s: float)
         time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
 
 
-def _why_not(status: dict[str, Any], generation: int, *, waited: str) -> str:
+def _why_not_applied(status: dict[str, Any], generation: int, *, waited: str) -> str:
     node_id = status["node_id"]
     if status["generation"] != generation:
         return f"generation {generation} of {node_id} was replaced by {status['generation']} meanwhile"

@@ -55,7 +55,7 @@ def describe_close(closed: Closed, *, node: str) -> str:
 
 
 def finish(closed: Closed, *, node: str) -> int:
-    """Print why a tunnel has failed, if it has, and return the exit code of its program."""
+    """Return the remote program's exit code. If the tunnel failed, print why and return the code for that failure."""
     if not closed.reason:
         return closed.exit_code
     say_error(describe_close(closed, node=node))

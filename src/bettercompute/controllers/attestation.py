@@ -263,7 +263,7 @@ def is_suspicious(verdict: Attestation, *, state: int) -> bool:
 
 
 def check_report(due: DueReport) -> JudgedReport:
-    """Return the verdict on a status report, with its signed body if that is the node's newest verified one."""
+    """Return the verdict on a status report, with its signed body if it is the node's newest verified report."""
     try:
         report = messages.StatusReport.FromString(due.report)
     except DecodeError:

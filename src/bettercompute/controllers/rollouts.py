@@ -94,7 +94,7 @@ class RolloutController:
 
     async def _step(self, transaction: Transaction, *, rollout_id: str) -> bool:
         rollout = await rollouts.lock(transaction, rollout_id=rollout_id)
-        if rollout is None or not _is_known(rollout):
+        if rollout is None or not _is_supported(rollout):
             return False
         await self._record_results(transaction, rollout)
         if rollout.state != RolloutState.RUNNING:
@@ -102,7 +102,7 @@ class RolloutController:
             return False
         if rollout.leader_revoked:
             message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked"
-            await self._store(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
+            await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
             return False
         if rollout.now_ms >= rollout.not_after_ms:
             await self._give_up_on_offline(transaction, rollout)
@@ -119,7 +119,7 @@ class RolloutController:
         for node in await rollouts.running(
             transaction, rollout_id=rollout.rollout_id, overdue_after_ms=overdue_after_ms
         ):
-            step = next_step(WorkflowType(rollout.type), _workflow_status(rollout, node))
+            step = next_step(WorkflowType(rollout.type), _workflow_snapshot(rollout, node))
             if isinstance(step, EndWorkflow):
                 ended.append(
                     EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=step.message)
@@ -151,11 +151,11 @@ class RolloutController:
         )
 
     async def _end_stopped(self, transaction: Transaction, rollout: StoredRollout) -> None:
-        """End a cancelled rollout after its last node, and cancel one that nobody resumes."""
+        """End a cancelled rollout once no node is running. Cancel a paused or halted one after `PAUSED_MAX_MS`."""
         if rollout.state == RolloutState.CANCELLED:
             if not (await rollouts.progress(transaction, rollout_id=rollout.rollout_id)).running:
                 reason, message = rollout.reason, rollout.message
-                await self._store(
+                await self._set_state(
                     transaction, rollout, RolloutState.CANCELLED, ended=True, reason=reason, message=message
                 )
         elif rollout.now_ms >= rollout.changed_at_ms + pacing.PAUSED_MAX_MS:
@@ -197,13 +197,13 @@ class RolloutController:
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True
                 if (rollout.waits_for, rollout.waits_until_ms) != (waits_for, until_ms):
-                    await self._store(
+                    await self._set_state(
                         transaction, rollout, RolloutState.RUNNING, waits_for=waits_for, waits_until_ms=until_ms
                     )
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)
             case FinishRollout(state):
-                await self._store(transaction, rollout, state, ended=True)
+                await self._set_state(transaction, rollout, state, ended=True)
                 await services.publish_end(
                     self._context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, state=state.value
                 )
@@ -225,7 +225,7 @@ class RolloutController:
             return False
         if started:
             await rollouts.start(transaction, rollout, started)
-        await self._store(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
+        await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
         return len(started) < len(nodes) or all(node.data.get("unchanged") for node in started)
 
     async def _send_commands(
@@ -324,20 +324,20 @@ class RolloutController:
             except Refused:
                 if not started:
                     raise
-                break  # record the nodes so far; the next step begins with this node and halts
+                break  # record the nodes started so far; the next step retries this node and halts the rollout
             data = {"generation": result.generation, "unchanged": not result.changed}
             started.append(StartedNode(workflow_id=node.workflow_id, data=data))
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
         return started
 
     async def _halt(self, transaction: Transaction, rollout: StoredRollout, *, reason: str, message: str) -> None:
-        await self._store(transaction, rollout, RolloutState.HALTED, reason=reason, message=message)
+        await self._set_state(transaction, rollout, RolloutState.HALTED, reason=reason, message=message)
         await services.publish_end(
             self._context, transaction, telemetry.EVENT_ROLLOUT_HALTED, rollout, reason=reason, message=message
         )
         log.warning("rollout halted", rollout_id=rollout.rollout_id, reason=reason, why=message)
 
-    async def _store(
+    async def _set_state(
         self,
         transaction: Transaction,
         rollout: StoredRollout,
@@ -363,7 +363,7 @@ class RolloutController:
         )
 
 
-def _is_known(rollout: StoredRollout) -> bool:
+def _is_supported(rollout: StoredRollout) -> bool:
     """Return whether this release can drive the rollout. During an upgrade, a newer release may have begun it."""
     return (
         rollout.type in set(WorkflowType)
@@ -389,14 +389,14 @@ def pace_of(rollout: StoredRollout) -> Pace:
 def with_ready(
     progress: RolloutProgress, ready: Sequence[ReadyNode], rollout: StoredRollout, *, unapproved: bool
 ) -> RolloutProgress:
-    """Return the progress with the nodes that can start now."""
+    """Return `progress` with the counts of nodes and canaries that can start now filled in."""
     updated = replace(progress, ready=len(ready), unapproved=unapproved)
     if rollout.canaries_chosen:
         return replace(updated, canaries_ready=sum(node.canary for node in ready))
     return replace(updated, canaries_ready=min(rollout.canaries, len(ready)), canaries_waiting=updated.waiting)
 
 
-def _workflow_status(rollout: StoredRollout, node: RunningNode) -> WorkflowSnapshot:
+def _workflow_snapshot(rollout: StoredRollout, node: RunningNode) -> WorkflowSnapshot:
     command = section = None
     if node.command_state is not None:
         command = CommandSnapshot(

@@ -142,7 +142,7 @@ class Agent:
             await asyncio.gather(*waiters, return_exceptions=True)
 
     async def _rejoin(self, request: RejoinRequest) -> Rejoined:
-        """Join again with an operator's token. If that changes the node's name, another `NodeRuntime` starts under it."""
+        """Join again with an operator's token. If that renames the node, another `NodeRuntime` starts."""
         if self._rejoining.locked():
             raise refuse(Reason.CONFLICT, "another re-join of this node is in progress: wait for it, or cancel it")
         node, parts = self.node, self._parts

@@ -71,7 +71,10 @@ def can_delete_entry(entry: JournalEntry, *, mark_ms: int) -> bool:
 
 
 def can_delete_cancelled(cancelled_mark_ms: int, *, mark_ms: int) -> bool:
-    """Return whether an id cancelled before its delivery may be deleted: after the longest possible deadline."""
+    """Return whether the id of a command that was cancelled before its delivery may be deleted.
+
+    The command's deadline is unknown, so the id is kept until the longest possible deadline has passed.
+    """
     return mark_ms >= cancelled_mark_ms + MAX_NOT_AFTER_MS + DELIVERY_GRACE_MS
 
 
@@ -100,7 +103,7 @@ def forgettable(
 
 
 def may_remember_cancel(command_id: str, *, cancelled: int) -> bool:
-    """Return whether the journal keeps the id of a cancel for an unknown command. It has `cancelled` such ids now.
+    """Return whether the journal may store a cancel for an unknown command. `cancelled` counts those stored so far.
 
     Cancels are not signed. Without a bound a gateway could fill the journal, and the node would answer BUSY for a week.
     """

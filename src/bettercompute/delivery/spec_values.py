@@ -18,7 +18,7 @@ from bettercompute.protocol.addresses import is_gateway_url
 from bettercompute.protocol.limits import KIB, MAX_NAME_CHARS, MIB
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
-# Each report is a write to the database: 100,000 nodes with this interval make 10,000 writes a second. Use so short an
+# Each report is a write to the database: 100,000 nodes with this interval make 10,000 writes a second. Use such a short
 # interval only to watch a few nodes.
 STATUS_INTERVAL_MS_MIN: Final = 10_000
 STATUS_INTERVAL_MS_MAX: Final = 86_400_000
@@ -132,7 +132,7 @@ def _access(section: messages.AccessSection) -> Iterator[Fault]:
 
 
 def _jwks_fault(text: str) -> str:
-    """Return the fault of a key set, or an empty text. The keys themselves are checked with each ticket."""
+    """Return the rule that a key set breaks, or "". The keys themselves are checked when a ticket is verified."""
     if len(text.encode(errors="replace")) > JWKS_BYTES_MAX:
         return f"must be at most {JWKS_BYTES_MAX} bytes long"
     try:

@@ -1,6 +1,6 @@
 """Dispatch pending commands: for sessions with free credits, mark them as dispatched, commit, then send.
 
-A node is served when a notification names it or its session asks. Polling covers lost notifications.
+A node's commands are dispatched when a notification names the node or its session asks. Polls cover lost notifications.
 Commands refused as BUSY are requeued first. Cancels, newer specs and scheduled commands have their own notification.
 A separate loop reads those for many nodes at once, so dispatching a plain command takes only one statement. See
 docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
@@ -86,7 +86,7 @@ class Dispatcher:
         """The nodes whose cancels, scheduled commands and specs must be read."""
         self._requested_specs: dict[str, LiveSession] = {}
         self._busy: list[tuple[LiveSession, BusyCommand]] = []
-        self._unsure_until_ms: dict[LiveSession, int] = {}
+        self._unconfirmed_until_ms: dict[LiveSession, int] = {}
         """Sessions whose dispatch may or may not have committed, and until when to look for its commands."""
         self._due_timers: dict[str, asyncio.TimerHandle] = {}
         self._woken = asyncio.Event()
@@ -188,7 +188,7 @@ class Dispatcher:
             lease=self._lease,
             event_type=telemetry.EVENT_COMMAND_FINISHED,
         )
-        # The back-off starts at the commit. An earlier dispatch would miss the command and leave it to a poll.
+        # Start the timers after the commit: a dispatch before the back-off ends would leave the command to a poll.
         loop = asyncio.get_running_loop()
         for session, command in busy:
             session.handle(PutBackCommitted(command.command_id))
@@ -245,7 +245,7 @@ class Dispatcher:
             self._send(live[demand.node_id], demand, marked.get(demand.node_id, []))
 
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:
-        """Hand a session its marked commands. If it has ended, the node's next Hello replays them."""
+        """Hand a session the commands marked as dispatched. If the session has ended, the next Hello replays them."""
         answer = state_machine.dispatch_outcome(demand, marked)
         count_by_lane = Counter(map(attrgetter("lane"), marked))
         # More may be pending in a lane that used all its credits, or that had none and was not queried.
@@ -256,22 +256,27 @@ class Dispatcher:
             session.handle(answer)
 
     def _note_unknown_outcome(self, sessions: Iterable[LiveSession]) -> None:
-        """Schedule a search for these sessions' marked commands: the transaction may have committed, or still may."""
+        """Schedule a search for commands marked as dispatched to these sessions.
+
+        The transaction that marks them may have committed, or may still commit.
+        """
         until_ms = self._world.clock.monotonic_ms() + UNKNOWN_OUTCOME_MS
-        self._unsure_until_ms.update(dict.fromkeys(sessions, until_ms))
+        self._unconfirmed_until_ms.update(dict.fromkeys(sessions, until_ms))
         asyncio.get_running_loop().call_later(RETRY_S, self._poll_now.set)
 
     async def _send_unconfirmed(self) -> None:
         """Send commands whose commit was not confirmed. Repeat until no such transaction can still be running."""
-        unsure = {session: until for session, until in self._unsure_until_ms.items() if session.ending is None}
-        found = await delivery.marked(self._database, [session.key for session in unsure])
+        unconfirmed = {
+            session: until for session, until in self._unconfirmed_until_ms.items() if session.ending is None
+        }
+        found = await delivery.marked(self._database, [session.key for session in unconfirmed])
         now_ms = self._world.clock.monotonic_ms()
-        for session in unsure:
+        for session in unconfirmed:
             session.handle(MarkedCommandsFound(tuple(found.get(session.node_id, ()))))
-        self._unsure_until_ms = {
+        self._unconfirmed_until_ms = {
             session: until
-            for session, until in self._unsure_until_ms.items()
-            if session.ending is None and (until > now_ms or session not in unsure)
+            for session, until in self._unconfirmed_until_ms.items()
+            if session.ending is None and (until > now_ms or session not in unconfirmed)
         }
 
     async def _check_loop(self) -> None:
@@ -346,7 +351,7 @@ class Dispatcher:
                 await self._run_guarded(self._poll())
 
     async def _poll(self) -> None:
-        if self._unsure_until_ms:
+        if self._unconfirmed_until_ms:
             await self._send_unconfirmed()
         gateway_id = self._lease.gateway_id
         node_ids = await delivery.nodes_with_work(self._database, gateway_id=gateway_id, ahead_ms=AHEAD_MS)

@@ -51,11 +51,11 @@ class RevocationFeed:
         self._woken = asyncio.Event()
         self._registry: SessionRegistry | None = None
         self.after_read: Callable[[], None] = lambda: None
-        """Called after each reading."""
+        """Called after each successful `read`."""
 
     @property
     def age_ms(self) -> int | None:
-        """Return the age of the last reading; None before the first."""
+        """Return the time since the last successful `read` began; None before the first."""
         return None if self._read_at_ms is None else self._world.clock.monotonic_ms() - self._read_at_ms
 
     def notice(self, serial: str) -> messages.RevocationNotice | None:
@@ -64,7 +64,7 @@ class RevocationFeed:
         return None if row is None else _notice(row)
 
     def locked(self, node_id: str) -> Refused | None:
-        """Return the refusal of a locked node; None when it is not known to be locked."""
+        """Return the error with which to refuse a locked node; None when it is not known to be locked."""
         node = self._nodes.get(node_id)
         if node is None:
             return None

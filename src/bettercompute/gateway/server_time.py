@@ -19,5 +19,5 @@ class ServerTime:
         self._read_at_ms = self._clock.monotonic_ms()
 
     def now_ms(self) -> int:
-        """Return the control plane's time in Unix milliseconds; the host's before the first reading."""
+        """Return the control plane's time in Unix milliseconds. Until `read` is called, return the host's time."""
         return self._database_time_ms + self._clock.monotonic_ms() - self._read_at_ms

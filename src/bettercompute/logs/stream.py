@@ -31,8 +31,8 @@ def standard_error() -> TextIO:
 
 def text_stream(descriptor: int) -> TextIO:
     """Return a text stream for `descriptor` that drops and counts what cannot be written."""
-    # A raw stream is sufficient, as for `python -u`. Each line is one write, and a failed write is not repeated at
-    # exit.
+    # No buffered layer, as with `python -u`: each line is one write, and no failed write is left in a buffer to be
+    # retried at exit.
     raw = cast("BinaryIO", _LossyWriter(descriptor))
     return io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", line_buffering=True)
 

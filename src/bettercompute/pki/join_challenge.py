@@ -1,9 +1,9 @@
 """Challenges of JoinService. They need no storage, and each is valid for one certificate request.
 
-A challenge contains its expiry and a MAC over the attestor and the certificate request. So requests for challenges
-leave no data behind. The MAC key is derived from the join-encryption key, which every instance of JoinService has, also
-after a restart. The database ensures that each challenge is used only once. See docs/joining.md, "Other proofs than a
-token".
+A challenge contains its expiry and a MAC over the attestor and the certificate request. So issuing a challenge stores
+nothing. The MAC key is derived from the join-encryption key, so any instance of JoinService can verify a challenge,
+even after a restart. The database ensures that each challenge is used only once. See docs/joining.md, "Other proofs
+than a token".
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class Ticket:
     one_use_key: bytes
     """An ephemeral P-256 public key, as an uncompressed point. The node encrypts the tunnel's key to it."""
     issued_at_s: int
-    """By the database's clock."""
+    """The issue time, read from the database's clock."""
 
     @property
     def expires_at_s(self) -> int:

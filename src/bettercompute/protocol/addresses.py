@@ -1,7 +1,7 @@
 """Check and convert host names and gateway URLs.
 
-Configurations, tokens and identities contain such texts for months. An invalid one is refused when it is written, so
-that no node tries to dial it for ever. See docs/daemon.md, "When it is not connected".
+An address stays in a configuration, token or identity for months. An invalid one is refused when it is written, so
+that no node keeps dialing it for ever. See docs/daemon.md, "When it is not connected".
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ def is_gateway_url(url: str) -> bool:
     if parts is None:
         return False
     ipv6, port = parts["ipv6"], parts["port"]
-    host_good = is_host(parts["host"]) if ipv6 is None else _is_ipv6(ipv6)
-    return host_good and (port is None or 1 <= int(port) <= PORT_MAX)
+    host_valid = is_host(parts["host"]) if ipv6 is None else _is_ipv6(ipv6)
+    return host_valid and (port is None or 1 <= int(port) <= PORT_MAX)
 
 
 def plain_host(host: str) -> str:
@@ -44,7 +44,7 @@ def plain_host(host: str) -> str:
 
 
 def host_of_url(host: str) -> str:
-    """Return the host of a URL for the resolver. A URL may write the `%` before an interface as `%25` (RFC 6874)."""
+    """Convert a URL's host for the resolver: `%25` before an IPv6 address's interface becomes `%` (RFC 6874)."""
     return host.replace("%25", "%", 1) if ":" in host else host
 
 

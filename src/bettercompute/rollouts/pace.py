@@ -90,7 +90,7 @@ class RolloutProgress:
     """Those of `canaries_good` that are disconnected now."""
     last_canary_ended_at_ms: int = 0
     past_canaries: bool = False
-    """The canaries have passed, and other nodes have followed."""
+    """The canary phase is over: nodes other than the canaries have started."""
     unapproved: bool = False
     """Approvers have yet to sign the rollout."""
 

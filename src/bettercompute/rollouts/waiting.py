@@ -62,7 +62,7 @@ class NodeSnapshot:
 
 
 # Reasons that block every node, whatever its state.
-_FOR_ALL: Final = {
+_BLOCKS_ALL_NODES: Final = {
     WaitsFor.APPROVAL: NodeWaitsFor.APPROVAL,
     WaitsFor.NOT_BEFORE: NodeWaitsFor.NOT_BEFORE,
     WaitsFor.WINDOW: NodeWaitsFor.WINDOW,
@@ -84,8 +84,8 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
     if rollout.state is not RolloutState.RUNNING:
         return NodeWaitsFor.HALTED if rollout.state is RolloutState.HALTED else NodeWaitsFor.PAUSED
     waits_for = WaitsFor(rollout.waits_for) if rollout.waits_for else WaitsFor.ROOM
-    if waits_for in _FOR_ALL:
-        return _FOR_ALL[waits_for]
+    if waits_for in _BLOCKS_ALL_NODES:
+        return _BLOCKS_ALL_NODES[waits_for]
     if node.locked:
         return NodeWaitsFor.LOCKED
     if not node.connected:

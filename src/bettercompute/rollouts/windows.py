@@ -1,7 +1,7 @@
 """Maintenance windows: when a rollout may start work on nodes, as in `Mon-Fri 22:00-05:00 Europe/Berlin`.
 
 Windows use wall-clock time. A window from 02:00 to 03:00 does not open on the day on which clocks skip that hour, and
-opens twice on the day on which they repeat it. A window that runs past midnight belongs to the day it opens.
+lasts two hours on the day on which they repeat it. A window that runs past midnight belongs to the day it opens.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def parse_window(text: str) -> Window:
 
 
 def closes_at(window: Window, now_ms: int) -> int | None:
-    """Return when a window that is open now closes, `HORIZON` from now at the latest. None: it is closed."""
+    """Return when the window closes, looking about `HORIZON` ahead at most. None: it is not open now."""
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     return _to_ms(_next_change(window, now)) if _is_open(window, now) else None
 
@@ -116,7 +116,7 @@ def _next_boundary(window: Window, moment: datetime) -> datetime:
 
 
 def _clock_change(zone: tzinfo, first: datetime, last: datetime) -> datetime | None:
-    """Return when clocks change between two moments of one day. None: they do not."""
+    """Return when the zone's UTC offset changes between two moments at most a day apart. None: it does not."""
 
     def offset(moment: datetime) -> timedelta | None:
         return moment.astimezone(zone).utcoffset()

@@ -120,7 +120,7 @@ async def control_plane(
     async with contextlib.AsyncExitStack() as stack:
         joining = None
         if needs_service_keys(roles, config):
-            joining = await _open_joining(stack, config, dsn=dsn, roles=roles, world=world)
+            joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)
         if ServerRole.WORKER in roles:
             worker_database = (
                 joining.database if joining is not None else await _open_database(stack, config, dsn, world)
@@ -224,7 +224,7 @@ async def _open_database(stack: contextlib.AsyncExitStack, config: ServerConfig,
     return database
 
 
-async def _open_joining(
+async def _open_join_parts(
     stack: contextlib.AsyncExitStack, config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole], world: World
 ) -> JoinParts:
     folder = KeyFolder(config.pki_path)
@@ -318,7 +318,7 @@ async def _signing(config: ServerConfig, *, database: Database, world: World) ->
 
 
 def _peer_secrets(config: ServerConfig) -> Callable[[], ServerSecrets]:
-    """Return a loader for mutual TLS within the control plane: our certificate and key, and the peers' CA."""
+    """Return a function that loads our certificate and key and the peers' CA, for mutual TLS in the control plane."""
     return serving_secrets(KeyFolder(config.pki_path), peers_ca=keyfiles.SERVING_CA)
 
 

@@ -43,7 +43,7 @@ class DueReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JudgedReport:
-    """The verdict on a report, with its signed `body` if that is the node's newest verified report."""
+    """The verdict on a report, with its signed `body` if it is the node's newest verified report."""
 
     due: DueReport
     judged: AttestationVerdict
@@ -112,7 +112,7 @@ async def due_reports(queries: Queries, *, page_size: int) -> list[DueReport]:
 
 
 async def record_reports(transaction: Transaction, verdicts: Sequence[JudgedReport]) -> frozenset[str]:
-    """Store verdicts on reports. Return the nodes that have not sent a newer report since."""
+    """Store verdicts on reports, except where a newer report has arrived. Return the ids of the updated nodes."""
     rows = await transaction.fetch(
         "attestation.record_reports",
         node_ids=[item.due.node_id for item in verdicts],

@@ -6,8 +6,8 @@ postmaster.pid names. Here the kernel sends SIGINT to the server when the parent
 process inherits a lock on the data folder. So if the lock is free, no process of an earlier server is left, whatever
 postmaster.pid says.
 
-At the start, pg_upgrade copies data of an older major version. The old data are kept until the new server accepts
-connections.
+If the data is from an older major version, `start` upgrades a copy with pg_upgrade. The old data is kept until the new
+server accepts connections.
 """
 
 from __future__ import annotations
@@ -90,10 +90,10 @@ if os.getppid() != parent:
     sys.exit("the parent ended before the server began")
 os.umask(0o077)
 """
-_THEN_RUN = "os.execv(sys.argv[4], sys.argv[4:])"
+_EXEC_COMMAND = "os.execv(sys.argv[4], sys.argv[4:])"
 # For pg_upgrade, whose servers detach from it. As a "child subreaper" (prctl 36) this program becomes the parent of
 # these servers when pg_upgrade ends, and stops them. Otherwise they would hold the data folder for ever.
-_THEN_RUN_WITH_SERVERS = """
+_RUN_AND_STOP_SERVERS = """
 libc.prctl(36, 1, 0, 0, 0)
 signal.signal(signal.SIGINT, lambda *_: sys.exit(1))
 tool = os.posix_spawn(sys.argv[4], sys.argv[4:], os.environ)
@@ -191,7 +191,7 @@ class EmbeddedPostgres:
         """Stop the server. Open transactions are rolled back. Does nothing if the server does not run."""
         process, self._process = self._process, None
         if process is not None:
-            _end(process)
+            _stop_process(process)
             shutil.rmtree(self._socket_dir, ignore_errors=True)
 
     def _accessible_bin_dir(self, bin_dir: Path) -> Path:
@@ -229,7 +229,7 @@ class EmbeddedPostgres:
         )
 
     def _upgrade(self, old_bin: Path, new_bin: Path) -> None:
-        """Copy the data for a newer PostgreSQL and switch to the copy. The old data stay beside it as `PREVIOUS`."""
+        """Copy the data for a newer PostgreSQL and switch to the copy. The old data stays beside it as `PREVIOUS`."""
         size = sum(path.lstat().st_size for path in self._cluster.rglob("*"))
         free = shutil.disk_usage(self.data_dir).free
         if free < size * 1.1:
@@ -245,7 +245,7 @@ class EmbeddedPostgres:
         try:
             self._wait_ready(recovering)
         finally:
-            _end(recovering)
+            _stop_process(recovering)
         # Both clusters must have checksums, or neither. They are the default since PostgreSQL 18.
         control_data = self._run_tool([str(old_bin / "pg_controldata"), "-D"], self._cluster)
         has_checksums = re.search(r"^Data page checksum version: +[1-9]", control_data, re.MULTILINE)
@@ -260,26 +260,26 @@ class EmbeddedPostgres:
             self._cluster,
             "--new-datadir",
             self._new_cluster,
-            then=_THEN_RUN_WITH_SERVERS,
+            then=_RUN_AND_STOP_SERVERS,
         )
         self._cluster.rename(self.data_dir / PREVIOUS)
         self._new_cluster.rename(self._cluster)
         _log.warning("copied the data", took_s=round(time.monotonic() - began, 1))
 
     def _restore_previous(self) -> None:
-        """Restore the old data if the new server has not run with the copy."""
+        """Roll back an upgrade: restore the old data. It exists only until the new server has started on the copy."""
         previous = self.data_dir / PREVIOUS
         if previous.exists():
             shutil.rmtree(self._cluster, ignore_errors=True)
             previous.rename(self._cluster)
 
     def _discard_previous(self) -> None:
-        """Delete the old data. They are renamed first, so that a partly deleted folder is never restored."""
+        """Delete the old data. It is renamed first, so that a partly deleted folder is never restored."""
         with contextlib.suppress(FileNotFoundError):
             (self.data_dir / PREVIOUS).rename(self.data_dir / SUPERSEDED)
         shutil.rmtree(self.data_dir / SUPERSEDED, ignore_errors=True)
 
-    def _run_tool(self, argv: list[str], *rest: str | Path, stdin_text: str = "", then: str = _THEN_RUN) -> str:
+    def _run_tool(self, argv: list[str], *rest: str | Path, stdin_text: str = "", then: str = _EXEC_COMMAND) -> str:
         """Run one of the server's tools and return its output. If the tool fails, the error contains the output.
 
         Each Path in `rest` is a folder. The tool gets it in a form that works even if its user cannot enter the parent
@@ -289,7 +289,7 @@ class EmbeddedPostgres:
         try:
             command = [
                 *argv,
-                *(_path_of(folders[argument]) if isinstance(argument, Path) else argument for argument in rest),
+                *(_descriptor_path(folders[argument]) if isinstance(argument, Path) else argument for argument in rest),
             ]
             process = subprocess.Popen(
                 self._launcher_argv(command, then=then),
@@ -305,7 +305,7 @@ class EmbeddedPostgres:
             try:
                 output = process.communicate(f"{stdin_text}\n".encode())[0].decode(errors="replace")
             except BaseException:
-                _end(process)
+                _stop_process(process)
                 raise
         finally:
             for folder in folders.values():
@@ -328,7 +328,7 @@ class EmbeddedPostgres:
             path.chmod(0o600)
 
     def _spawn(self, bin_dir: Path) -> subprocess.Popen[bytes]:
-        # Admit the folder's owner: root may have started this server, say for a backup, in a service's data folder.
+        # Let the data folder's owner connect: root may have started a service's database, for example for a backup.
         self._write_auth_files(self._cluster, user=self.data_dir.stat().st_uid)
         (self._cluster / "postmaster.pid").unlink(missing_ok=True)  # stale, because this process has the lock
         folder = os.open(self._cluster, os.O_RDONLY | os.O_DIRECTORY)
@@ -340,7 +340,7 @@ class EmbeddedPostgres:
         try:
             with log_path.open("ab") as log:
                 return subprocess.Popen(
-                    self._launcher_argv([str(bin_dir / "postgres"), "-D", _path_of(folder), *options]),
+                    self._launcher_argv([str(bin_dir / "postgres"), "-D", _descriptor_path(folder), *options]),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -354,7 +354,7 @@ class EmbeddedPostgres:
         finally:
             os.close(folder)
 
-    def _launcher_argv(self, command: list[str], *, then: str = _THEN_RUN) -> list[str]:
+    def _launcher_argv(self, command: list[str], *, then: str = _EXEC_COMMAND) -> list[str]:
         return [
             *(sys.executable, "-I", "-S", "-c", _LAUNCHER + then),
             *(str(os.getpid()), str(self._owner.user), str(self._owner.group)),
@@ -413,7 +413,7 @@ def remove_socket_folder(data_dir: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _stop_process(process: subprocess.Popen[bytes]) -> None:
     """Stop a server or a tool: fast shutdown, then immediate shutdown with recovery at the next start, then SIGKILL."""
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGKILL):
         if process.poll() is None:
@@ -457,7 +457,7 @@ def _server_environment() -> dict[str, str]:
     return {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C", "TZ": "UTC"}
 
 
-def _path_of(folder: int) -> str:
+def _descriptor_path(folder: int) -> str:
     """Return a path to an open folder. It works even if the server's user cannot enter the parent folders."""
     return f"/proc/self/fd/{folder}"
 
@@ -512,7 +512,7 @@ def _ready_socket_dir(cluster: Path, *, process_id: int | None) -> Path | None:
 
 
 def _socket_dir(data_dir: Path, owner: _Owner) -> Path:
-    """Return a folder of mode 0700 with a short path. It stays the same as long as it belongs to the server's user."""
+    """Return the socket folder: mode 0700, with a short path. Reuse the last one if the server's user still owns it."""
     note = data_dir / SOCKET_NOTE
     if note.exists():
         folder = Path(note.read_text(encoding="utf-8").strip())
@@ -527,7 +527,7 @@ def _socket_dir(data_dir: Path, owner: _Owner) -> Path:
                 and stat.S_IMODE(folder_stat.st_mode) == 0o700
             ):
                 return folder
-        # The server was stopped normally. Reusing the name keeps the dsn.
+        # A normal stop removes the folder. Create it again under the same name, so that the dsn does not change.
         try:
             folder.mkdir(mode=0o700)
         except OSError:

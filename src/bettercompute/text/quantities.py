@@ -47,7 +47,7 @@ _ISO = re.compile(
 
 
 def parse_duration_ms(text: str, *, bare_ms: int = SECOND_MS) -> int:
-    """Return a duration in milliseconds. `bare_ms` is the unit of a number without one.
+    """Return a duration in milliseconds. A number without a unit is multiplied by `bare_ms`.
 
     Raises `ValueError` with the valid forms.
     """
@@ -74,7 +74,7 @@ def parse_duration_ms(text: str, *, bare_ms: int = SECOND_MS) -> int:
 
 
 def parse_size_bytes(text: str) -> int:
-    """Return a size in bytes, which are also the default unit. Raises `ValueError` with the valid forms."""
+    """Return a size in bytes. A number without a unit is in bytes. Raises `ValueError` with the valid forms."""
     part = _PART.fullmatch(text.strip())
     unit_bytes = _SIZE_UNITS.get(part[3].lower()) if part is not None else None
     if part is None or unit_bytes is None:

@@ -125,7 +125,7 @@ class H2Server(H2Core):
         headers = call.ending if call.headers_sent else [*grpc_call.response_headers(), *call.ending]
         self._send_last(call.stream_id, headers)
         if call.advance(CallInput.WE_END) is CallState.WE_DONE:
-            # The client already has its status, so its remaining data are useless.
+            # The client already has its status, so its remaining data is useless.
             self._reset(call.stream_id, ErrorCodes.NO_ERROR)
             call.advance(CallInput.RESET)
         self._drop(call, event or CallDone(call.stream_id))

@@ -21,7 +21,7 @@ _NOT_YET_VALID = 9
 _PEM_MARKER = "-----BEGIN"
 # OpenSSL's errors for an answer that is not TLS.
 _NOT_TLS = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
-# Where Debian, Red Hat and SUSE keep their CAs. The OpenSSL in a release of bcd knows none of these places.
+# Where Debian, Red Hat and SUSE keep their CAs. The OpenSSL that is bundled with bcd searches none of these paths.
 _BUNDLES = (
     Path("/etc/ssl/certs/ca-certificates.crt"),
     Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),
@@ -59,7 +59,7 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
 def explain(error: BaseException, *, cure: str) -> str | None:
     """Return what is wrong with a server's TLS. None: the error is not about TLS. `cure` says how to trust a CA.
 
-    `error` may come from another library if an `ssl` error caused it.
+    `error` may be another library's exception: its chain of causes is searched for an `ssl` error.
     """
     cause = error
     while not isinstance(cause, ssl.SSLError):

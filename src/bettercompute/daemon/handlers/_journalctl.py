@@ -87,8 +87,8 @@ async def follow(context: HandlerContext, payload: messages.LogsCollectPayload, 
 async def _explain_empty_journal(context: HandlerContext) -> str:
     """Return why journalctl may find nothing: the host has no journal, or this user may not read it.
 
-    This takes a separate run: the real one needs `--quiet`, which hides the notice. Without that option journalctl adds
-    lines of its own to the logs.
+    This runs journalctl a second time, without `--quiet`, because that option hides the explanation. The run that reads
+    the logs needs `--quiet`, or journalctl would add lines of its own to them.
     """
     outcome = await context.run_program(
         [_program(), "--no-pager", "--lines=0"],

@@ -62,7 +62,7 @@ class Unreadable(Exception):
 
 
 def unreadable(path: str, error: OSError) -> Unreadable:
-    """Return the reason for a failed system call."""
+    """Convert the error of a failed system call into an `Unreadable`."""
     reason = _ERRNO_REASONS.get(error.errno or 0)
     if reason is not None:
         return Unreadable(path, reason)
@@ -70,7 +70,7 @@ def unreadable(path: str, error: OSError) -> Unreadable:
 
 
 def read_file(file: Path, *, shown: str, limit_bytes: int) -> bytes:
-    """Return a file's bytes; raises `Unreadable`, also for a file longer than `limit_bytes` or not a regular one."""
+    """Return a file's bytes. Raises `Unreadable` if the file cannot be read, is too long or is not regular."""
     try:
         with os.fdopen(_open_regular(file, shown), "rb", buffering=0) as opened:
             return _read_bounded(opened.read, shown, limit_bytes)
@@ -147,7 +147,7 @@ class HostRoot:
         )
 
     def data(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> bytes:
-        """Return a file's bytes; raises `Unreadable`, also for a file longer than `limit_bytes` or a special one."""
+        """Return a file's bytes. Raises `Unreadable` if the file cannot be read, is too long or is not regular."""
         return read_file(self.folder / path, shown=path, limit_bytes=limit_bytes)
 
     def text(self, path: str, *, limit_bytes: int = MAX_FILE_BYTES) -> str:
@@ -173,7 +173,7 @@ class HostRoot:
             raise unreadable(path, error) from None
 
     def lines(self, path: str) -> Iterator[str]:
-        """Yield a file's lines as `text` would return them; raises `Unreadable`."""
+        """Yield a file's lines without line endings, decoded as in `text()`. Raises `Unreadable`."""
         for line in self.byte_lines(path):
             yield line.decode(errors="replace").replace("\0", " ").rstrip("\r\n")
 

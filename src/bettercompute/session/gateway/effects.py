@@ -21,7 +21,7 @@ class SendFrame:
 
 @dataclass(frozen=True, slots=True)
 class RecordFacts:
-    """Queue the node's reports for a commit. `FactsCommitted`, `FactsFailed` or `FactsRejected` is the answer."""
+    """Queue the node's reports for a commit. Answered by `FactsCommitted`, `FactsFailed` or `FactsRejected`."""
 
     facts: tuple[Fact, ...]
 
@@ -52,14 +52,14 @@ class RequestSpec:
 
 @dataclass(frozen=True, slots=True)
 class AskSecret:
-    """Relay a request to the secrets broker. `SecretAnswered` is the answer."""
+    """Relay a request to the secrets broker. Answered by `SecretAnswered`."""
 
     request: messages.SecretRequest
 
 
 @dataclass(frozen=True, slots=True)
 class AskWorkloadToken:
-    """Relay a request to the token issuer. `WorkloadTokenAnswered` is the answer."""
+    """Relay a request to the token issuer. Answered by `WorkloadTokenAnswered`."""
 
     request: messages.WorkloadTokenRequest
 

@@ -37,7 +37,7 @@ class CertificateFacts:
     revocation_reason: str | None = None
     """None: not revoked."""
     generation: int = 0
-    """The identity generation of the node that it was issued for."""
+    """The node's identity generation for which the certificate was issued."""
     superseded: bool = False
     """A newer serial of the same generation has been used in a committed Hello."""
     used: bool = False
@@ -233,17 +233,17 @@ class MissingEvents:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replay:
-    """The outcome for the commands in flight. Every field is in seq order."""
+    """What a Hello does with the node's commands in flight. Each field lists its commands in seq order."""
 
     ends: tuple[CommandEnd, ...]
     in_flight: tuple[str, ...]
-    """Ids that move to the new epoch and session, sent or not."""
+    """Ids of the commands that move to the new epoch and session, whether or not they are sent again."""
     resent: tuple[OutgoingCommand, ...]
     """Their `attempt` is already incremented."""
     held: tuple[HeldCommand, ...]
     """Commands that cannot be sent yet, for example because their lane has no free credit."""
     running: Mapping[str, int]
-    """Ids that keep their credit, with their lanes."""
+    """The lane of each running command, by command id. These commands keep their credit."""
     cancels: tuple[str, ...]
     """Ids that get a cancel frame."""
 
@@ -254,24 +254,24 @@ class HelloPlan:
 
     node_id: str
     row: RowValues
-    # node_certs
+    # Writes to node_certs
     first_use: bool
     """Mark the serial as used, and the older serials of its generation as superseded."""
-    # commands, by id
+    # Writes to commands, in id order
     results: tuple[CommandFact, ...]
-    """From the done results of the Hello; acked after the commit."""
+    """The results of finished commands that the Hello carries. They are acked after the commit."""
     replay: Replay
-    # inserts and the rest
+    # Inserts and other writes
     events: tuple[HelloEvent, ...]
     capability_labels: Mapping[str, str]
     """System labels `bc.dev/cap.<name>` and `bc.dev/driver.<name>`: they replace all labels with these prefixes."""
     inventory_hashes: Mapping[str, bytes]
-    """As the daemon reports them."""
+    """The hashes of the inventory sections, as the daemon reports them."""
     conditions: tuple[ConditionChange, ...]
     event_gap: MissingEvents | None
     wake_nodes: bool
     """The node's controllers (spec, inventory) have work."""
-    # for the session
+    # Initial values of the session
     protocol_version: int
     upgrade_required: bool
     new_journal: bool
@@ -303,7 +303,7 @@ class IdentityRevocation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RefusalWrites:
-    """What a refused Hello still commits. The epoch stays."""
+    """The writes that are committed although the Hello is refused. The session epoch does not change."""
 
     events: tuple[HelloEvent, ...]
     revoke: IdentityRevocation | None = None

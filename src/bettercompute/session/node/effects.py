@@ -47,7 +47,7 @@ class StartCommand:
 
 @dataclass(frozen=True, slots=True)
 class CountUnbatched:
-    """Store the count of destructive commands without an approval, before the next one starts."""
+    """Store the start times of destructive commands that run without an approval, before the latest one starts."""
 
     unbatched: UnbatchedRuns
 
@@ -98,7 +98,7 @@ class StoreNonces:
     """Store the nonces that link each Hello to the previous one: before a Hello is sent, and after its Welcome."""
 
     hello_nonce: bytes
-    """Empty: used up, and the next dial takes a fresh one."""
+    """Empty once its Welcome was applied: the next Hello then uses a fresh nonce."""
     previous_hello_nonce: bytes
 
 
@@ -119,7 +119,7 @@ class StoreTime:
 
 @dataclass(frozen=True, slots=True)
 class TakeNewJournalId:
-    """Give the journal a new id, number its events from 1 and mark them recovered. `JournalRenewed` is the answer."""
+    """Give the journal a new id, renumber its events from 1 and mark them recovered. Answered by `JournalRenewed`."""
 
 
 JournalWrite = (
@@ -150,7 +150,7 @@ class SendAgentFrame:
 
 @dataclass(frozen=True, slots=True)
 class SendEvents:
-    """Queue a frame of events from the journal, at most 500 or 512 KiB. `EventsSent` is the answer."""
+    """Queue a frame of events from the journal: at most 500 events or 512 KiB. Answered by `EventsSent`."""
 
     session_id: str
     journal_id: str
@@ -186,7 +186,7 @@ class StartHandler:
 
 @dataclass(frozen=True, slots=True)
 class StopHandler:
-    """Stop a command between two actions. `HandlerFinished` follows, cancelled or with the real outcome."""
+    """Stop a command between two actions. `HandlerFinished` then reports either the cancel or the real outcome."""
 
     command_id: str
     reason: str
@@ -194,7 +194,7 @@ class StopHandler:
 
 @dataclass(frozen=True, slots=True)
 class ApplyTrust:
-    """Verify and apply a trust bundle. `TrustHeld` is the answer; a bundle that does not verify sets a condition."""
+    """Verify and apply a trust bundle. Answered by `TrustHeld`. A bundle that does not verify sets a condition."""
 
     bundle: messages.SignedTrustBundle
 

@@ -37,7 +37,7 @@ NEW_JOURNAL = "new-journal"
 def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int, now_ms: int) -> Outcome:
     """Return the state after a Welcome: live, or ending if the server time is refused or the journal was rolled back.
 
-    On a live session the caller then sends sections, results, events and status.
+    If the session is live, the caller then sends inventory sections, command results, events and a status report.
     """
     old_clock = state.clock
     new_clock = clock.on_welcome(
@@ -79,11 +79,11 @@ def apply_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: i
     acked = max(state.acked_event_seq, min(welcome.acked_event_seq, state.last_event_seq))
     acks = (AckEvents(acked),) if acked > state.acked_event_seq else ()
     trust = (ApplyTrust(welcome.trust),) if welcome.HasField("trust") else ()
-    live = _live(state, welcome, acked_event_seq=acked, now_ms=now_ms)
+    live = _live_state(state, welcome, acked_event_seq=acked, now_ms=now_ms)
     return live, (*writes, *acks, clock_condition(new_clock), *host_clock_change(old_clock, new_clock), *trust)
 
 
-def _live(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: int, now_ms: int) -> DaemonSession:
+def _live_state(state: DaemonSession, welcome: messages.Welcome, *, acked_event_seq: int, now_ms: int) -> DaemonSession:
     """Return the state at the beginning of a live session."""
     interval_ms = liveness.clamp_heartbeat_interval(welcome.heartbeat_interval_ms)
     running: defaultdict[int, list[str]] = defaultdict(list)
@@ -129,7 +129,7 @@ def clock_condition(new_clock: clock.NodeClock) -> SetCondition:
 
 
 def host_clock_change(before: clock.NodeClock, new_clock: clock.NodeClock) -> tuple[SetCondition, ...]:
-    """Return the condition `HostClockOff` if it holds or has just cleared. It means that the host's clock is wrong."""
+    """Return the effect that sets `HostClockOff` (the host's clock is wrong) or clears it; none if it stays clear."""
     off = new_clock.host_off and not new_clock.unconfirmed
     if not off:
         return (SetCondition(HOST_CLOCK_OFF, holds=False),) if before.host_off else ()

@@ -64,7 +64,7 @@ class Network:
     ) -> MemoryConnection:
         """Connect. Raises `DialFailed`: at once if nothing listens, after the timeout if packets are dropped.
 
-        `clock` is the process's own clock, which never steps back, not that of its host.
+        `clock` is the process's clock, not the host's. It never steps back.
         """
         self.dials += 1
         await asyncio.sleep(self.latency_s())
@@ -83,15 +83,15 @@ class Network:
         await asyncio.sleep(self.latency_s())
         return connection
 
-    def block(self, ways: Iterable[Direction]) -> None:
+    def block(self, directions: Iterable[Direction]) -> None:
         """Add a partition that blocks these directions."""
-        for direction in ways:
+        for direction in directions:
             self.blocked[direction] = self.blocked.get(direction, 0) + 1
         self.refresh()
 
-    def unblock(self, ways: Iterable[Direction]) -> None:
-        """Remove that partition."""
-        for direction in ways:
+    def unblock(self, directions: Iterable[Direction]) -> None:
+        """Remove a partition that `block` added for these directions."""
+        for direction in directions:
             self.blocked[direction] -= 1
         self.refresh()
 

@@ -55,7 +55,7 @@ class SimulatedProcess:
             loop.call_soon(step.resume, context=_NO_PROCESS)
 
     def kill(self) -> None:
-        """Run no callback any more."""
+        """Stop running the callbacks of this process."""
         self.alive = False
 
     def hold(self, step: ProcessStep) -> None:

@@ -70,7 +70,7 @@ class Line:
     def heard_ms(self, *, answering: Line) -> int:
         """Return the time of the last arrival.
 
-        `answering` is the opposite direction. While both deliver, return the current time, as if PINGs were answered.
+        `answering` is the opposite line. While both lines deliver, return the current time, as if PINGs were answered.
         """
         if not self.held and not answering.held and not self._closed:
             return self._clock.monotonic_ms()
@@ -96,7 +96,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class _Ending:
-    """The end of one direction: a status from the server, nothing from the client."""
+    """The end of one direction of a call. The server's carries a status; the client's half-close has the defaults."""
 
     status: int = 0
     message: str = ""
@@ -207,7 +207,7 @@ class _CallEndpoint:
         return self._out.queued_bytes
 
     async def receive(self) -> bytes | None:
-        """Return the next message, None at the peer's end; raises `CallEnded`."""
+        """Return the next message, or None once the peer has finished sending. Raises `CallEnded`."""
         message = await self.inbox.get()
         if message is not None:
             self._in.consumed(message)
