@@ -68,11 +68,11 @@ class GatewayAdmission:
         return incarnation
 
     async def _wait_in_queue(self, call: ServerCall) -> None:
-        """Queue a stream that was refused before until its turn comes: first come, first served."""
+        """Hold the stream of a daemon that was refused before, until its turn comes. First come, first served."""
         self._queued_streams += 1
         try:
             async with self._queue_lock:
-                while not call.ended and (wait_ms := self._hold_ms()):  # noqa: ASYNC110 - it waits for time as well
+                while not call.ended and (wait_ms := self._hold_ms()):  # noqa: ASYNC110 - no event signals a refill
                     await asyncio.sleep(wait_ms / 1000)
         finally:
             self._queued_streams -= 1

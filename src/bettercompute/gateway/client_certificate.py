@@ -1,4 +1,4 @@
-"""Read the client certificate of a call. TLS has verified its chain; its bytes are the only source of the node's id."""
+"""Read the client certificate of a call, the only source of the node's id. Its chain has already been verified."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ class GatewayConfig:
     """The addresses and limits of a gateway."""
 
     name: str = "gateway"
-    """The first part of the gateway id; the rest is generated at each start."""
+    """The first part of the gateway id; the rest is random, and changes with each new lease."""
     host: str = "127.0.0.1"
     port: int = 0
     """0: any free one; `Gateway.port` returns it."""
@@ -31,11 +31,11 @@ class GatewayConfig:
     pending_hellos_max: int = PENDING_HELLOS_MAX
     protocol: ProtocolRange = PROTOCOL_VERSION
     capabilities: tuple[str, ...] = GATEWAY_CAPABILITIES
-    """Listed in Welcome."""
+    """The capabilities that the gateway lists in Welcome."""
     duplicate_hellos_max: int = 3
     """How many Hellos that suggest a cloned identity are tolerated within `duplicate_window_ms`."""
     duplicate_window_ms: int = 600_000
     rebalance_every_ms: int = CHECK_EVERY_MS
-    """How often it checks whether it holds more than its share of sessions."""
+    """How often the gateway checks whether it holds more than its share of sessions."""
     lease_in_thread: bool = True
     """False only in the simulator, whose virtual time does not work with threads."""

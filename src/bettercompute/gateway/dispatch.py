@@ -1,4 +1,4 @@
-"""Dispatch pending commands: for sessions with free credits, mark them as dispatched, commit, then send.
+"""Dispatch pending commands to sessions with free credits: mark the commands as dispatched, commit, then send them.
 
 A node's commands are dispatched when a notification names the node or its session asks. Polls cover lost notifications.
 Commands refused as BUSY are requeued first. Cancels, newer specs and scheduled commands have their own notification.
@@ -83,7 +83,7 @@ class Dispatcher:
         self._metrics = metrics
         self._to_dispatch: dict[str, None] = {}
         self._to_check: dict[str, None] = {}
-        """The nodes whose cancels, scheduled commands and specs must be read."""
+        """The nodes whose cancels, scheduled commands and specs must be read (a dict used as an ordered set)."""
         self._requested_specs: dict[str, LiveSession] = {}
         self._busy: list[tuple[LiveSession, BusyCommand]] = []
         self._unconfirmed_until_ms: dict[LiveSession, int] = {}
@@ -163,7 +163,7 @@ class Dispatcher:
                     await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
 
     async def _put_back_all(self) -> None:
-        """Requeue the refused commands. A command that the store refuses ends only its own session."""
+        """Requeue the commands refused as BUSY. If the database rejects one, bisect, and end only that session."""
         busy, self._busy = self._busy, []
         parts = [busy]
         while parts:
@@ -188,7 +188,8 @@ class Dispatcher:
             lease=self._lease,
             event_type=telemetry.EVENT_COMMAND_FINISHED,
         )
-        # Start the timers after the commit: a dispatch before the back-off ends would leave the command to a poll.
+        # Start the timers after the commit. A timer that fired before the stored back-off ended would find nothing
+        # due, and the command would wait for the next poll.
         loop = asyncio.get_running_loop()
         for session, command in busy:
             session.handle(PutBackCommitted(command.command_id))
@@ -214,7 +215,7 @@ class Dispatcher:
                     middle = len(part) // 2
                     parts += [part[middle:], part[:middle]]
                     continue
-                # The next poll retries the node. The row may have been repaired or ended by then.
+                # The next poll retries the node. By then the faulty command may be repaired or have ended.
                 log.exception("commands of a node cannot be marked", node_id=part[0])
             except BaseException:
                 self._to_dispatch = {**dict.fromkeys(chain.from_iterable(reversed(parts))), **self._to_dispatch}
@@ -361,7 +362,7 @@ class Dispatcher:
         self.notified(node_ids)
 
     async def _run_guarded(self, work: Coroutine[Any, Any, None]) -> bool:
-        """Await one iteration and return whether it succeeded. A `BetterComputeError` does not end the loop."""
+        """Await one iteration of a loop, and catch any `BetterComputeError`. False: pause before the next one."""
         try:
             await work
         except Conflict:

@@ -160,7 +160,7 @@ def rows(fact: Fact) -> int:
 
 
 def size_bytes(fact: Fact) -> int:
-    """Return about how much memory a fact takes: it bounds the queue."""
+    """Estimate how much memory a fact takes, for the size limits of the write queue."""
     match fact:
         case CommandFact():
             return FRAME_OVERHEAD_BYTES + len(fact.result) + len(fact.output) + len(fact.message)

@@ -1,8 +1,9 @@
-"""Group commit of the facts of all sessions: collected while the last batch is written, acked after its commit.
+"""Write the reports (facts) of all sessions with group commits, and ack each fact after its commit.
 
-Usually one batch is written at a time. A second one is written in parallel only if it is full. The two share no node,
-so the facts of a node are written in order. Each table has one statement, which is its own transaction: each fact is
-valid on its own, and writing one twice changes nothing. Locks are taken in one order.
+The next batch is collected while the last one is written. A second batch is written in parallel only if it is full.
+The two share no node, so the facts of a node are written in order. Each table is written by one statement in its own
+transaction. That is safe because each fact is valid on its own, and writing one twice changes nothing. Rows are always
+locked in the same order.
 
 During a database outage a batch is retried for a bounded time, and sessions with a full queue are not read. Then the
 sessions close UNAVAILABLE, and the daemons send everything again. A batch that PostgreSQL refuses for its values is
@@ -42,7 +43,7 @@ BATCH_BYTES_MAX = 8 * 1024 * 1024
 SESSION_BYTES_MAX = 2 * 1024 * 1024
 TOTAL_BYTES_MAX = 64 * 1024 * 1024
 # How long to collect facts after a batch of `WINDOW_FROM_FACTS` or more frames. Under load this makes fewer, larger
-# batches (-25 % CPU at 1,000/s); when idle it would only add latency.
+# batches, which saves 25% of the CPU time at 1,000 a second. When the gateway is idle, it would only add latency.
 WINDOW_S = 0.002
 WINDOW_FROM_FACTS = 4
 # How long a batch is retried during a database outage.
@@ -152,7 +153,10 @@ class FactWriter:
             await self._settle(batch)
 
     async def _write_full_batches(self) -> None:
-        """Write in parallel with the other loop, because merging and acking take as long as the write itself."""
+        """Write full batches beside `_write_batches`: the database would otherwise idle during merging and acking.
+
+        Those two steps take as long as the write itself.
+        """
         while True:
             await self._batch_full.wait()
             await self._settle(self._next_batch())

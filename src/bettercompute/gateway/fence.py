@@ -1,10 +1,10 @@
-"""How long the gateway trusts its lease: local time may only make it stop sooner, never later.
+"""Decide how long the gateway trusts its lease. It must stop serving before the lease expires in the database.
 
 A lease renewed at T holds in the database until T + 15 s. The gateway trusts it for 13 s only, counted from *before*
 the renewal was sent, by a clock that counts suspended time. Every send and every write asks the fence first.
 
 A **lease term** is an unbroken period of trust. Every session and every queued write belongs to the term in which it
-began. When trust lapses they are fenced for good, even if a later renewal succeeds, as after SIGSTOP and SIGCONT. The
+began. When trust lapses, they are blocked for good, even if a later renewal succeeds, as after SIGSTOP and SIGCONT. The
 gateway drops them before it admits sessions in the new term.
 
 See docs/gateway.md, "Lease and fence".
@@ -27,7 +27,7 @@ assert RENEW_EVERY_MS + LEASE_STATEMENT_TIMEOUT_MS < TRUST_MS
 
 
 class LeaseFence:
-    """Shared by the lease's thread, which renews, and the main loop, which asks before it sends or writes."""
+    """Whether the lease is trusted. The lease's thread updates it; the main loop checks it before a send or write."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -71,9 +71,9 @@ class Gateway:
     ) -> None:
         """Assemble a gateway without starting it.
 
-        `database` is opened with `GATEWAY_LIMITS`. `tls` is asked for the context of each connection; None starts no
-        listener: calls then come through `handler`, in memory. `internal_tls` is the same for the listener that
-        `config.internal_url` names.
+        The caller opens `database` with `GATEWAY_LIMITS`. `tls` returns the TLS context for each connection. If it is
+        None, no listener starts, and calls come through `handler`, in memory. `internal_tls` does the same for the
+        listener at `config.internal_url`.
         """
         self.config = config
         self.metrics = metrics or GatewayMetrics()
@@ -232,7 +232,7 @@ class Gateway:
     async def _supervise(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run an endless loop and restart it after a bug. The loop reloads its state from the database.
 
-        Without its feed of revocations the gateway would let revoked nodes in.
+        No loop may stay down: without the revocation feed, for example, the gateway would keep serving revoked nodes.
         """
         while True:
             try:
@@ -242,7 +242,10 @@ class Gateway:
             await asyncio.sleep(RESTART_S)
 
     async def until_ready(self) -> None:
-        """Wait until the lease is held: this has no timeout, and a draining gateway still admits no sessions."""
+        """Wait, without a timeout, until the revocations are read and the lease is held.
+
+        This also returns for a draining gateway, although that admits no sessions.
+        """
         await self.revocations.first_read.wait()
         while self.incarnation is None or not self.incarnation.fence.admitting():  # noqa: ASYNC110 - no event to await
             await asyncio.sleep(READY_POLL_S)
@@ -298,7 +301,7 @@ class Gateway:
         )
 
     def _health(self) -> Health:
-        """Return, on the lease's thread, the health of this gateway."""
+        """Return the health of this gateway. Runs on the lease's thread."""
         return Health(
             wall_ms=self._world.clock.now_ms(),
             revocations_age_ms=self.revocations.age_ms,
@@ -327,7 +330,7 @@ class Gateway:
             self.incarnation.renew_now()
 
     def _on_connected(self) -> None:
-        """Read everything: notifications may have been missed."""
+        """Read everything again after the listener has connected, because notifications may have been missed."""
         if self.incarnation is not None:
             self.incarnation.dispatcher.notified(None)
             self.incarnation.renew_now()

@@ -52,7 +52,7 @@ class Handover:
         self._world = world
         self._metrics = metrics
         self.draining = False
-        """Every session is to be handed over, and no new one taken."""
+        """While True, all sessions are handed over and new ones are refused."""
         self._changed = asyncio.Event()
         self._rebalance = Rebalance()
         self._drained_session_ids: dict[str, str] = {}
@@ -89,7 +89,7 @@ class Handover:
         await self._pause(IDLE_S)
 
     async def _rebalance_turn(self) -> None:
-        """Decide how many sessions leave before the next check, and ask them, evenly spread."""
+        """Decide how many sessions leave before the next check, and send them Drain at even intervals."""
         period_s = self._config.rebalance_every_ms / 1000
         chosen = self._pick_sessions(self._decide()) if self._admitting() else []
         self._drained_session_ids = {session.node_id: session.state.session_id for session in chosen}
@@ -117,7 +117,7 @@ class Handover:
                 yield node_id
 
     def _pick_sessions(self, count: int) -> list[LiveSession]:
-        """Return up to `count` sessions that were not asked yet, at random."""
+        """Return up to `count` random sessions that have not been sent a Drain."""
         if not count:
             return []
         candidates = [session for session in self._registry if session.state.drain_at_ms is None]

@@ -61,7 +61,7 @@ class RefusedHello:
 
 
 class HelloTransactions:
-    """Runs the Hello transactions of one gateway id, at most 64 at a time."""
+    """Runs the Hello transactions of one gateway id, at most `pending_max` at a time."""
 
     def __init__(
         self,

@@ -44,7 +44,7 @@ _HELP_TEXT: Final = (
 
 
 class HttpEndpoint:
-    """An ASGI application."""
+    """The ASGI application that authenticates nodes and passes their calls to the router."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class HttpEndpoint:
         server_time: ServerTime,
         clock: Clock,
     ) -> None:
-        """`host` is the name that nodes dial. `secrets` has the gateway's certificate, and the CAs of the nodes."""
+        """`host` is the name that nodes dial. `secrets` returns the gateway's certificate and key, and the node CAs."""
         self._router = router
         self._host = host
         self._trust_domain = trust_domain

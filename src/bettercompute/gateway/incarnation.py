@@ -152,7 +152,7 @@ class GatewayIncarnation:
         self._lease_runner = LeaseThread(keeper) if config.lease_in_thread else LeaseTask(keeper)
 
     def renew_now(self) -> None:
-        """Read the lease row without waiting for the next renewal."""
+        """Renew the lease now. This also publishes the gateway's counts and reads any drain request."""
         self._lease_runner.poke()
 
     def _on_fence_change(self) -> None:
@@ -207,7 +207,8 @@ class GatewayIncarnation:
     def _enforce_fence(self) -> None:
         """Drop the sessions of earlier lease terms, then let the current term admit new ones.
 
-        This scan runs only when the lease term has changed. A session that opens later checks the fence itself.
+        The scan runs only while the lease is not trusted, or after the term has changed. A session that opens later
+        checks the fence itself.
         """
         if not self.fence.trusted() or self.fence.lease_term != self._enforced_term:
             self._enforced_term = self.fence.lease_term
@@ -249,7 +250,7 @@ class GatewayIncarnation:
     # Opening
 
     def condition(self, *, room_elsewhere: bool, held: int) -> GatewayCondition:
-        """Return the state and load by which a new stream is admitted or refused."""
+        """Return the gateway's state and load, which decide whether a new stream is admitted."""
         if self.stopping or self.handover.draining:
             state = GatewayState.DRAINING
         elif self.fence.admitting():

@@ -1,6 +1,6 @@
 """The gateway's lease: one row, renewed from a thread of its own, so that no load delays it.
 
-The id is generated at process start and never used again. The keeper renews the row every 5 s by name and token, on a
+Each lease has a new gateway id, which is never reused. The keeper renews the row every 5 s by name and token, on a
 connection that nothing else uses, and pauses while the main loop is blocked: a gateway that hangs must lose its lease.
 A renewal that matches no row means that the id was retired: `LeaseFence` blocks all further sends and writes, and the
 process starts over under a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs
@@ -32,7 +32,7 @@ LAST_RETRY_S = 2.0
 
 
 def new_fencing_token(name: str, world: World) -> FencingToken:
-    """Return a new gateway id `<name>-<8 random>` with a token: generated at process start, never reused."""
+    """Return a new gateway id `<name>-<8 random>` with a random token, for one lease. Neither is reused."""
     return FencingToken(gateway_id=f"{name}-{world.ids.random_bytes(4).hex()}", token=world.ids.random_bytes(16).hex())
 
 
@@ -48,7 +48,7 @@ class LeaseKeeper:
         streams: Callable[[], int],
         changed: Callable[[], object],
     ) -> None:
-        """Renew `row`, which reports the number of `streams`; call `changed` when the fence changes."""
+        """Each renewal of `row` publishes the count that `streams` returns. `changed` runs when the fence changes."""
         self._fence = fence
         self._world = world
         self._row = row

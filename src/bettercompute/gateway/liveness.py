@@ -27,12 +27,12 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bettercompute.gateway.liveness")
 
-# Sessions checked before other tasks get the loop: 5,000 at once would hold it for tens of milliseconds.
+# Yield to other tasks after this many sessions: checking 5,000 at once would block the loop for tens of milliseconds.
 TICKS_PER_TURN = 200
 
 
 class LivenessLoop:
-    """Checks every session of a gateway, twice per heartbeat interval."""
+    """Checks every session of a gateway every 5 s, which is half of the shortest heartbeat interval."""
 
     def __init__(
         self,

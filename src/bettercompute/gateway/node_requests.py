@@ -64,7 +64,7 @@ class _Requests:
     request_times_ms: deque[int] = field(default_factory=deque)
 
     def admit(self, now_ms: int) -> bool:
-        """Return whether there is room for one more, and count it."""
+        """Return whether one more request is within the limits. If so, count it."""
         while self.request_times_ms and self.request_times_ms[0] <= now_ms - 60_000:
             self.request_times_ms.popleft()
         if len(self.open) >= AT_ONCE_MAX or len(self.request_times_ms) >= self.per_minute_max:

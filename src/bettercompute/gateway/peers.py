@@ -1,4 +1,4 @@
-"""The other gateways, by their lease rows: how full each is, and whether one has room."""
+"""Read the lease rows of the other gateways, to learn how full each is and whether one has room."""
 
 from __future__ import annotations
 

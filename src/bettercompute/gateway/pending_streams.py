@@ -35,7 +35,7 @@ class PendingStreams:
 
     @contextlib.contextmanager
     def add(self, call: ServerCall, node_id: str) -> Iterator[None]:
-        """Count a stream until it is a session or has failed. Raises its refusal when the node has too many.
+        """Count a stream until it is a session or has failed. Raises `Refused` if the node has too many such streams.
 
         Streams that the daemon has closed do not count, even if their task has not noticed yet.
         """

@@ -24,5 +24,5 @@ class GatewayServices(Protocol):
         ...
 
     async def trust_bundle(self) -> tuple[int, bytes] | None:
-        """Return version and serialized SignedTrustBundle of the bundle published last; None before the first."""
+        """Return the newest published bundle as (version, serialized SignedTrustBundle); None if there is none."""
         ...

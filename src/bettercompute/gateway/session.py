@@ -81,7 +81,7 @@ class LiveSession:
         self.lease_term = lease_term
         self.ending: Close | None = None
         self.nothing_pending = False
-        """The last dispatch found fewer commands than there were credits: no need to query before a notification."""
+        """The last dispatch found fewer commands than credits, so a freed credit needs no new query."""
         self._call = call
         self._host = host
         self._inputs: deque[GatewayInput] = deque()
@@ -146,7 +146,7 @@ class LiveSession:
         try:
             self._call.send(encode_message(frame))
         except ProtocolError:
-            # A stored body that no longer fits a frame is our bug, and it must not end the session.
+            # A stored body that is too large for a frame is our bug, so it must not end the node's session.
             log.exception("frame not sent", node_id=self.node_id, frame=frame.WhichOneof("frame"))
         except CallEnded as ended:
             self.handle(StreamEndedByNode(ended.message))

@@ -78,7 +78,7 @@ class SessionOpener:
     async def _open(
         self, call: ServerCall, incarnation: GatewayIncarnation, certificate: CertificateFacts
     ) -> LiveSession:
-        """Return the session that the stream's Hello begins."""
+        """Read the stream's Hello, commit it, and return the new session."""
         lease_term = incarnation.fence.lease_term
         hello = await _first_frame(call, certificate)
         async with self._pending.turn(call, certificate.node_id):

@@ -20,7 +20,7 @@ RETRY_S = 5.0
 
 
 class PublishedTrust:
-    """The bundle, read once for all sessions: to read it at each Hello would slow every reconnect of the fleet."""
+    """Caches the bundle for all sessions: reading it at each Hello would slow every reconnect of the fleet."""
 
     def __init__(self, services: GatewayServices) -> None:
         self._services = services
@@ -44,7 +44,7 @@ class PublishedTrust:
             self._woken.clear()
 
     async def read(self) -> bool:
-        """Read the published bundle; return whether there was an answer. Without one the last bundle stays in place."""
+        """Read the published bundle; return whether that succeeded. After a failure the last bundle is kept."""
         try:
             published = await self._services.trust_bundle()
             if published is not None and published[0] > self.version:

@@ -136,7 +136,7 @@ class GatewayTunnels:
         return len(self._open)
 
     async def open(self, node_id: str, opening: messages.OpenTunnel) -> NodeTunnel:
-        """Return the tunnel that the node opens for this ticket. See `services.tunnel_relay`."""
+        """Ask the node to open a tunnel for this ticket, and return it. See `services.tunnel_relay`."""
         await self._check_ticket(node_id, opening)
         session = self._session_of(node_id)
         if session is None or session.ending is not None:

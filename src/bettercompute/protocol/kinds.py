@@ -1,8 +1,8 @@
 """The table of command kinds for both sides (docs/commands.md, "Kinds").
 
 To add a kind, declare its payload and result in commands.proto, add a row here, and write its handler: a file in
-`daemon/handlers/` with the kind's name. No other code knows kinds by name. Lanes, resume rules, approvals and placement
-use the flags.
+`daemon/handlers/` with the kind's name. Lanes, resume rules, approvals and placement need no change, because they use
+the flags in the row.
 """
 
 from __future__ import annotations

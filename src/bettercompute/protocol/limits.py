@@ -30,7 +30,8 @@ MAX_INVENTORY_SECTION_BYTES = 1 * MIB
 MAX_EVENT_BATCH_BYTES = 512 * KIB
 # An event's payload_json. A batch must have room for at least one event.
 MAX_EVENT_PAYLOAD_BYTES = 16 * KIB
-# Objects and arrays in an event's payload. This prevents nesting that is too deep for a parser's stack.
+# Objects and arrays in an event's payload, counted as the characters `{` and `[`, even inside strings. This prevents
+# nesting that is too deep for a parser's stack.
 MAX_EVENT_CONTAINERS = 500
 # A piece of a running command's output. The control plane also keeps only this much of the latest output.
 MAX_OUTPUT_BYTES = 64 * KIB
@@ -101,7 +102,8 @@ BULK_CREDITS = 2
 SCRIPT_CREDITS = 4
 
 
-# The default and the maximum of `not_after`, so that no command waits for ever for a node that does not return.
+# The default and the maximum time until a command's `not_after` deadline, so that no command waits for ever for a node
+# that does not return.
 DEFAULT_NOT_AFTER_MS = 24 * 3_600_000
 MAX_NOT_AFTER_MS = 7 * 24 * 3_600_000
 # The longest pushback (a retry delay requested by the server) that a daemon obeys.

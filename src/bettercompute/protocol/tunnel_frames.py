@@ -41,7 +41,7 @@ class Data:
 
 @dataclass(frozen=True, slots=True)
 class InputEnd:
-    """The other side of a connection will send no more."""
+    """The node's side of a connection will send no more data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -85,7 +85,7 @@ _HTTP_STATUSES: Final[Mapping[Status, HTTPStatus]] = MappingProxyType(
 
 
 def http_status(status: int) -> HTTPStatus:
-    """Return the HTTP status of a refusal. Refusals that only a server bug can cause get 500."""
+    """Return the HTTP status for a gRPC status. An unknown status, or one that only a server bug causes, gives 500."""
     try:
         return _HTTP_STATUSES.get(Status(status), HTTPStatus.INTERNAL_SERVER_ERROR)
     except ValueError:

@@ -58,7 +58,7 @@ def too_early(*, not_before_ms: int, time_ms: int) -> bool:
 def why_busy(
     lane: DaemonLane, *, done_unacked: int, ids: int, journal_full: bool, kept: bool = False
 ) -> BusyReason | None:
-    """Return why the answer to one more command of a lane is BUSY; None when there is a credit and room.
+    """Return why a new command must be refused as BUSY; None if its lane has a credit and the journal has room.
 
     `done_unacked` and `ids` count the journal's unacked results and command ids. `kept`: the journal has the command
     already, from an earlier process.

@@ -36,7 +36,10 @@ class EpochFence:
 
 
 def next_epoch(*, row_epoch: int, last_epoch: int) -> NextEpoch:
-    """Return greatest(row, last_epoch) + 1: epochs rise after a restore too. An implausible `last_epoch` is ignored."""
+    """Return max(row_epoch, last_epoch) + 1, so that epochs keep rising after a database restore.
+
+    A `last_epoch` that is more than `LAST_EPOCH_WITHIN` ahead is ignored.
+    """
     base_epoch = last_epoch if is_behind(row_epoch=row_epoch, last_epoch=last_epoch) else row_epoch
     return NextEpoch(epoch=base_epoch + 1, behind=last_epoch > row_epoch)
 
@@ -47,7 +50,7 @@ def is_possible(epoch: int) -> bool:
 
 
 def epoch_after_welcome(last_epoch: int, *, told: int) -> int:
-    """Return the epoch that a daemon keeps after a Welcome: the Welcome's (`told`), even if it is lower.
+    """Return the epoch that a daemon stores after a Welcome: `told`, the epoch in the Welcome, even if it is lower.
 
     A control plane that accepts a Hello's `last_epoch` answers with a higher one. A lower answer means that
     `last_epoch` was implausible, perhaps because an earlier gateway had lied. An impossible epoch changes nothing.

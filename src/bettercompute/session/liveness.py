@@ -31,7 +31,7 @@ GATEWAY_LOST_AFTER_MS = 120_000
 STALE_SLACK_MS = 30_000
 UNREACHABLE_AFTER_MS = 300_000
 OUTAGE_MS = 20_000
-"""After a longer outage of the database or the controller, old last-seen times prove nothing."""
+"""A longer gap between two passes of the controller counts as an outage, after which last-seen times prove nothing."""
 GRACE_MS = 300_000
 """How long after an outage the controller leaves the connectivity of nodes unchanged."""
 

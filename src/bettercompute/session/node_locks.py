@@ -14,8 +14,10 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import describe_time_left
 
 RETURN_MS = (30_000, 60_000)
-"""The range of a locked node's retry delay: it notices an unlock within a minute, and a thousand locked nodes dial 22
-times a second."""
+"""The range of a locked node's retry delay.
+
+A node notices an unlock within a minute, and a thousand locked nodes together dial only 22 times a second.
+"""
 SPREAD_MS = 5_000
 """Nodes whose locks expire at the same moment spread their reconnects over this time."""
 CURE = "re-join the machine with a new join token (`bcd rejoin`)"

@@ -109,7 +109,7 @@ def settle(command: CommandInFlight, reconnect: Reconnect, *, kinds: Mapping[str
 
 
 def _settle_by_evidence(command: CommandInFlight, kind: CommandKind | None, reconnect: Reconnect) -> Settled | None:
-    """Apply rules 5 and 6 with boot, journal, role and version of the Hello. None: neither matches."""
+    """Apply the rules SELF_TERMINATING and JOURNAL_LOST, which trust the Hello's claims. None: neither matches."""
     if kind is not None and kind.self_terminating and command.state in (CommandState.ACKED, CommandState.RUNNING):
         boot_changed = reconnect.boot_id != command.sent_boot_id if command.sent_boot_id else reconnect.boot_changed
         if not reconnect.doubtful and _proof_holds(command, kind, reconnect, boot_changed=boot_changed):
@@ -222,9 +222,9 @@ class AtDelivery(StrEnum):
     NEW = "new"
     """Unknown to the journal, and never reported to the control plane: check it, then run it."""
     FORGOTTEN_RUNS = "forgotten-runs"
-    """The journal has lost it: it was acked or running before. It is retry-safe, so run it."""
+    """It was acked or running before, but the journal has lost it. It is retry-safe, so run it."""
     FORGOTTEN_FAILS = "forgotten-fails"
-    """The same, but it is not retry-safe: it fails as `journal-lost`."""
+    """The journal has lost it, and it is not retry-safe: it fails as `journal-lost`."""
     REFUSED_CANCELLED = "refused-cancelled"
     """It was cancelled before its delivery."""
     RUNNING = "running"

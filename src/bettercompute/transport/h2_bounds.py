@@ -149,7 +149,7 @@ class BoundedFrameBuffer(FrameBuffer):
 
 
 class _Values(list[int]):
-    """The values of one setting. h2 uses a deque of 760 bytes for each of a dozen settings per connection."""
+    """The values of one setting. It replaces h2's deque, which takes 760 bytes, a dozen times per connection."""
 
     __slots__ = ()
 

@@ -191,7 +191,7 @@ class H2Core:
     def _send_frame(self, call: CallRecord) -> int:
         """Send at most one frame of a call.
 
-        Return its size, or 1 if there was nothing to send, so that the loop in `output` ends.
+        Return the bytes of data sent, or 1 if there were none, so that the loop in `output` always makes progress.
         """
         stream_id = call.stream_id
         if call.outbound and not call.headers_sent:

@@ -30,7 +30,7 @@ PING_PAYLOAD = b"\x00bc-ping"
 def read_buffer() -> memoryview:
     """Return a buffer for decrypted data.
 
-    All connections of an event loop share it, because each read is used at once.
+    The connections of a listener can share one, because each read is processed before the next begins.
     """
     return memoryview(bytearray(READ_BUFFER_BYTES))
 

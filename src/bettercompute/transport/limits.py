@@ -20,7 +20,7 @@ HEADER_BLOCK_BYTES_MAX = 32 * KIB
 # The explanation in a GOAWAY is one sentence.
 GOAWAY_TEXT_BYTES_MAX = 256
 
-# How much one stream can send before the application reads. It allows 5 MB/s for a tunnel with a round trip of 50 ms.
+# How much one stream can send before the application reads. It caps a tunnel at 10 MB/s with a round trip of 50 ms.
 # The windows of all streams of a connection fill exactly `held_bytes_max`.
 STREAM_WINDOW_BYTES = 512 * KIB
 
@@ -28,7 +28,7 @@ STREAM_WINDOW_BYTES = 512 * KIB
 # 65,536, which takes 6 MB.
 CLOSED_STREAMS_REMEMBERED_MAX = 1024
 
-# Size of one read from TLS, into a buffer that all connections of an event loop share.
+# Size of one read from TLS, into a buffer that all connections of a listener share.
 READ_BUFFER_BYTES = 64 * KIB
 # TLS buffer per connection on asyncio's own event loop. Its default is 256 KiB.
 STDLIB_TLS_BUFFER_BYTES = 16 * KIB

@@ -267,7 +267,7 @@ class Server(Listener):
 
 
 async def run_handler(handler: Handler, call: ServerCall) -> None:
-    """Run a handler. Its return means OK, and its exception becomes the call's status."""
+    """Run a handler. If it returns, the call ends with OK. If it raises, the exception decides the status."""
     try:
         await handler(call)
     except asyncio.CancelledError:
@@ -307,7 +307,7 @@ def by_path(handlers: Mapping[str, Handler]) -> Handler:
 
 
 def refuse_unknown_method(call: ServerCall) -> None:
-    """End a call with an unknown path with UNIMPLEMENTED."""
+    """Answer UNIMPLEMENTED to a call whose path is unknown."""
     text = f"unknown method {call.path[:200]}; this server speaks bettercompute.agent.v1"
     call.finish(Status.UNIMPLEMENTED, text, {REASON_TRAILER: Reason.UNKNOWN_METHOD})
 

@@ -28,7 +28,7 @@ ALPN = "h2"
 # X509_V_FLAG_NO_CHECK_TIME. Python's ssl module has no name for it.
 NO_CHECK_TIME = 0x200000
 PIN_BYTES = 32
-# The issuer's name comes from an untrusted server and is logged.
+# The issuer's name is cut to this length, because it comes from an untrusted server and is logged.
 ISSUER_CHARS_MAX = 200
 
 
@@ -57,7 +57,7 @@ class AlertKeepingObject(ssl.SSLObject):
             raise
         except ssl.SSLError as error:
             if self.outgoing is not None:
-                error.alert = self.outgoing.read()  # type: ignore[attr-defined] # read by the server's accept loop
+                error.alert = self.outgoing.read()  # type: ignore[attr-defined] # read by Server._handshake
             raise
 
 

@@ -1,7 +1,7 @@
 """Calls over HTTP/1.1, on top of ASGI: a stream is a WebSocket, and a Join or a Renew is a POST.
 
 Handlers serve them like calls over gRPC. A WebSocket is accepted at the first `receive()`. A refusal before that is an
-HTTP answer, which the proxies on the way understand and log.
+HTTP response, which proxies understand and log.
 """
 
 from __future__ import annotations

@@ -286,7 +286,7 @@ class WebSocketClientCall(asyncio.Protocol):
     # The connection's side, called by asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for the first message."""
+        """Store the transport. Nothing is sent before the caller's first message."""
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=0)
 

@@ -36,7 +36,7 @@ They may also overdraw the bucket by a quarter of a second's tokens. The debt is
 admitted, so the rate stays the same.
 """
 HELD_S = 5
-"""Limits the queue of held streams to the number that the bucket admits in this time.
+"""At most as many streams are held as the bucket admits in this many seconds.
 
 A daemon waits 60 s for its Welcome, so a gateway at a tenth of its rate still admits all of them.
 """
@@ -105,7 +105,7 @@ class AdmissionState:
     tokens: float
     at_ms: int
     next_at_ms: float
-    """The last appointment. After it the queue is empty."""
+    """The latest retry time that was given to a refused daemon. Until then, sessions count as queued."""
     join_tokens: float
     """Tokens for Joins while sessions queue."""
     sources: Mapping[str, tuple[float, int]] = field(default_factory=dict)
@@ -159,7 +159,7 @@ def may_be_held(state: AdmissionState, condition: GatewayCondition, *, attempt: 
 
 
 def hold_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) -> int:
-    """Return how long the first held stream waits before it asks again; 0: `admit_session` has an answer for it."""
+    """Return how long the first held stream must wait before the next check; 0: call `admit_session` now."""
     if _refused_by_condition(condition, drawn=0.0) is not None:
         return 0
     return _wait_ms(_refill(state, now_ms=now_ms), condition, waited=True)
@@ -283,7 +283,7 @@ def check_first_frame(frame: messages.AgentFrame) -> messages.Hello:
 
 
 def check_hello(hello: messages.Hello, *, certificate_node_id: str, certificate_role: int) -> None:
-    """Refuse a Hello of another node or role than its certificate's, and one without the required fields.
+    """Refuse a Hello whose node or role differs from its certificate, or that lacks a required field.
 
     `certificate_role` is 0 when the certificate has none. `protocol.validation` checks bounds and NULs.
     """

@@ -68,7 +68,7 @@ def kinds_allowed(state: GatewaySession) -> frozenset[str] | None:
 
 
 def kinds_lacking(capabilities: Iterable[str]) -> frozenset[str]:
-    """Return the kinds that need a capability which is not among these."""
+    """Return the command kinds that need a capability which is missing from `capabilities`."""
     advertised = frozenset(capabilities)
     return frozenset(
         kind.name for kind in KINDS.values() if kind.capability is not None and kind.capability not in advertised
@@ -88,9 +88,9 @@ def dispatch_outcome(demand: DispatchDemand, marked: Iterable[OutgoingCommand]) 
 def commands_marked(state: GatewaySession, commands: Iterable[OutgoingCommand], settled: Iterable[str] = ()) -> Outcome:
     """Send dispatched commands in seq order while credits last, hold the others back, and forget settled ones.
 
-    `settled` are held commands that turned out to have ended. That happens if the dispatcher read its row before the
-    result was committed and handed it over afterwards. Without `settled` the session would ask for such commands for
-    ever, and enough of them would block a lane.
+    `settled` are held commands that turned out to have ended. That happens if the dispatcher reads a command's row just
+    before its result is committed, and then hands the command to the session. Without `settled` the session would ask
+    for such commands for ever, and enough of them would block a lane.
     """
     effects: list[GatewayEffect] = [PokeDispatch()] if settled else []
     handled_ids = set(settled)

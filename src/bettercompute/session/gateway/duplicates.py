@@ -110,7 +110,7 @@ def _proves_two_machines(row: SessionRow, claim: HelloIdentity, window_start_ms:
 
 
 def _with_boot(row: SessionRow, claim: HelloIdentity, *, forked: bool, now_ms: int) -> tuple[KnownBoot, ...]:
-    """Return the row's last boots with this one, if the boot is new or forked."""
+    """Return the row's recent boots, with this Hello's boot added if it is new or forked."""
     if claim.boot_id == row.boot_id and not forked:
         return row.recent_boots
     if claim.boot_id == row.boot_id and row.recent_boots and row.recent_boots[-1].boot_id == claim.boot_id:

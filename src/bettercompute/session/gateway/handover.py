@@ -3,7 +3,7 @@
 Both send Drain frames, spread over time. Each gateway decides about its own rebalance once a minute, from the counts in
 the lease rows. Only a gateway above its share sheds sessions, and never more than the excess, so that two gateways
 cannot send sessions back and forth. A rebalance begins after two checks beyond the tolerance and ends well inside it.
-Sessions that come straight back belong to nodes that know no other gateway (by their `gateway_url`): then the rebalance
+If sessions come straight back, the `gateway_url` of their nodes leads to no other gateway. Then the rebalance
 pauses, longer each time. See docs/sessions.md, "The end"; docs/operations.md, "Restart gateways without losing
 sessions".
 """
@@ -31,7 +31,7 @@ IMBALANCED_CHECKS_MIN = 2
 """A rebalance begins after this many checks, because a restart of a gateway also looks like an imbalance."""
 CHECK_EVERY_MS = 60_000
 SHED_SHARE_MAX = 0.05
-"""The share of a gateway's sessions that may leave until the next check."""
+"""The share of a gateway's sessions that may leave between two checks."""
 SHED_MAX = 300
 """How many sessions may leave between two checks: 5 a second, a fortieth of the handshake rate."""
 RETURNED_SHARE = 0.8
@@ -102,7 +102,7 @@ def plan_rebalance(
 
 
 def _excess(own_load: GatewayLoad, others: Sequence[GatewayLoad]) -> float:
-    """Return the number of sessions above this gateway's share, by the sizes of the gateways."""
+    """Return how many sessions this gateway has above its fair share, which is proportional to its capacity."""
     total_sessions = sum(other.sessions for other in others) + own_load.sessions
     total_capacity = sum(other.sessions_max for other in others) + own_load.sessions_max
     return own_load.sessions - total_sessions * own_load.sessions_max / total_capacity
@@ -115,7 +115,7 @@ def _sessions_to_shed(own_load: GatewayLoad, *, excess: float) -> int:
 
 
 def _update_pause(state: Rebalance) -> Rebalance:
-    """Pause when nearly all sessions came back; forget the pauses once most of them stay away."""
+    """Pause, twice as long as last time, if nearly all shed sessions came back. Otherwise reset the pause length."""
     if state.asked < RETURN_SAMPLE_MIN:
         return state
     if state.returned < RETURNED_SHARE * state.asked:

@@ -32,7 +32,7 @@ from bettercompute.session.gateway.replay import replay
 ROLLED_BACK = "rolled-back:"
 """Prefix of a stored journal id: the control plane is ahead of that journal and waits for a new id."""
 INTEGER_MAX = 2**31 - 1
-"""Versions are a 4-byte column; a higher number is stored as this one."""
+"""The largest value of the column for `proto_max`. A higher version is stored as this value."""
 
 
 def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal:

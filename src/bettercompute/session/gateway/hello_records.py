@@ -109,7 +109,7 @@ class GatewayFacts:
     protocol_max: int
     capabilities: tuple[str, ...]
     lane_credits: Mapping[int, int]
-    """By `Lane`."""
+    """The credits that Welcome grants, by `Lane`."""
     heartbeat_interval_ms: int
     """`liveness.heartbeat_interval_ms(live sessions)`."""
     peer_address: str
@@ -134,7 +134,7 @@ class GatewayFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HelloFacts:
-    """The input of `hello.decide` beside the Hello itself. `now_ms` is compute_now(), read after the lock."""
+    """The input of `hello.decide`, other than the Hello itself. `now_ms` is compute_now(), read after the lock."""
 
     now_ms: int
     certificate: CertificateFacts
@@ -307,7 +307,7 @@ class RefusalWrites:
 
     events: tuple[HelloEvent, ...]
     revoke: IdentityRevocation | None = None
-    """The caller adds the revoked serials to the events, and sends `NodeRevoked` to a clone that is connected here."""
+    """The store adds the revoked serials to the quarantine event. A clone on this gateway is sent `NodeRevoked`."""
     reset_duplicates: bool = False
     """duplicate_hellos = 0, duplicate_since = NULL."""
     conditions: tuple[ConditionChange, ...] = ()

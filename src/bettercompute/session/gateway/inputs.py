@@ -45,7 +45,7 @@ class StreamEndedByNode:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time passed. The liveness loop sends it every half interval, or every 5 s."""
+    """Time passed. The liveness loop sends this input every 5 s."""
 
 
 # Dispatch
@@ -156,7 +156,7 @@ class TunnelRequested:
 
 @dataclass(frozen=True, slots=True)
 class DrainRequested:
-    """The gateway drains or rebalances: the daemon must reconnect elsewhere after this time."""
+    """The daemon must reconnect after this time: for a drain, a rebalance or a newer trust bundle."""
 
     reconnect_after_ms: int
     reason: str = "draining"
@@ -172,7 +172,7 @@ class Superseded:
 
 @dataclass(frozen=True, slots=True)
 class ZombieFound:
-    """The last-seen flush or a fenced write matched no row: a newer session lives on another gateway."""
+    """The flush of last-seen times matched no row: a newer session lives on another gateway."""
 
 
 @dataclass(frozen=True, slots=True)

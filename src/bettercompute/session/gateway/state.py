@@ -56,7 +56,7 @@ class GatewaySession:
     load: messages.NodeLoad | None = None
     """From the last heartbeat; the liveness flush writes it."""
     drain_at_ms: int | None = None
-    """When the daemon was asked to leave for another gateway."""
+    """The time at which the daemon must reconnect, as a Drain frame asked. None: no Drain was sent."""
     trust_offered: int = 0
     """The trust version that Welcome carried; 0: none, because the daemon held the newest."""
     opens_tunnels: bool = False

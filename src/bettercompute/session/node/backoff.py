@@ -25,7 +25,7 @@ _KEEPS_CONNECTION = frozenset({Reason.HANDSHAKES, Reason.HELLOS})
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """A daemon's place in the schedule. At the start, and after a Welcome, it is `Backoff()`."""
+    """A daemon's back-off state. At process start, and after a Welcome, it is `Backoff()`."""
 
     attempt: int = 0
     """The exponent n of the back-off."""
@@ -44,7 +44,7 @@ class StreamEnd:
 
 @dataclass(frozen=True, slots=True)
 class RetryDelay:
-    """The wait before the next attempt, and its connection."""
+    """The wait before the next attempt, and whether that attempt keeps the connection."""
 
     delay_ms: int
     redial: Redial
@@ -56,7 +56,7 @@ def window_ms(attempt: int) -> int:
 
 
 def next_wait(backoff: Backoff, ending: StreamEnd, *, jitter: float) -> tuple[Backoff, RetryDelay]:
-    """Return the schedule after a stream's end, and the next wait. `jitter` is a random number from [0, 1)."""
+    """Return the back-off state after a stream's end, and the next wait. `jitter` is a random number from [0, 1)."""
     refusals = backoff.bucket_refusals
     if ending.status is Status.RESOURCE_EXHAUSTED and ending.reason == Reason.HANDSHAKES:
         refusals = min(refusals + 1, ATTEMPT_MAX)

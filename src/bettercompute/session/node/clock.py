@@ -175,7 +175,7 @@ def proof_time(clock: NodeClock, *, refusal_server_time_ms: int | None, now_ms: 
 def pre_session_proof_time(clock: NodeClock, *, refusal_server_time_ms: int | None, wall_ms: int, now_ms: int) -> int:
     """Return the time for a proof that the node needs before it can open a session.
 
-    Before the first session of this process, the host's clock counts if it is ahead of the mark.
+    Without a session time or a server time from a refusal, the host's clock is used if it is ahead of the estimate.
     """
     known_ms = proof_time(clock, refusal_server_time_ms=refusal_server_time_ms, now_ms=now_ms)
     if refusal_server_time_ms is not None or clock.session_ms is not None:

@@ -104,7 +104,7 @@ def cancelled_update(
 
 
 def on_ack(state: DaemonSession, command_ids: Iterable[str]) -> tuple[DaemonSession, tuple[str, ...]]:
-    """Return the state after the gateway stored these results, and the ids that the journal has as done."""
+    """Return the state after the gateway stored these results, and the ids that are newly acked."""
     acked_entries = {}
     for command_id in command_ids:
         entry = state.entries.get(command_id)
