@@ -62,7 +62,9 @@ class DisconnectWriter:
             async with asyncio.timeout(FACTS_WAIT_S):
                 await self._facts.settled(disconnect.key.node_id)
         except TimeoutError:
-            log.warning("disconnect written before its facts", node_id=disconnect.key.node_id)
+            log.warning(
+                "recording a disconnect although the node's reports are not stored yet", node_id=disconnect.key.node_id
+            )
         self._add_now(lease_term, disconnect)
 
     def _add_now(self, lease_term: int, disconnect: Disconnect) -> None:

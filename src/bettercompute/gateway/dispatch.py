@@ -175,8 +175,13 @@ class Dispatcher:
                     middle = len(part) // 2
                     parts += [part[middle:], part[:middle]]
                     continue
-                log.warning("poisoned put-back", node_id=part[0][0].node_id, error=error.message)
-                part[0][0].handle(FactsRejected(error.message))
+                session, _ = part[0]
+                log.warning(
+                    "the database refused to requeue a BUSY command: ending the node's session",
+                    node_id=session.node_id,
+                    error=error.message,
+                )
+                session.handle(FactsRejected(error.message))
             except BaseException:
                 self._busy = [*part, *chain.from_iterable(reversed(parts)), *self._busy]
                 raise
@@ -216,7 +221,9 @@ class Dispatcher:
                     parts += [part[middle:], part[:middle]]
                     continue
                 # The next poll retries the node. By then the faulty command may be repaired or have ended.
-                log.exception("commands of a node cannot be marked", node_id=part[0])
+                log.exception(
+                    "the database refused to dispatch a node's commands: retrying at the next poll", node_id=part[0]
+                )
             except BaseException:
                 self._to_dispatch = {**dict.fromkeys(chain.from_iterable(reversed(parts))), **self._to_dispatch}
                 raise
@@ -369,7 +376,7 @@ class Dispatcher:
             return True
         except Unavailable as error:
             if error.reason != Reason.FENCED:
-                log.warning("dispatch waits for the database", error=error.message)
+                log.warning("commands not dispatched: the database is unavailable; retrying", error=error.message)
             return False
         except BetterComputeError:
             log.exception("dispatch failed")

@@ -187,7 +187,7 @@ class FactWriter:
             self._fail(batch, error.message)
         except Exception as error:
             # A bug. The sessions end, and the daemons send everything again; the writer goes on.
-            log.exception("facts lost to a bug", facts=len(batch))
+            log.exception("node reports not stored because of a bug: the nodes will send them again", facts=len(batch))
             self._fail(batch, f"the gateway could not store the frame: {type(error).__name__}")
         finally:
             self._release(batch)
@@ -227,7 +227,11 @@ class FactWriter:
         except StatementFailed as error:
             if len(batch) == 1:
                 session = batch[0].session
-                log.warning("poisoned facts", node_id=session.node_id, error=str(error))
+                log.warning(
+                    "the database refused a node's report: ending its session",
+                    node_id=session.node_id,
+                    error=str(error),
+                )
                 self._metrics.facts_poisoned.inc()
                 self._failed.add(session)
                 session.handle(FactsRejected(error.message))
@@ -260,7 +264,7 @@ class FactWriter:
         retry_s = FIRST_RETRY_S
         while True:
             if not all(map(self._fence.holds, lease_terms)):
-                raise Unavailable("the gateway is fenced: nothing was written")
+                raise Unavailable("the gateway lost its lease before it could store the node's reports")
             try:
                 return await self._write(merged)
             except Conflict:
@@ -270,7 +274,11 @@ class FactWriter:
             except Unavailable as error:
                 if self._world.clock.monotonic_ms() >= give_up_at_ms:
                     raise
-                log.warning("facts wait for the database", facts=len(batch), error=error.message)
+                log.warning(
+                    "node reports not stored: the database is unavailable; retrying",
+                    facts=len(batch),
+                    error=error.message,
+                )
                 await asyncio.sleep(self._world.dice.uniform(retry_s / 2, retry_s))
                 retry_s = min(LAST_RETRY_S, retry_s * 2)
 

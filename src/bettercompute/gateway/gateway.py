@@ -238,7 +238,7 @@ class Gateway:
             try:
                 await work()
             except Exception:
-                log.exception("loop failed: it begins again", loop=name)
+                log.exception("background loop failed: restarting it", loop=name)
             await asyncio.sleep(RESTART_S)
 
     async def until_ready(self) -> None:
@@ -274,7 +274,7 @@ class Gateway:
             if incarnation is None:
                 incarnation = self.incarnation = self._next_incarnation(drain_requested_by=drain_requested_by)
             self.revocations.attach(incarnation.registry)
-            log.info("gateway id drawn", gateway_id=incarnation.lease.gateway_id)
+            log.info("starting under a new gateway id", gateway_id=incarnation.lease.gateway_id)
             incarnation.start()
             await incarnation.ended.wait()
             log.error("lease retired: starting over under a new id", gateway_id=incarnation.lease.gateway_id)

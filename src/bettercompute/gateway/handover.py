@@ -66,7 +66,7 @@ class Handover:
         """Start or stop draining. Sessions that were already asked to leave still do."""
         if wanted != self.draining:
             self.draining = wanted
-            log.info("drain begins" if wanted else "drain undone", sessions=len(self._registry))
+            log.info("drain started" if wanted else "drain cancelled", sessions=len(self._registry))
             self._changed.set()
 
     async def run(self) -> None:

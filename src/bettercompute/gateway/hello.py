@@ -140,7 +140,7 @@ class HelloTransactions:
             async with asyncio.timeout(FACTS_WAIT_S):
                 await self._facts.settled(node_id)
         except TimeoutError:
-            raise Unavailable(f"facts of node {node_id} were not written within {FACTS_WAIT_S} s") from None
+            raise Unavailable(f"earlier reports of node {node_id} were not stored within {FACTS_WAIT_S} s") from None
 
     async def _transact(
         self,

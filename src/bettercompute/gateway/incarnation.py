@@ -184,7 +184,7 @@ class GatewayIncarnation:
         Only a bug ends a loop. The next incarnation starts from what the database holds.
         """
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.critical("loop failed: this gateway id is given up", loop=task.get_name(), exc_info=error)
+            log.critical("background loop failed: retiring this gateway id", loop=task.get_name(), exc_info=error)
             self.fence.retire()
             self.ended.set()
 

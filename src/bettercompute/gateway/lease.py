@@ -84,7 +84,7 @@ class LeaseKeeper:
     async def attempt(self) -> bool:
         """Claim or renew once; return whether the lease was extended. Skip it if the main loop hangs."""
         if self._row.claimed and self._fence.loop_silent_ms() > LOOP_SILENCE_MS:
-            log.error("lease not renewed: the main loop is silent", silent_ms=self._fence.loop_silent_ms())
+            log.error("lease not renewed: the main event loop is blocked", silent_ms=self._fence.loop_silent_ms())
             return False
         started_ms = self._world.clock.monotonic_ms()
         try:
@@ -95,7 +95,7 @@ class LeaseKeeper:
             await _ignore_errors(self._row.disconnect())
             return False
         if not matched:
-            log.error("lease gone: this gateway id never serves again")
+            log.error("lease lost: retiring this gateway id")
             self._fence.retire()
         else:
             self._fence.renewed(started_ms=started_ms)
@@ -114,7 +114,7 @@ async def _ignore_errors(closing: Coroutine[Any, Any, None]) -> None:
         async with asyncio.timeout(1):
             await closing
     except (BetterComputeError, OSError, TimeoutError) as error:
-        log.info("lease connection ended", error=str(error) or type(error).__name__)
+        log.info("could not release the lease or close its connection", error=str(error) or type(error).__name__)
 
 
 class LeaseThread:

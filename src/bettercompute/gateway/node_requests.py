@@ -110,7 +110,7 @@ class NodeRequestRelay:
         fallback: GatewayInput,
     ) -> None:
         if not requests.admit(self._clock.monotonic_ms()):
-            log.warning("too many requests of a node", node_id=session.node_id)
+            log.warning("request refused: the node asks for too many secrets or tokens", node_id=session.node_id)
             session.handle(fallback)
             return
         task = asyncio.create_task(_answer(session, ask, fallback), name=f"request-{session.node_id}")

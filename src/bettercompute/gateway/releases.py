@@ -78,7 +78,7 @@ class GatewayReleases:
                 async with asyncio.timeout(PIECE_S):
                     await call.drained()
             except TimeoutError:
-                call.abort(refuse(Reason.SLOW_CONSUMER, f"a piece was not read within {PIECE_S:g} s: fetch again"))
+                call.abort(refuse(Reason.SLOW_CONSUMER, f"the download stalled for {PIECE_S:g} s: fetch again"))
                 return
             if piece.last:
                 call.finish(Status.OK)

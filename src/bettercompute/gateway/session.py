@@ -111,7 +111,9 @@ class LiveSession:
                 self.state, effects = state_machine.step(self.state, event, self._host.clock.monotonic_ms())
                 self._apply(effects)
         except Exception:
-            log.exception("session broken", node_id=self.node_id, session_id=self.state.session_id)
+            log.exception(
+                "closing a session after an internal error", node_id=self.node_id, session_id=self.state.session_id
+            )
             if self.ending is None:
                 self._close(closing.close_refused(Bug("internal error; see the gateway's log")))
         finally:

@@ -108,7 +108,11 @@ class WebSocketConnection:
         handshake, is_session = self._target.handshake, path == service.SESSION
         session_open = is_session and self._call is not None
         if path not in _STREAM_PATHS or handshake is None or session_open or self.closed.is_set():
-            raise CallEnded(EndKind.CLOSED_HERE, f"a WebSocket carries one session and no {path.rpartition('/')[2]}")
+            method = path.rpartition("/")[2]
+            raise CallEnded(
+                EndKind.CLOSED_HERE,
+                f"cannot open a {method} call: only one session and release downloads work over WebSocket",
+            )
         uri = WebSocketURI(True, plain_host(self._host), self._port, _STREAM_PATHS[path], "", None, None)
         call_type, closed = (WebSocketClientCall, self.closed) if is_session else (_Download, asyncio.Event())
         call = call_type(uri, metadata, handshake=handshake, closed=closed, world=self._world, limits=self._limits)

@@ -200,8 +200,8 @@ def admit_join(
         wait_ms = int(max(queue_ms, slot_ms) * (1 + drawn)) + 1
         return state, refuse(
             Reason.HANDSHAKES,
-            f"the gateway accepts {state.rate_per_s:g} handshakes a second and {queue_ms:.0f} ms of sessions "
-            f"are queued; retry in {wait_ms} ms",
+            f"the gateway accepts {state.rate_per_s:g} handshakes a second, and sessions are queued for the next "
+            f"{queue_ms:.0f} ms; retry in {wait_ms} ms",
             pushback_ms=min(wait_ms, limits.MAX_PUSHBACK_MS),
         )
     sources = _update_source(state, source, source_tokens - 1, now_ms=now_ms)
@@ -254,7 +254,7 @@ def refuse_database(*, drawn: float) -> Refused:
     wait_ms = _random_between(DATABASE_MS, drawn)
     return refuse(
         Reason.DATABASE,
-        f"the database did not commit this Hello; nothing was changed; retry in {wait_ms} ms",
+        f"the database did not confirm this Hello, so no session was opened; retry in {wait_ms} ms",
         pushback_ms=wait_ms,
     )
 

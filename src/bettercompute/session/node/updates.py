@@ -96,7 +96,7 @@ def cancelled_update(
     update.reason = resume.CANCELLED
     update.message = "cancelled before it began"
     if started:
-        update.message = "cancelled before it began again; what it did before the daemon ended is not undone"
+        update.message = "cancelled before it began again; its work before the daemon restarted is not undone"
     return update
 
 
