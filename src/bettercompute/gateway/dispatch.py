@@ -85,7 +85,7 @@ class Dispatcher:
         self._to_check: dict[str, None] = {}
         """The nodes whose cancels, scheduled commands and specs must be read (a dict used as an ordered set)."""
         self._requested_specs: dict[str, LiveSession] = {}
-        self._busy: list[tuple[LiveSession, BusyCommand]] = []
+        self._to_requeue: list[tuple[LiveSession, BusyCommand]] = []
         self._unconfirmed_until_ms: dict[LiveSession, int] = {}
         """Sessions whose dispatch may or may not have committed, and until when to look for its commands."""
         self._due_timers: dict[str, asyncio.TimerHandle] = {}
@@ -139,7 +139,7 @@ class Dispatcher:
             back_off_ms=effect.back_off_ms,
             outbox_id=self._world.ids.uuid7(),
         )
-        self._busy.append((session, command))
+        self._to_requeue.append((session, command))
         self._woken.set()
 
     async def run(self) -> None:
@@ -153,10 +153,10 @@ class Dispatcher:
         while True:
             await self._woken.wait()
             self._woken.clear()
-            while self._busy or self._to_dispatch:
+            while self._to_requeue or self._to_dispatch:
                 if not self._fence.admitting():
                     # Without a lease the gateway drops its sessions, so their queued work can go too.
-                    self._busy.clear()
+                    self._to_requeue.clear()
                     self._to_dispatch.clear()
                     break
                 if not await self._run_guarded(self._dispatch()):
@@ -164,7 +164,7 @@ class Dispatcher:
 
     async def _put_back_all(self) -> None:
         """Requeue the commands refused as BUSY. If the database rejects one, bisect, and end only that session."""
-        busy, self._busy = self._busy, []
+        busy, self._to_requeue = self._to_requeue, []
         parts = [busy]
         while parts:
             part = parts.pop()
@@ -183,7 +183,7 @@ class Dispatcher:
                 )
                 session.handle(FactsRejected(error.message))
             except BaseException:
-                self._busy = [*part, *chain.from_iterable(reversed(parts)), *self._busy]
+                self._to_requeue = [*part, *chain.from_iterable(reversed(parts)), *self._to_requeue]
                 raise
 
     async def _put_back(self, busy: Sequence[tuple[LiveSession, BusyCommand]]) -> None:
@@ -205,7 +205,7 @@ class Dispatcher:
 
     async def _dispatch(self) -> None:
         """Requeue refused commands, then dispatch to the named nodes. A faulty row affects only its own node."""
-        if self._busy:
+        if self._to_requeue:
             await self._put_back_all()
         node_ids = list(self._to_dispatch)[:NODES_MAX]
         for node_id in node_ids:

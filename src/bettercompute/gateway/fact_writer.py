@@ -150,7 +150,7 @@ class FactWriter:
                 await asyncio.sleep(WINDOW_S)
             batch = self._next_batch()
             under_load = len(batch) >= WINDOW_FROM_FACTS
-            await self._settle(batch)
+            await self._write_and_report(batch)
 
     async def _write_full_batches(self) -> None:
         """Write full batches beside `_write_batches`: the database would otherwise idle during merging and acking.
@@ -159,7 +159,7 @@ class FactWriter:
         """
         while True:
             await self._batch_full.wait()
-            await self._settle(self._next_batch())
+            await self._write_and_report(self._next_batch())
 
     def _next_batch(self) -> list[QueuedFacts]:
         """Return the next batch, possibly empty. It omits nodes that have facts in a running write."""
@@ -179,7 +179,7 @@ class FactWriter:
         self._wake_writers()
         return batch
 
-    async def _settle(self, batch: list[QueuedFacts]) -> None:
+    async def _write_and_report(self, batch: list[QueuedFacts]) -> None:
         """Write a batch, and report success or failure to each of its sessions."""
         try:
             await self._commit_or_bisect(batch)

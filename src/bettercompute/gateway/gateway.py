@@ -79,7 +79,7 @@ class Gateway:
         self.metrics = metrics or GatewayMetrics()
         self.incarnation: GatewayIncarnation | None = None
         """The current incarnation; None between two incarnations."""
-        self._ending: GatewayIncarnation | None = None
+        self._stopping_incarnation: GatewayIncarnation | None = None
         """The previous incarnation, until it has finished stopping."""
         self.server_time = ServerTime(world.clock)
         self.revocations = RevocationFeed(database, server_time=self.server_time, world=world)
@@ -258,7 +258,7 @@ class Gateway:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The cancellation above may have interrupted the shutdown of the previous incarnation.
-        for incarnation in (self._ending, self.incarnation):
+        for incarnation in (self._stopping_incarnation, self.incarnation):
             if incarnation is not None:
                 await incarnation.stop()
         for server in (self._internal_server, self._server):
@@ -278,9 +278,9 @@ class Gateway:
             incarnation.start()
             await incarnation.ended.wait()
             log.error("lease retired: starting over under a new id", gateway_id=incarnation.lease.gateway_id)
-            self.incarnation, self._ending = None, incarnation
+            self.incarnation, self._stopping_incarnation = None, incarnation
             await incarnation.stop()
-            self._ending = None
+            self._stopping_incarnation = None
             # A drain request applies to the process, so the next id inherits it.
             drain_requested_by = incarnation.lease_row.drain_requested_by
 

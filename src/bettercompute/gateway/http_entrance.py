@@ -100,7 +100,7 @@ class HttpEndpoint:
             compact,
             nonce=call.metadata.get(websocket.NONCE_HEADER, ""),
             host=self._host,
-            roots=_authorities(secrets.client_ca_pem),
+            roots=_parse_cas(secrets.client_ca_pem),
             trust_domain=self._trust_domain,
             now_ms=self._server_time.now_ms(),
         )
@@ -125,7 +125,7 @@ class HttpEndpoint:
                 node_id=claims.node_id,
                 nonce=claims.nonce,
                 issued_at_s=self._server_time.now_ms() // 1000,
-                key=_key(secrets.private_key_pem),
+                key=_parse_key(secrets.private_key_pem),
                 chain_der=certificates.chain_from_pem(secrets.certificate_chain_pem),
             )
         }
@@ -142,7 +142,7 @@ class HttpEndpoint:
             request = decode_message(messages.RenewRequest, await call.body(), limit=MAX_JOIN_BYTES)
             leaf = certificates.verify_chain(
                 list(request.certificate_chain),
-                roots=_authorities(self._secrets().client_ca_pem),
+                roots=_parse_cas(self._secrets().client_ca_pem),
                 use=Use.CLIENT,
                 now_ms=self._server_time.now_ms(),
             )
@@ -183,10 +183,10 @@ class RenewalLimit:
 
 
 @functools.lru_cache(maxsize=2)
-def _authorities(pem: bytes) -> tuple[x509.Certificate, ...]:
+def _parse_cas(pem: bytes) -> tuple[x509.Certificate, ...]:
     return tuple(x509.load_pem_x509_certificates(pem))
 
 
 @functools.lru_cache(maxsize=1)
-def _key(pem: bytes) -> ec.EllipticCurvePrivateKey:
+def _parse_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     return keyfiles.key_from_pem(pem, name="the gateway's key")

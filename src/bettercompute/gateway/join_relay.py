@@ -33,7 +33,7 @@ class JoinRelay:
     async def join(self, call: ServerCall) -> None:
         """Relay a machine's request for an identity."""
         self._admission.admit_join(call.peer.address)
-        request = decode_message(messages.JoinRequest, await _request(call), limit=MAX_JOIN_BYTES)
+        request = decode_message(messages.JoinRequest, await _read_request(call), limit=MAX_JOIN_BYTES)
         async with _deadline():
             response = await self._services.join(request, source=call.peer.address)
         _respond(call, response)
@@ -42,13 +42,13 @@ class JoinRelay:
         """Relay a node's request for its next certificate."""
         read_certificate(call.peer.certificate_chain, self._trust_domain)
         self._admission.admit_join(call.peer.address)
-        request = decode_message(messages.RenewRequest, await _request(call), limit=MAX_JOIN_BYTES)
+        request = decode_message(messages.RenewRequest, await _read_request(call), limit=MAX_JOIN_BYTES)
         async with _deadline():
             response = await self._services.renew(request, peer_chain=call.peer.certificate_chain)
         _respond(call, response)
 
 
-async def _request(call: ServerCall) -> bytes:
+async def _read_request(call: ServerCall) -> bytes:
     """Return the only message of a call, once the client has half-closed it."""
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):

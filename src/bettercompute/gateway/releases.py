@@ -54,7 +54,7 @@ class GatewayReleases:
                     raise refuse(
                         Reason.ACCESS_DENIED, f"{node_id} may not fetch a release: it has no upgrade in flight"
                     )
-            request = await _request(call)
+            request = await _read_request(call)
             async with self._slots:
                 await self._send(call, certificate, sha256=request.sha256)
         finally:
@@ -85,7 +85,7 @@ class GatewayReleases:
                 return
 
 
-async def _request(call: ServerCall) -> messages.ReleaseRequest:
+async def _read_request(call: ServerCall) -> messages.ReleaseRequest:
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             request = await call.receive()

@@ -85,7 +85,7 @@ class LiveSession:
         self._call = call
         self._host = host
         self._inputs: deque[GatewayInput] = deque()
-        self._busy = False
+        self._handling_input = False
         self._receiver: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
 
@@ -94,14 +94,14 @@ class LiveSession:
         if self.ending is not None:
             return
         self._inputs.append(event)
-        if self._busy:
+        if self._handling_input:
             assert len(self._inputs) < INPUTS_WAITING_MAX, "effects and inputs form a feedback loop"
         else:
             self.carry_out(())
 
     def carry_out(self, effects: Sequence[GatewayEffect]) -> None:
         """Carry out these effects, then those of the queued inputs. A session's first effects send Welcome."""
-        self._busy = True
+        self._handling_input = True
         try:
             self._apply(effects)
             while self._inputs and self.ending is None:
@@ -117,7 +117,7 @@ class LiveSession:
             if self.ending is None:
                 self._close(closing.close_refused(Bug("internal error; see the gateway's log")))
         finally:
-            self._busy = False
+            self._handling_input = False
 
     def _apply(self, effects: Sequence[GatewayEffect]) -> None:
         for effect in effects:

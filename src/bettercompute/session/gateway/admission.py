@@ -146,9 +146,9 @@ def admit_session(
     if locked is not None:
         return state, locked
     state = _refill(state, now_ms=now_ms)
-    waited = _has_priority(attempt)
-    may_enter = waited or not (condition.held or (attempt == 0 and state.next_at_ms > now_ms))
-    if may_enter and _wait_ms(state, condition, waited=waited) == 0:
+    has_priority = _has_priority(attempt)
+    may_enter = has_priority or not (condition.held or (attempt == 0 and state.next_at_ms > now_ms))
+    if may_enter and _wait_ms(state, condition, has_priority=has_priority) == 0:
         return replace(state, tokens=state.tokens - 1), None
     return _refuse_with_appointment(state, now_ms=now_ms, drawn=drawn)
 
@@ -162,19 +162,19 @@ def hold_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) 
     """Return how long the first held stream must wait before the next check; 0: call `admit_session` now."""
     if _refused_by_condition(condition, drawn=0.0) is not None:
         return 0
-    return _wait_ms(_refill(state, now_ms=now_ms), condition, waited=True)
+    return _wait_ms(_refill(state, now_ms=now_ms), condition, has_priority=True)
 
 
 def _has_priority(attempt: int | None) -> bool:
     return attempt is not None and attempt >= WAITED_ATTEMPTS
 
 
-def _wait_ms(state: AdmissionState, condition: GatewayCondition, *, waited: bool) -> int:
+def _wait_ms(state: AdmissionState, condition: GatewayCondition, *, has_priority: bool) -> int:
     """Return how long a stream waits for a place among the pending Hellos and for a token; 0: both are free."""
-    reserved = 0 if waited else condition.hellos_max // RESERVED_SHARE
+    reserved = 0 if has_priority else condition.hellos_max // RESERVED_SHARE
     if condition.hellos_pending >= condition.hellos_max - reserved:
         return HELD_POLL_MS
-    overdraft = state.rate_per_s / RESERVED_SHARE if waited else 0.0
+    overdraft = state.rate_per_s / RESERVED_SHARE if has_priority else 0.0
     return max(0, math.ceil((1 - state.tokens - overdraft) * 1000 / state.rate_per_s))
 
 

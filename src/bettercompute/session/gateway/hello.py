@@ -118,7 +118,7 @@ def _refused_certificate(facts: HelloFacts) -> HelloRefusal | None:
 
 def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: duplicates.DuplicateVerdict) -> HelloPlan:
     gateway = facts.gateway
-    journal = _journal(row, hello, forked=verdict.forked)
+    journal = _compare_journal(row, hello, forked=verdict.forked)
     negotiated = negotiate(
         ProtocolRange(min=gateway.protocol_min, max=gateway.protocol_max),
         proto_min=hello.proto_min,
@@ -129,7 +129,7 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: du
     result_ids = frozenset(map(attrgetter("command_id"), results))
     replayed = replay(
         facts,
-        _reconnect(facts, row, hello, verdict, journal, results=result_ids | frozenset(hello.done_ids)),
+        _reconnect_facts(facts, row, hello, verdict, journal, results=result_ids | frozenset(hello.done_ids)),
         stored=result_ids,
         upgrade_only=negotiated.upgrade_required,
         withheld=journal.rolled_back,
@@ -180,7 +180,7 @@ def _plan(facts: HelloFacts, row: SessionRow, hello: messages.Hello, verdict: du
     )
 
 
-def _journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalComparison:
+def _compare_journal(row: SessionRow, hello: messages.Hello, *, forked: bool) -> JournalComparison:
     """Compare the daemon's journal with the session row.
 
     The journal was rolled back if the Hello's nonces do not match (`forked`), or if more events were acked than it has.
@@ -250,7 +250,7 @@ def _row_values(
     )
 
 
-def _reconnect(
+def _reconnect_facts(
     facts: HelloFacts,
     row: SessionRow,
     hello: messages.Hello,
