@@ -349,7 +349,9 @@ class H2Core:
         reset_by = "the peer" if event.remote_reset else "this end"
         self._drop(
             call,
-            CallLost(call.stream_id, kind, f"{reset_by} reset the call: {code.name if code else event.error_code}"),
+            CallLost(
+                call.stream_id, kind, f"{reset_by} reset the call: {event.error_code if code is None else code.name}"
+            ),
         )
 
     def _drop(self, call: CallRecord, event: Event | None) -> None:

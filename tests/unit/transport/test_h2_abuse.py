@@ -370,3 +370,14 @@ def test_nothing_is_read_after_the_end():
     message = b"\x00\x00\x00\x00\x01x"
     wire.client.send_data(stream_id, message)
     assert not [event for event in wire.exchange() if isinstance(event, MessageReceived | CallOpened)]
+
+
+@pytest.mark.parametrize(
+    ("code", "shown"), [(ErrorCodes.NO_ERROR, "NO_ERROR"), (ErrorCodes.CANCEL, "CANCEL"), (99, "99")]
+)
+def test_a_reset_is_reported_with_the_name_of_its_code(code, shown):
+    wire = Wire()
+    stream_id = wire.open_call()
+    wire.exchange()
+    (lost,) = wire.send_frames(RstStreamFrame(stream_id, error_code=code))
+    assert lost.text == f"the peer reset the call: {shown}"
