@@ -393,6 +393,8 @@ class WebSocketClientCall(asyncio.Protocol):
     # Keep-alive
 
     def _schedule_ping(self) -> None:
+        if not self._limits.ping_interval_ms:
+            return
         self._ping_timer = asyncio.get_running_loop().call_later(self._limits.ping_interval_ms / 1000, self._send_ping)
 
     def _send_ping(self) -> None:

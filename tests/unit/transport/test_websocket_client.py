@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from dataclasses import replace
 from types import SimpleNamespace
 
 from websockets.server import ServerProtocol
@@ -11,6 +12,7 @@ from bettercompute.protocol import websocket
 from bettercompute.protocol.statuses import REASON_TRAILER, Status
 from bettercompute.system import system_world
 from bettercompute.transport.calls import ServerCertificate
+from bettercompute.transport.grpc_call import prefix
 from bettercompute.transport.limits import DEFAULT_LIMITS
 from bettercompute.transport.websocket_client import WebSocketClientCall
 
@@ -37,6 +39,35 @@ async def test_a_close_that_arrives_with_the_upgrade_response_keeps_its_status()
 
         assert await call.receive() is None
         assert (call.status, call.trailers[REASON_TRAILER]) == (Status.UNAVAILABLE, "stopping")
+    finally:
+        call.cancel()
+        writer.close()
+        await writer.wait_closed()
+
+
+async def test_a_ping_interval_of_zero_turns_pings_off():
+    call = WebSocketClientCall(
+        parse_uri("ws://localhost/"),
+        {},
+        handshake=SimpleNamespace(request_headers=lambda _: {}, check=lambda _: ServerCertificate(b"", 0, 0)),
+        closed=asyncio.Event(),
+        world=system_world(),
+        limits=replace(DEFAULT_LIMITS, ping_interval_ms=0),
+    )
+    client_sock, gateway_sock = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=gateway_sock)
+    await asyncio.get_running_loop().create_connection(lambda: call, sock=client_sock)
+    try:
+        call.send(b"hello")
+        gateway = ServerProtocol(subprotocols=[websocket.SUBPROTOCOL])
+        gateway.receive_data(await reader.readuntil(b"\r\n\r\n"))
+        gateway.send_response(gateway.accept(*gateway.events_received()))
+        writer.write(b"".join(gateway.data_to_send()))
+        await reader.readexactly(1)  # the first message: the client has accepted the upgrade
+        gateway.send_binary(prefix(b"welcome") + b"welcome")
+        writer.write(b"".join(gateway.data_to_send()))
+
+        assert await call.receive() == b"welcome"
     finally:
         call.cancel()
         writer.close()
