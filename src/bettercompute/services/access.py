@@ -1,4 +1,4 @@
-"""Who may run programs on nodes, and the keys by which a node recognises the tunnel tickets of this control plane.
+"""Check who may run programs on nodes, and publish the keys with which nodes verify tunnel tickets.
 
 See docs/access.md, "Programs on nodes", and docs/security.md, "Tunnels".
 """
@@ -66,7 +66,7 @@ def check_login(caller: Caller, *, root: bool) -> None:
 
 
 async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> TicketSigner:
-    """Return the signer of tickets once the node accepts its key. Publish the key to a node that lacks it.
+    """Publish the ticket key to the node if it lacks it, wait until the node accepts it, and return the signer.
 
     Only the section `access` of the node's spec is changed. This function waits for that section alone: if another one
     fails, the spec as a whole never converges, and that is when operators most need a shell.
@@ -119,7 +119,7 @@ async def _has_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey, *, 
 
 
 async def _accepts_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey, *, node_id: str) -> bool:
-    """Return whether the node has reported a section `access` with the key as converged."""
+    """Return whether the node has reported its section `access` as converged, in a generation that lists the key."""
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is None:
         raise await no_node(context.database, [node_id])

@@ -35,7 +35,7 @@ class SessionCaller(Protocol):
 
 
 async def begin(context: ServiceContext, caller: SessionCaller) -> tuple[Session, str]:
-    """Create a session for the caller's API token, and return it with its secret. Refuses a session token."""
+    """Create a session for the caller's API token, and return it with its secret. A session cannot create another."""
     if caller.session_id is not None:
         raise refuse(Reason.ACCESS_DENIED, "a session cannot begin another one: sign in with an API token")
     secret = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()

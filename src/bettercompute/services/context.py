@@ -16,7 +16,7 @@ from bettercompute.world import World
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinEndpoint:
-    """What a join token contains besides its secret."""
+    """The gateway addresses and public keys that a join token contains besides its secret."""
 
     gateway_urls: tuple[str, ...]
     serving_ca_pins: tuple[str, ...]

@@ -26,12 +26,13 @@ from bettercompute.world import World
 
 # Recorded as the author of key changes that a process makes at startup.
 STARTED_BY = "start"
+# The purposes whose keys every trust bundle lists. Command roots are listed only if the installation signs commands.
 IN_EVERY_BUNDLE = (Purpose.JOIN_SIGNING, Purpose.SERVING_CA)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Installation:
-    """The names and addresses that go into certificates and answers."""
+    """The settings that go into node certificates, join responses and trust bundles."""
 
     trust_domain: str
     gateway_urls: tuple[str, ...]

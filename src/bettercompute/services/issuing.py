@@ -176,7 +176,7 @@ class Issuer:
         )
 
     def trust_for(self, signed_trust: bytes, *, sealed_to: ec.EllipticCurvePublicKey | None) -> bytes:
-        """Return the published trust bundle, signed with the key that the caller pins.
+        """Return the published trust bundle, signed with the key that the joining node pins.
 
         While the join keys are being rotated, the older key signs bundles. A new token does not pin that key, so the
         bundle is signed again.
@@ -208,7 +208,7 @@ class Issuer:
         return body.SerializeToString(deterministic=True)
 
     def sign(self, body: bytes, *, sealed_to: ec.EllipticCurvePublicKey | None = None) -> messages.Signature:
-        """Sign a response body with the key that the caller knows, so that the relaying gateway cannot alter it.
+        """Sign a response body with a key that the node knows, so that the relaying gateway cannot alter it.
 
         `sealed_to` is the key to which the node sealed its join token. None: the node knows the keys from its trust
         bundle.

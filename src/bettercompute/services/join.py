@@ -1,9 +1,8 @@
-"""JoinService: which machine becomes which node, decided in one transaction.
+"""JoinService: give a machine a node identity, and renew its certificate.
 
-It sits behind the gateway, which relays without being able to read the token or to alter the answer. The machine's
-evidence (a join token or another proof) is examined first; then one transaction consumes it with one atomic statement
-and records the node, its session row, its certificate, the published event and the audit entry. Any refusal rolls all
-of it back. See docs/joining.md.
+A gateway relays the request, but can neither read the token nor alter the answer. The machine's evidence (a join token
+or another proof) is examined first. Then one transaction consumes it atomically, and records the node, its session row,
+its certificate, the outbox event and the audit entry. Any refusal rolls all of it back. See docs/joining.md.
 """
 
 from __future__ import annotations
@@ -130,7 +129,7 @@ class JoinService:
         return None if bundle is None else (bundle.version, bundle.signed_bundle)
 
     def _require_pinned(self, sealed_to: ec.EllipticCurvePublicKey | None) -> None:
-        """Refuse a token whose holder could not verify our answer."""
+        """Refuse a token that pins retired join keys: its holder could not verify our answer."""
         pinned = [key.public_key() for key in self._keys.held().join_encryption_keys]
         if sealed_to is not None and sealed_to not in pinned:
             raise refuse(Reason.TOKEN_REVOKED, "the join keys that this token pins were retired: make another token")
@@ -202,7 +201,7 @@ class JoinService:
         await audit.record(transaction, entry)
 
     async def _free_node_id(self, transaction: Transaction, wanted: str) -> str:
-        """Choose an id if the evidence specifies none: the requested id, with a suffix if it is taken."""
+        """Return an unused node id: `wanted`, with a random suffix if it is taken, or a random id if it is empty."""
         if not wanted:
             return f"n-{self._random_text(DRAWN_ID_BYTES)}"
         if not await nodes.existing(transaction, node_ids=[wanted]):

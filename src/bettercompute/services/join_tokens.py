@@ -37,9 +37,9 @@ async def create(
 ) -> tuple[Token, str]:
     """Create a token for `uses` machines. Return it with its text, which is not stored.
 
-    `machine` has the expected hardware identifiers for attestor `provisioned`, `ek_sha256` the digest of the TPM's
-    endorsement key for attestor `tpm`, `account` the cloud's account for `cloud-iid`. The text for those two attestors
-    has no secret and is the same for all machines.
+    Attestor `provisioned` takes the expected hardware identifiers in `machine`. Attestor `tpm` takes the digest of the
+    TPM's endorsement key in `ek_sha256`, and `cloud-iid` takes the cloud account in `account`. The text of a `tpm` or
+    `cloud-iid` token has no secret and is the same for all machines.
     """
     if node_id is not None:
         check_node_id(node_id)
@@ -60,9 +60,9 @@ async def create(
     secret = context.world.ids.random_bytes(join_token.SECRET_BYTES)
     lookup_sha256 = bytes.fromhex(join_token.secret_sha256(secret))
     if attestor == "tpm" or ek_sha256:
-        secret, lookup_sha256 = join_token.NO_SECRET, _endorsement_key(attestor, ek_sha256)
+        secret, lookup_sha256 = join_token.NO_SECRET, _parse_ek_sha256(attestor, ek_sha256)
     if attestor == cloud_documents.ATTESTOR or account:
-        account = _account(attestor, account, node_id=node_id)
+        account = _parse_account(attestor, account, node_id=node_id)
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
     endpoint = _with_current_keys(endpoint, await trust.keys(context.database))
@@ -107,7 +107,7 @@ async def create(
 
 
 async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> Token:
-    """Make an unused token unusable. Refuses an unknown token and one that is spent."""
+    """Revoke a token that has uses left. Refuses an unknown token and one that is used up."""
     async with context.database.transaction() as transaction:
         if await tokens.revoke(transaction, token_id=token_id, revoked_by=revoked_by):
             await context.record(transaction, actor=revoked_by, action="token.revoke", target=f"token/{token_id}")
@@ -123,7 +123,7 @@ async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> 
     return token
 
 
-def _endorsement_key(attestor: str, ek_sha256: str) -> bytes:
+def _parse_ek_sha256(attestor: str, ek_sha256: str) -> bytes:
     """Normalize the digest of an endorsement key, which tools format in different ways."""
     if attestor != "tpm":
         raise refuse(Reason.BAD_REQUEST, f"ek_sha256 names a TPM: use attestor tpm, not {attestor}")
@@ -137,7 +137,7 @@ def _endorsement_key(attestor: str, ek_sha256: str) -> bytes:
     return bytes.fromhex(digits)
 
 
-def _account(attestor: str, account: str, *, node_id: str | None) -> str:
+def _parse_account(attestor: str, account: str, *, node_id: str | None) -> str:
     if attestor != cloud_documents.ATTESTOR:
         raise refuse(Reason.BAD_REQUEST, f"account is for cloud instances: use attestor cloud-iid, not {attestor}")
     if node_id is not None:

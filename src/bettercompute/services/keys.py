@@ -1,8 +1,8 @@
 """The keys that the control plane's services hold, read from the folder that `pki init` made.
 
 During a rotation the folder holds two keys for one purpose: NAME, and NAME-next or NAME-previous. The database
-(`pki.rotation`), not the file name, says which is in use, and `in_use` puts that one first. So a folder still works if
-renaming was interrupted, or has not happened since a switch.
+(`pki.rotation`), not the file name, says which is in use, and `in_use` puts that one first. So the folder also works
+after a switch whose files have not been renamed yet, or only in part.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PREVIOUS_SUFFIX = "-previous"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceKeys:
-    """What JoinService needs: it signs node certificates, answers and trust bundles, and opens sealed tokens.
+    """The keys with which JoinService signs node certificates, answers and trust bundles, and decrypts join tokens.
 
     For each purpose, the key in use comes first.
     """
@@ -65,7 +65,7 @@ class ServiceKeys:
 
     @property
     def command_root(self) -> x509.Certificate:
-        """The root of the worker key in use."""
+        """The root that certifies the worker key in use."""
         return self.command_roots[0]
 
     @property
@@ -75,7 +75,7 @@ class ServiceKeys:
 
     @property
     def serving_ca_pem(self) -> bytes:
-        """The serving CAs that a gateway may present, for clients that cannot pin."""
+        """All serving CA certificates as PEM, for clients that cannot pin a key."""
         return b"".join(authority.public_bytes(Encoding.PEM) for authority in self.serving_cas)
 
     def by_purpose(self) -> tuple[tuple[TrustedKey, ...], ...]:
@@ -134,7 +134,7 @@ class ServiceKeys:
     def bundle_key(self, keys: Sequence[TrustedKey]) -> ec.EllipticCurvePrivateKey:
         """Return the key that signs trust bundles and renewals: the previous one until it is retired.
 
-        A node that was away since before the rotation knows no other.
+        A node that has been offline since before the rotation knows only that key.
         """
         for stage in (KeyStage.PREVIOUS, KeyStage.CURRENT):
             for key in in_stage(keys, Purpose.JOIN_SIGNING, stage):

@@ -1,4 +1,4 @@
-"""`pki init` and `pki issue-gateway`: how the control plane's keys are made.
+"""Create the control plane's keys, for `pki init` and `pki issue-gateway`.
 
 They are PEM files in one folder, which is written in one step and never overwritten: a new CA would lock out every node
 that has joined.

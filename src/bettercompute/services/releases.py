@@ -1,4 +1,4 @@
-"""Keep the releases of `bcd`, and find the one for each node.
+"""Store the releases of `bcd`, and find the one for each node's platform.
 
 Only hosts verify a release's signature. The control plane has no release key, so an intruder here cannot make nodes run
 a program of their own this way. See docs/rollouts.md, "Upgrade bcd".
@@ -128,7 +128,7 @@ async def check_platforms(queries: Queries, *, version: str, node_ids: Sequence[
 
 
 def release_for(platform: str | None, available: Mapping[str, StoredRelease]) -> StoredRelease | None:
-    """Return the release for a platform. For an unknown platform, guess if there is only one: the node checks it."""
+    """Return the release for a platform. If that is unknown, return the only release, if any: the node checks it."""
     if platform is not None:
         return available.get(platform)
     return next(iter(available.values())) if len(available) == 1 else None

@@ -28,7 +28,7 @@ UNUSED_SERIALS_MAX = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProvenRenewal:
-    """A renewal whose proof of possession was checked, and not used yet."""
+    """A renewal request whose proof of possession is verified, but not yet marked as used."""
 
     shown: PossessionProof
     """The certificate that the node presented."""

@@ -94,7 +94,7 @@ class RolloutRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Operator:
-    """The person who starts or resumes a rollout. Its further commands run with their permissions."""
+    """The person who starts or resumes a rollout, and whose permissions must cover its commands."""
 
     name: str
     login: Login
@@ -253,7 +253,7 @@ async def cancel_remaining(
 async def cancel_commands(
     context: ServiceContext, transaction: Transaction, command_ids: Sequence[str], *, asked_by: str, why: str
 ) -> None:
-    """Cancel commands that must no longer start."""
+    """Cancel these commands of a rollout in the caller's transaction."""
     if command_ids:
         await commands.request_cancel(
             transaction,
@@ -400,7 +400,7 @@ def _parts(request: RolloutRequest) -> tuple[str, ...]:
 async def _nodes_up_to_date(
     context: ServiceContext, queries: Queries, spec: messages.NodeSpec, *, parts: Sequence[str], node_ids: Sequence[str]
 ) -> frozenset[str]:
-    """Return the nodes that have these parts of `spec` and have reported them as applied."""
+    """Return the nodes whose spec already contains these parts of `spec`, and that have reported them as converged."""
     wanted = await with_access_rules(queries, spec, signing=context.signing, issuer=context.trust_domain)
     sections = [section_of(part) for part in parts]
     applied = set()
@@ -552,7 +552,7 @@ def _check_window(request: RolloutRequest, *, timeout_ms: int, now_ms: int) -> N
 
 
 async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Plan) -> tuple[int, frozenset[str]]:
-    """Return how many nodes go first, and their ids where a selector names them."""
+    """Return the number of canaries, and their node ids if the request gives a selector."""
     text = request.canary.strip()
     if text in _NO_CANARY:
         return 0, frozenset()
@@ -584,7 +584,7 @@ async def _set_limits(
         at_once = max(1, parse_count_or_percent(max_concurrency, total, name="max_concurrency"))
     if max_failures is not None:
         failures_max = parse_count_or_percent(max_failures, total, name="max_failures")
-    # Offline nodes get the original waiting time again, but not beyond a deadline that approvers sign.
+    # Restart the wait for offline nodes at its original length, but never past the deadline that approvers sign.
     offline_wait_ms = min(rollout.first_not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
     not_after_ms = max(rollout.not_after_ms, rollout.now_ms + offline_wait_ms)
     if (batch := await approvers.batch(transaction, batch_id=rollout.rollout_id)) is not None:

@@ -41,7 +41,7 @@ from bettercompute.world import World
 RETURN_GRACE_MS = 72 * 60 * 60 * 1000  # how long a node may rejoin with an expired certificate
 
 
-class _Excepted(TypedDict):
+class _NodeFilter(TypedDict):
     excepted: Sequence[str]
     of_excepted: bool
 
@@ -168,7 +168,7 @@ class RotationService:
         await audit.record(transaction, entry)
 
     def _require_private_key(self, purpose: Purpose, key_sha256: str) -> None:
-        """Refuse to depend on a key whose private half this process could not use."""
+        """Refuse to switch to a key that is missing from this process's key folder."""
         if purpose is Purpose.COMMAND_ROOT:
             if self._signing is not None:
                 self._signing.held(key_sha256)
@@ -244,8 +244,8 @@ async def _blocking_nodes(
     *,
     of_excepted: bool = False,
 ) -> NodesBehind:
-    """Return the nodes that a step waits for, or with `of_excepted` the excepted nodes that would block it."""
-    node_filter: _Excepted = {"excepted": excepted, "of_excepted": of_excepted}
+    """Return the nodes that block a step. They exclude `excepted`, or with `of_excepted` are limited to it."""
+    node_filter: _NodeFilter = {"excepted": excepted, "of_excepted": of_excepted}
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)
         if not prepared:

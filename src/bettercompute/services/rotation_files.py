@@ -20,7 +20,7 @@ from bettercompute.services.keys import NEXT_SUFFIX, PREVIOUS_SUFFIX, of_certifi
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.world import World
 
-# The files of each purpose. The database knows a rotation by the first one's key, whose .pem file is renamed last.
+# The base names of each purpose's files. The first is the key that the database tracks. Its .pem is renamed last.
 NAMES = {
     Purpose.COMMAND_ROOT: (keyfiles.COMMAND_ROOT, keyfiles.WORKER),
     Purpose.JOIN_SIGNING: (keyfiles.JOIN_SIGNING, keyfiles.JOIN_ENCRYPTION),

@@ -25,7 +25,7 @@ def is_script(kind: CommandKind | None) -> bool:
 
 
 def login_for(kind: CommandKind | None) -> Login:
-    """Return the login that it takes to run commands of this kind, and to see what they ran and wrote."""
+    """Return the login level needed to run commands of this kind, and to see their script and output."""
     if kind is None or not is_script(kind):
         return Login.NONE
     return Login.ROOT if kind.destructive else Login.USER
@@ -44,16 +44,16 @@ def check_script_access(kind: CommandKind | None, caller: Caller) -> None:
 
 def listed_payload(kind: CommandKind, payload: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the payload for listings, with a script's long strings truncated. `payload_of` returns all of it."""
-    return {name: _cut(value) for name, value in payload.items()} if is_script(kind) else payload
+    return {name: _truncated(value) for name, value in payload.items()} if is_script(kind) else payload
 
 
-def _cut(value: Any) -> Any:
+def _truncated(value: Any) -> Any:
     if isinstance(value, str) and len(value) > LISTED_CHARACTERS_MAX:
         return f"{value[:LISTED_CHARACTERS_MAX]}... ({len(value):,} characters)"
     if isinstance(value, list):
-        return [_cut(item) for item in value]
+        return [_truncated(item) for item in value]
     if isinstance(value, dict):
-        return {name: _cut(item) for name, item in value.items()}
+        return {name: _truncated(item) for name, item in value.items()}
     return value
 
 

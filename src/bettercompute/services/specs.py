@@ -22,7 +22,7 @@ from bettercompute.store.specs import LockedSpec
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpecResult:
-    """The spec of a node after a request. No changed sections means that the request had no effect."""
+    """The spec of a node after a request. `changed` names the sections that the request changed."""
 
     generation: int
     before_generation: int
@@ -80,7 +80,7 @@ async def set_spec_in(
     if locked.body is not None and not changed:
         return result
     if expected_generation not in {None, before_generation}:
-        raise _stale(node_id, expected=expected_generation, found=before_generation)
+        raise _stale_generation_error(node_id, expected=expected_generation, found=before_generation)
     if dry_run:
         return result
     generation = await publish(
@@ -163,7 +163,7 @@ async def with_access_rules(
     return with_ticket_keys(spec, signer.key.public_key(), issuer=issuer)
 
 
-def _stale(node_id: str, *, expected: int | None, found: int) -> Refused:
+def _stale_generation_error(node_id: str, *, expected: int | None, found: int) -> Refused:
     return refuse(
         Reason.CONFLICT,
         f"the spec of node {node_id} is at generation {found}, not {expected}: someone else has changed it; "

@@ -56,7 +56,7 @@ from bettercompute.transport.calls import CallEnded, ClientCall
 SUPERVISE_INTERVAL_S: Final = 4.0
 """How often tunnels are marked as alive and checked for end requests. A request thus takes effect within 5 s."""
 STOP_S: Final = 2.0
-"""How long the clients may take to read why their tunnels end when this process stops."""
+"""When this process stops, how long it waits for clients to read why their tunnels end."""
 SLOT_WAIT_S: Final = 30.0
 """How long a tunnel waits for a free slot on a node that is at its limit."""
 PROBE_S: Final = 1.0
@@ -233,7 +233,10 @@ class TunnelService:
     async def _accept(
         self, tunnel: _Tunnel, call: ClientCall, *, node: Node, ticket: str, one_use_key: ec.EllipticCurvePrivateKey
     ) -> bytes:
-        """Return the tunnel's key. The node has signed it, and gateways cannot add a certificate to forge that."""
+        """Verify the node's signature on the tunnel's key, and return the key.
+
+        A gateway cannot forge the signature, because it cannot add a certificate to the database.
+        """
         opened = decode_message(messages.TunnelFrame, await _receive_from_node(call, tunnel.node_id))
         tunnel.state = after_node(tunnel.state, opened)
         now_ms = await controller_runs.now_ms(self._context.database)
@@ -308,7 +311,7 @@ class _Tunnel:
         return TunnelBytes(tunnel_id=self.tunnel_id, input_bytes=self._input_bytes, output_bytes=self._output_bytes)
 
     def end(self, refusal: Refused) -> None:
-        """End the tunnel. The first reason counts."""
+        """Ask the tunnel to end. If this is called twice, the first reason is kept."""
         self._end_reason = self._end_reason or refusal
         self._end_requested.set()
 
@@ -492,7 +495,7 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
 
 
 def _refusal_of(end_request: EndRequest, tunnel: _Tunnel) -> Refused:
-    """Return why a tunnel must end, and who can change it."""
+    """Return the error that tells the client why its tunnel must end, and who can restore access."""
     match end_request.reason:
         case TunnelReason.NODE_LOCKED:
             return _refuse_locked(tunnel.node_id, by=end_request.by, why=end_request.why)

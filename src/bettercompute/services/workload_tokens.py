@@ -39,7 +39,7 @@ KEY_SET_PATH: Final = "/.well-known/jwks.json"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IdentitySettings:
-    """Who issues tokens, and for whom. Without an issuer there are none."""
+    """The issuer and the audiences of workload tokens. No tokens are issued unless both are set."""
 
     issuer: str = ""
     """The address of the API, as verifiers reach it."""
@@ -92,7 +92,7 @@ class WorkloadTokenIssuer:
         }
 
     async def key_set(self) -> dict[str, Any]:
-        """Return the keys that verify tokens, and those that soon will."""
+        """Return the public keys that verify tokens as a JWKS, including any key that does not sign yet."""
         now_ms = await controller_runs.now_ms(self._context.database)
         keys: dict[str, Any] = json.loads(
             make_key_set(token_key.key.public_key() for token_key in await self._keys(now_s=now_ms // 1000))
@@ -153,7 +153,7 @@ class WorkloadTokenIssuer:
         return sign_jwt(claims, token_keys.signing_key(await self._keys(now_s=now_s), now_s=now_s).key)
 
     async def _keys(self, *, now_s: int) -> tuple[token_keys.TokenKey, ...]:
-        """Return the published keys. The first process that finds one missing or too old makes the next."""
+        """Return the published keys. If there is none, or the newest is too old, create the next key first."""
 
         def renew(stored: bytes | None) -> bytes:
             current = () if stored is None else token_keys.read_keys(stored)

@@ -94,7 +94,7 @@ async def list_all(queries: Queries) -> list[ApiToken]:
 
 
 async def revoke(queries: Queries, *, name: str) -> bool:
-    """Revoke a token. False: no valid token has this name."""
+    """Revoke a token. False: no token has this name, or it is revoked already."""
     return await queries.fetch_one("api_tokens.revoke", name=name) is not None
 
 

@@ -44,7 +44,7 @@ class StoredSet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApprovalBatch:
-    """A batch of commands that needs approval."""
+    """A batch whose commands are held back: until approvers sign it, until their step is released, or both."""
 
     batch_id: str
     kind: str
@@ -164,7 +164,7 @@ async def insert_batch(
 
 
 async def batch(queries: Queries, *, batch_id: str) -> ApprovalBatch | None:
-    """Return one batch. None: it does not exist, or it needs no approval."""
+    """Return one batch. None: it does not exist, or it neither needs approval nor is stepwise."""
     row = await queries.fetch_one("approvers.batch", batch_id=batch_id)
     return None if row is None else _batch(row)
 
@@ -203,7 +203,7 @@ async def release(transaction: Transaction, *, batch_id: str, approval: bytes, s
 
 
 async def release_step(transaction: Transaction, *, batch_id: str, command_ids: Sequence[str]) -> int:
-    """Release these commands of an approved batch. Return how many were held before."""
+    """Release these commands of an approved batch. Return how many of them were still held."""
     rows = await transaction.fetch("approvers.release_step", batch_id=batch_id, command_ids=list(command_ids))
     await notify_dispatch(transaction, node_ids=[row["node_id"] for row in rows])
     return len(rows)

@@ -45,7 +45,7 @@ class Entry:
 
 
 async def record(queries: Queries, entry: NewEntry) -> None:
-    """Record an action, in its own transaction or in the action's."""
+    """Record an action. If the action has a transaction, pass that, so that both commit together."""
     await queries.execute(
         "audit.insert",
         id=entry.id,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-# Nodes with a new command that can be sent at once. Payload: node ids, separated by commas, or `*` for any node.
+# Nodes with a new command that can be sent now. Payload: node ids, separated by commas, or `*` for any node.
 COMMANDS = "bc_commands"
-# Nodes with something else to send: a command for later, a cancellation, a newer spec. Payload: node ids, or `*`.
+# Nodes with other work for their gateway: a scheduled command, a cancellation, a newer spec. Payload: node ids, or `*`.
 DISPATCH = "bc_dispatch"
-# A certificate was revoked. Payload: node ids, or `*`.
+# A certificate was revoked, or a node was locked, unlocked or revoked. Payload: node ids, or `*`.
 REVOCATIONS = "bc_revocations"
 # Outbox rows were committed and need a position. No payload.
 OUTBOX = "bc_outbox"
@@ -16,7 +16,7 @@ OUTBOX = "bc_outbox"
 STREAM = "bc_stream"
 # Commands have ended. Payload: command ids, or `*`.
 FINISHED = "bc_finished"
-# The work on nodes of a rollout, or its state, has changed. Payload: the rollout's id.
+# The state of a rollout, or of one of its nodes, has changed. Payload: the rollout's id.
 ROLLOUTS = "bc_rollouts"
 # A newer trust bundle was published. Payload: its version.
 TRUST = "bc_trust"
@@ -29,7 +29,7 @@ NODES = "bc_nodes"
 ANY = "*"
 # PostgreSQL accepts payloads of less than 8,000 bytes.
 PAYLOAD_BYTES_MAX = 7_900
-# Above this number of payloads in one transaction, it is cheaper for a listener to check everything.
+# If the names need more payloads than this, `ANY` is sent: it is then cheaper for a listener to check everything.
 PAYLOADS_MAX = 16
 
 

@@ -63,7 +63,7 @@ def find(*, major: int, encrypted: bool) -> ClientPrograms:
 
 
 def address(dsn: str, server: ServerInfo) -> ClientAddress:
-    """Return the address of `server` alone.
+    """Return an address that names only `server`.
 
     With all hosts of `dsn`, the program could connect to an old primary that came back after a failover.
     """

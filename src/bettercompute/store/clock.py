@@ -1,9 +1,9 @@
 """The time of a database session, protected against jumps of the server's clock.
 
 `compute_now()` normally returns the server's clock. Each client also reports its host's time to its session every few
-seconds (`clock.keep`). If the two clocks differ, the one closer to the last lease renewal of a gateway is used. Between
-two reports, the time of a session can advance by at most 20 s. So a clock that jumps expires
-nothing early and dates nothing wrongly.
+seconds (`clock.keep`). If the two clocks differ by more than 30 s, the session uses the one that is closer to the
+newest lease renewal of any gateway. Between two reports, the time of a session advances by at most 20 s. So a clock
+that jumps expires nothing early and dates nothing wrongly.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.store.statements import statements
 from bettercompute.world import Clock
 
-# How long a session relies on one report. Session time stops 20 s after the last report. A gateway that hung must still
-# see its lease expire, which for its writes is 12 s after a renewal (15 s less a reserve of 3 s). So this interval must
-# stay below 8 s.
+# The interval between reports. It must stay below 8 s. Session time stops 20 s after the last report, and must still
+# reach the moment at which a hung gateway may no longer write: 12 s after its last renewal (a lease of 15 s less a
+# reserve of 3 s).
 REPORT_EVERY_MS = 5_000
 # The longest round trip of a report. After a slower one, it is unclear when the server read its clock.
 ANSWER_MS = 10_000

@@ -109,7 +109,7 @@ class CommandStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SignedBody:
-    """The bytes of a command that its signatures cover."""
+    """A command's body with the control plane's signature, and its result with the node's signature."""
 
     node_id: str
     body: bytes
@@ -120,7 +120,7 @@ class SignedBody:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutputPiece:
-    """A piece of live output. `dropped_bytes` before it are lost."""
+    """A piece of live output. `dropped_bytes` is the number of bytes that were lost just before it."""
 
     output_offset: int
     data: bytes
@@ -184,7 +184,7 @@ async def enqueue(transaction: Transaction, commands: Sequence[NewCommand]) -> N
 
 
 async def notify_dispatch(queries: Queries, *, node_ids: Sequence[str]) -> None:
-    """Notify the gateways that these nodes have something to send: a command, a cancellation or a newer spec."""
+    """Notify the gateways that a command, a cancellation or a newer spec is waiting for these nodes."""
     payloads = channels.payloads(node_ids)
     if payloads:
         await queries.execute("commands.notify", channel=channels.DISPATCH, payloads=payloads)
@@ -302,7 +302,7 @@ def _state(row: Row) -> CommandStatus:
 
 
 async def signed_body(queries: Queries, *, command_id: str) -> SignedBody | None:
-    """Return the bytes of a command that its signatures cover."""
+    """Return a command's body and result, each with its signature."""
     row = await queries.fetch_one("commands.signed_body", command_id=command_id)
     return None if row is None else SignedBody(**{name: row[name] for name in SignedBody.__dataclass_fields__})
 
@@ -347,7 +347,7 @@ async def request_cancel(
 ) -> Mapping[str, CancelOutcome]:
     """Cancel pending commands, and ask the daemons to stop those in flight. Return the outcome for each.
 
-    With `only_unacked`, commands that their nodes have acknowledged go on, as if it were too late for them.
+    With `only_unacked`, commands that their nodes have acknowledged keep running, and their outcome is `TOO_LATE`.
     `draw_id` returns ids for the events of type `event_type` that announce the cancelled commands.
     """
     rows = await transaction.fetch("commands.lock", command_ids=list(command_ids))

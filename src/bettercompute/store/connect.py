@@ -35,7 +35,7 @@ PREPARED_STATEMENTS_MAX = 512
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 10, 5, 3
 # How long to wait for the other hosts after the first has answered: an old primary may be the fastest.
 OTHER_HOSTS_WAIT_S = 1.0
-# The timeout of the check whether a pooler shares server connections between clients.
+# The timeout for detecting a pooler that shares server connections between clients.
 POOLER_WAIT_S = 3.0
 
 # asyncpg's class is generic for the type checker only.

@@ -1,4 +1,4 @@
-"""Last runs of controllers. They let a controller tell its own downtime from the silence of nodes."""
+"""Last runs of controllers. With them a controller does not mistake its own downtime for silent nodes."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ QUERIES_MAX = 2**62
 PROBE_S = 20.0
 # With several hosts, how often a process checks which one is the primary.
 PRIMARY_CHECK_S = 20.0
-# A conflict involves one other transaction. Five conflicts in a row have another cause.
+# A retry usually resolves a conflict with another transaction. Five conflicts in a row point to a different problem.
 RETRY_ATTEMPTS = 5
 RETRY_DELAY_MS = 20
 
@@ -77,7 +77,7 @@ class Queries:
         await self.fetch(name, **arguments)
 
     async def query(self, sql: str, *arguments: Any) -> list[Row]:
-        """Run SQL without a name, for migrations, `doctor` and tests. All other SQL is in named statements."""
+        """Run SQL that is not a named statement. Only for migrations, dumps, roles, connection probes and tests."""
         return await self._run(sql, arguments)
 
 
@@ -166,10 +166,10 @@ class Database(Queries):
 
         `clock` is this host's clock, which protects connections against jumps of the server's clock (`store.clock`).
 
-        `rehearsed` names statements that each connection prepares and plans before its first use. It runs them with
-        NULL for every argument and rolls back. Such a pool keeps all its connections. Preparing and planning a
-        statement costs more than running it a hundred times, so without this warm-up, nodes that connect all at once
-        would wait seconds for the answer to their Hello.
+        `rehearsed` names the statements that warm up each new connection: it runs them with NULL for every argument and
+        rolls back. Such a pool opens all its connections at once and keeps them. Preparing and planning a statement
+        costs more than running it a hundred times, so without the warm-up, nodes that connect all at once would wait
+        seconds for the answer to their Hello.
         """
 
         address = addresses.read(dsn)
@@ -191,7 +191,7 @@ class Database(Queries):
                 max_queries=QUERIES_MAX,
                 connect=connect,
                 connection_class=CheckedConnection,
-                reset=_keep_settings,
+                reset=_skip_reset,
             )
         time = None if clock is None else SteadyTime(clock)
         database = cls(pool, dsn=dsn, dice=dice, pool_size=pool_size, time=time)
@@ -374,5 +374,5 @@ async def _warm_up(connection: _Connection, names: Sequence[str]) -> None:
         await transaction.rollback()
 
 
-async def _keep_settings(_connection: _Connection) -> None:
+async def _skip_reset(_connection: _Connection) -> None:
     """Skip the RESET ALL at each release, which costs a round trip. Nothing changes a pooled connection's settings."""

@@ -30,11 +30,11 @@ COLUMN_SEPARATOR = "\x1f"
 # A shorter piece of output counts as this long, so that at most 4,096 pieces of a command are kept.
 OUTPUT_PIECE_BYTES_MIN = 16
 SEEN: Mapping[int, CommandState | None] = {2: None, 3: CommandState.ACKED, 4: CommandState.RUNNING}
-"""By stored state: the progress that the node has already reported, which is sent with each delivery."""
+"""Maps a command's stored state to the state that its node has already reported. Each delivery includes the latter."""
 
 
 class MergedCommand(NamedTuple):
-    """The merged reports of one batch on one command: its highest state, and the states that it passed.
+    """All reports on one command in a batch, merged: the highest state, and the states that the command passed.
 
     A tuple, because one is made for each update. The fields are the columns of the statement, in its order.
     """
@@ -147,7 +147,7 @@ async def store_command_facts(queries: Queries, commands: Sequence[MergedCommand
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergedEvents:
-    """Events of one node and journal in one batch, by seq; without a gap up to `contiguous_seq`."""
+    """A batch's events of one node and journal, ordered by seq. They have no gap up to `contiguous_seq`."""
 
     node_id: str
     journal_id: str
@@ -173,13 +173,13 @@ async def store_events(queries: Queries, batches: Sequence[MergedEvents]) -> dic
             "first_seqs",
             "last_seqs",
         ),
-        batch_numbers=_column(list(numbers)),
-        seqs=_column(list(map(str, seqs))),
-        event_ids=_column(event_ids),
-        types=_column(types),
-        occurred_at_ms=_column(list(map(str, occurred_at_ms))),
-        recovered=_column(list(map(str, recovered))),
-        payloads=_column(payloads),
+        batch_numbers=_joined_column(list(numbers)),
+        seqs=_joined_column(list(map(str, seqs))),
+        event_ids=_joined_column(event_ids),
+        types=_joined_column(types),
+        occurred_at_ms=_joined_column(list(map(str, occurred_at_ms))),
+        recovered=_joined_column(list(map(str, recovered))),
+        payloads=_joined_column(payloads),
     )
     return {
         (row["node_id"], row["journal_id"]): row["acked_event_seq"]
@@ -188,8 +188,8 @@ async def store_events(queries: Queries, batches: Sequence[MergedEvents]) -> dic
     }
 
 
-def _column(values: Sequence[str]) -> str:
-    """Return a column of events as one text.
+def _joined_column(values: Sequence[str]) -> str:
+    """Join the values of one event column into a single string, to avoid passing an array.
 
     The driver checks whether each array element is itself an array, which would cost 3.5 µs per event.
     """
@@ -329,7 +329,7 @@ async def marked(queries: Queries, keys: Sequence[SessionKey]) -> dict[str, list
 async def put_back(
     queries: Queries, busy: Sequence[BusyCommand], *, lease: FencingToken, event_type: str
 ) -> dict[str, PutBackRow]:
-    """Put refused commands back, or cancel them; return those that matched, by id."""
+    """Requeue commands that were refused BUSY, or end them if a cancel was requested. Return the changed ones by id."""
     rows = await queries.fetch(
         "delivery.put_back",
         **columns(
@@ -355,7 +355,7 @@ def _held(row: Row) -> HeldCommand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PendingWork:
-    """The nodes' pending work, other than commands that can be sent now."""
+    """Work that waits for nodes, apart from commands that can be sent now: cancellations and scheduled commands."""
 
     cancels: tuple[tuple[str, str, str], ...]
     """Node id, command id and reason of each cancel of a command in flight."""
@@ -364,7 +364,7 @@ class PendingWork:
 
 
 async def pending_work(queries: Queries, node_ids: Sequence[str], *, ahead_ms: int) -> PendingWork:
-    """Return the cancels that wait for these nodes, and what falls due within `ahead_ms`."""
+    """Return the cancellations for these nodes, and when their next command is due if that is within `ahead_ms`."""
     rows = await queries.fetch("delivery.pending_work", node_ids=list(node_ids), ahead_ms=ahead_ms)
     return PendingWork(
         cancels=tuple(
@@ -377,7 +377,7 @@ async def pending_work(queries: Queries, node_ids: Sequence[str], *, ahead_ms: i
 
 
 async def nodes_with_work(queries: Queries, *, gateway_id: str, ahead_ms: int) -> list[str]:
-    """Return this gateway's nodes that have a command or a cancel to send, or will within `ahead_ms`.
+    """Return this gateway's nodes for which a command or a cancellation is due now or within `ahead_ms`.
 
     This poll covers lost notifications.
     """

@@ -118,6 +118,6 @@ async def behind(queries: Queries, *, version: int) -> list[AffectedNode]:
 
 
 async def other_set(queries: Queries, *, epoch: int | None, sha256: bytes | None) -> list[tuple[AffectedNode, int]]:
-    """Return the connected nodes with another approver set, each with its trust version."""
+    """Return the connected nodes whose approver set is not the given one, each with its trust bundle's version."""
     rows = await queries.fetch("doctor.other_set", epoch=epoch, sha256=sha256, named_max=NAMED_MAX + 1)
     return [(AffectedNode(node_id=row["node_id"]), row["trust_version"]) for row in rows]

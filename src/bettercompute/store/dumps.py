@@ -103,7 +103,7 @@ async def inspect(dsn: str) -> Facts:
 
 
 async def take_snapshot(dsn: str, *, read: Callable[[], T]) -> tuple[Snapshot, T]:
-    """Take a snapshot, and call `read` at the same moment. The trust configuration cannot change meanwhile."""
+    """Take a snapshot and call `read`, both under the trust lock, so that no key rotation comes between them."""
     async with contextlib.AsyncExitStack() as stack:
         connection = await DedicatedConnection.open(dsn, application_name=APPLICATION)
         stack.push_async_callback(connection.close)

@@ -267,7 +267,7 @@ class EmbeddedPostgres:
         _log.warning("copied the data", took_s=round(time.monotonic() - began, 1))
 
     def _restore_previous(self) -> None:
-        """Roll back an upgrade: restore the old data. It exists only until the new server has started on the copy."""
+        """Roll back an unfinished upgrade. Does nothing once the new server has run, as the old data is then gone."""
         previous = self.data_dir / PREVIOUS
         if previous.exists():
             shutil.rmtree(self._cluster, ignore_errors=True)
@@ -282,8 +282,8 @@ class EmbeddedPostgres:
     def _run_tool(self, argv: list[str], *rest: str | Path, stdin_text: str = "", then: str = _EXEC_COMMAND) -> str:
         """Run one of the server's tools and return its output. If the tool fails, the error contains the output.
 
-        Each Path in `rest` is a folder. The tool gets it in a form that works even if its user cannot enter the parent
-        folders.
+        Each Path in `rest` is a folder. The tool gets it as a path under /proc/self/fd, which works even if its user
+        cannot enter the parent folders.
         """
         folders = {path: os.open(path, os.O_RDONLY | os.O_DIRECTORY) for path in rest if isinstance(path, Path)}
         try:

@@ -1,7 +1,7 @@
 """Inventory sections of nodes, and the hashes that each daemon last reported.
 
-An inventory is complete when every stored section matches its reported hash. A report is true whichever session brought
-it, so these writes do not check the session's epoch.
+An inventory is complete when every stored section matches its reported hash. A report is valid no matter which session
+delivered it, so these writes do not check the session's epoch.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class UnlabelledSection:
 async def store_sections(transaction: Queries, sections: Sequence[NewSection]) -> None:
     """Store sections of any nodes.
 
-    The last one counts if a name occurs twice. Sections of deleted nodes are dropped.
+    If a node's section occurs twice, the last one wins. Sections of deleted nodes are dropped.
     """
     last = {(section.node_id, section.section): section for section in sections}
     if not last:

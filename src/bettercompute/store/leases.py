@@ -171,7 +171,7 @@ async def undo_drain(queries: Queries, *, name: str) -> bool:
 
 
 async def retire(transaction: Transaction, *, name: str, expired_for_ms: int) -> bool:
-    """Retire a lease that expired more than `expired_for_ms` ago. False: it has not, or it is retired already."""
+    """Retire a lease that expired more than `expired_for_ms` ago. False: it is too recent, or retired already."""
     return await transaction.fetch_one("leases.retire", name=name, expired_for_ms=expired_for_ms) is not None
 
 
@@ -192,7 +192,7 @@ def _lease(row: Row) -> GatewayLease:
 
 
 async def session_holder(queries: Queries, *, node_id: str) -> SessionHolder | None:
-    """Return the gateway that holds a node's session. None: no living gateway does."""
+    """Return the gateway that holds a node's session. None: no gateway with a valid lease does."""
     row = await queries.fetch_one("leases.session_holder", node_id=node_id)
     return None if row is None else SessionHolder(**{name: row[name] for name in SessionHolder.__dataclass_fields__})
 

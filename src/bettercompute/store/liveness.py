@@ -35,7 +35,7 @@ class AwayNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LostSession:
-    """A session to end, as it was read."""
+    """A session to end, with the values that `overdue` read, and the event that announces its end."""
 
     session: OverdueSession
     reason: str
@@ -76,7 +76,7 @@ async def long_disconnected(queries: Queries, *, page_size: int, unreachable_aft
 
 
 async def mark_disconnected(queries: Queries, lost: Sequence[LostSession], *, event_type: str) -> list[str]:
-    """End sessions. Return the nodes whose rows had not changed since they were read."""
+    """End these sessions, except those whose rows have changed since they were read. Return the affected nodes."""
     rows = await queries.fetch(
         "liveness.mark_disconnected",
         node_ids=[item.session.node_id for item in lost],
@@ -93,7 +93,7 @@ async def mark_disconnected(queries: Queries, lost: Sequence[LostSession], *, ev
 
 
 async def mark_unreachable(queries: Queries, away: Sequence[UnreachableNode], *, event_type: str) -> list[str]:
-    """Mark nodes as unreachable. Return those that had not reconnected."""
+    """Mark these nodes as unreachable, except those that have reconnected since. Return the marked nodes."""
     rows = await queries.fetch(
         "liveness.mark_unreachable",
         node_ids=[item.node.node_id for item in away],

@@ -1,9 +1,9 @@
 """Lock, revoke and forget nodes, and end their commands. See docs/operations.md, "Lock, revoke or forget a node".
 
 A lock ends the node's session and blocks new ones until it is removed or expires. A revocation ends the identity: it
-revokes all certificates, even expired ones, because the node could still re-join with those. A forgotten node leaves
-only its revoked certificates, its history and the audit log. Each function runs under the lock on the node's session
-row (`nodes.lock_session`), so that no Hello, Renew or join runs at the same time.
+revokes all certificates, even expired ones, because the node could still re-join with those. Of a forgotten node, only
+its revoked certificates, its history and the audit log remain. Each function that writes runs under the lock on the
+node's session row (`nodes.lock_session`), so that no Hello, Renew or join runs at the same time.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ async def _end_commands(
     draw_id: Callable[[], str],
     event_type: str,
 ) -> Mapping[CommandState, int]:
-    """Cancel the node's pending commands and fail those in flight. `messages` has one text for each."""
+    """End the node's commands in `states`: cancel pending ones, fail those in flight. `messages` is in that order."""
     counts: dict[CommandState, int] = {}
     ended: list[str] = []
     while True:

@@ -19,7 +19,7 @@ OPERATOR = Source.OPERATOR.value
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinedNode:
-    """What JoinService found out about a node that joins; `role` is node, site or ramdisk."""
+    """A joining node, as JoinService has verified it. `role` is node, site or ramdisk."""
 
     node_id: str
     site: str
@@ -116,7 +116,7 @@ class FleetNode(NamedTuple):
 
 
 async def lock_session(transaction: Transaction, *, node_id: str) -> bool:
-    """Lock the node's session row, as Hello does, by a statement of its own; return whether there is one."""
+    """Lock the node's session row in a separate statement, as Hello does. Return whether the row exists."""
     return await transaction.fetch_one("nodes.lock_session", node_id=node_id) is not None
 
 
@@ -152,12 +152,12 @@ async def get_many(queries: Queries, *, node_ids: Sequence[str]) -> list[Node]:
 
 
 async def existing(queries: Queries, *, node_ids: Sequence[str]) -> list[SelectedNode]:
-    """Return the given ids that belong to existing nodes, sorted."""
+    """Return role and state of those of the named nodes that exist, ordered by id."""
     return [_selected_node(row) for row in await queries.fetch("nodes.existing", node_ids=list(node_ids))]
 
 
 async def with_digits(queries: Queries, digits: str) -> list[str]:
-    """Return ids that have these digits in this order, a few hundred at most, as candidates for "did you mean"."""
+    """Return up to 300 ids whose digits are exactly `digits`, as candidates for "did you mean"."""
     return [str(row["node_id"]) for row in await queries.fetch("nodes.with_digits", digits=digits)]
 
 

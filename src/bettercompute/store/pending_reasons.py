@@ -1,4 +1,4 @@
-"""Facts that explain why a command is pending, and the way for an administrator to abandon it."""
+"""Read the facts that explain why a command is waiting, and abandon a command in flight."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bettercompute.store import approvers, channels, commands
 from bettercompute.store.database import Queries, Transaction
 
 ABANDONED_REASON = "abandoned"
-# How many commands that hold a credit (one of the node's slots for commands) are listed. A lane has at most eight
+# The most commands to list as holders of a credit (one of the node's slots for commands). A lane has at most eight
 # credits, but a session whose credits were reduced may still hold more.
 HOLDERS_MAX = 32
 # Commands ahead in the queue are counted only up to this number.

@@ -26,7 +26,7 @@ INVENTORY_MS: Final = 60_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutTerms:
-    """The change, its pace and its deadlines."""
+    """The settings of a rollout: what it changes, how fast, and by when."""
 
     rollout_id: str
     """Also the id of its batch of commands."""
@@ -83,9 +83,9 @@ class StoredRollout(RolloutTerms):
     changed_at_ms: int
     ended_at_ms: int | None
     first_not_after_ms: int
-    """The deadline that it began with. Each resume moves `not_after_ms`."""
+    """The rollout's original deadline. Each resume extends `not_after_ms`, but not this."""
     leader: str
-    """The person who began it, or resumed or paused it last."""
+    """The operator who last started, paused or resumed the rollout."""
     leader_revoked: bool
     """The leader's API token was revoked."""
     revision: int
@@ -131,7 +131,7 @@ class RunningNode:
     command_reason: str
     command_message: str
     report: bytes | None
-    """Its last StatusReport, if a section of its spec was published."""
+    """The node's last StatusReport. Set only in a spec rollout."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,7 +166,7 @@ class EndedNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOfRollout:
-    """The work on a node as it stands, and what is known of the node."""
+    """The current state of a rollout's work on one node, and of the node itself."""
 
     subject: str
     """The node id."""
@@ -299,7 +299,7 @@ async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> l
 
 
 async def running(transaction: Transaction, *, rollout_id: str, overdue_after_ms: int) -> list[RunningNode]:
-    """Return running nodes that need a check: their command has ended, is missing, or began `overdue_after_ms` ago."""
+    """Return the running nodes whose command has ended or is missing, or that started `overdue_after_ms` ago."""
     return [
         RunningNode(
             workflow_id=row["workflow_id"],
@@ -438,7 +438,7 @@ async def reported_specs(queries: Queries, *, node_ids: Sequence[str], sections:
 
 
 async def touch(transaction: Transaction, *, rollout_id: str) -> None:
-    """Have watchers read the rollout again."""
+    """Raise the rollout's revision and notify its watchers, so that they read it again."""
     await transaction.execute("rollouts.touch", rollout_id=rollout_id)
     notify_after_commit(transaction, {channels.ROLLOUTS: [rollout_id]})
 
@@ -501,7 +501,7 @@ async def retry_failed(transaction: Transaction, rollout: StoredRollout) -> int:
 async def nodes(
     queries: Queries, *, rollout_id: str, after: str = "", page_size: int, state: str | None = None, since: int = 0
 ) -> list[NodeOfRollout]:
-    """Return the next nodes of a rollout by id: in this state, and changed after the revision `since`."""
+    """Return a page of a rollout's nodes that changed after revision `since`, by id. `state` filters them further."""
     rows = await queries.fetch(
         "rollouts.nodes", rollout_id=rollout_id, after=after, page_size=page_size, state=state, since=since
     )

@@ -47,7 +47,7 @@ HELLO_STATEMENTS = ("sessions.lock_for_hello", "sessions.hello_facts", "sessions
 
 @dataclass(frozen=True, slots=True)
 class FencingToken:
-    """A gateway id and this process's token for it. A fenced statement writes only while they name a valid lease."""
+    """A gateway's id and its lease token. A fenced statement writes only while that lease is valid."""
 
     gateway_id: str
     token: str
@@ -71,7 +71,7 @@ class Disconnect(NamedTuple):
 
 
 def lease_lost() -> Unavailable:
-    """Return the error of a write that the lease no longer covers."""
+    """Return the error for a write that was rejected because the gateway has lost its lease."""
     return Unavailable("the gateway's lease is not held any more: nothing was written", reason=Reason.FENCED)
 
 
@@ -228,7 +228,7 @@ async def apply_hello(
 
 
 def _row_arguments(values: RowValues) -> dict[str, Any]:
-    """Return the columns of node_sessions: the fields of `RowValues` under their own names."""
+    """Return the statement's arguments for the node_sessions row, named like the fields of `RowValues`."""
     boots = [
         {"boot_id": boot.boot_id, "seen_ms": boot.seen_at_ms, "forked": boot.forked} for boot in values.recent_boots
     ]
@@ -294,7 +294,7 @@ async def refuse_hello(
 
 
 async def flush_last_seen(queries: Queries, *, lease: FencingToken, rows: Sequence[FlushRow]) -> frozenset[str]:
-    """Write last-seen times and loads, sorted by node id. Return the nodes whose rows still name these sessions."""
+    """Write last-seen times and loads, sorted by node id. Return the nodes whose sessions are still current."""
     row = await queries.fetch_one(
         "sessions.flush_last_seen",
         **columns(
@@ -316,7 +316,7 @@ async def flush_last_seen(queries: Queries, *, lease: FencingToken, rows: Sequen
 async def disconnect(
     queries: Queries, *, lease: FencingToken, ends: Sequence[Disconnect], event_type: str
 ) -> frozenset[str]:
-    """Record disconnects. Return the nodes whose rows still named these sessions."""
+    """Record disconnects, except for sessions that were already replaced or ended. Return the affected nodes."""
     row = await queries.fetch_one(
         "sessions.disconnect",
         **columns(

@@ -1,8 +1,12 @@
-"""Parse the named SQL statements in `queries/*.sql`, which contain all SQL of the product.
+"""Parse the named SQL statements in `queries/*.sql`, which contain nearly all SQL of the product.
 
-A statement begins with `-- name: group.statement`, where the group is the file's name. The next line is its *mark*: `--
-fenced`, `-- fact` or `-- other: reason`. A fenced statement checks the session's epoch. A fact statement stores what a
-node reported, whatever the epoch. Arguments are written `:name` and become `$n` in the order of their first use.
+A statement begins with `-- name: group.statement`, where the group is the file's name. The next line is its *mark*:
+
+- `-- fenced`: the statement checks the session's epoch.
+- `-- fact`: it stores what a node reported, whatever the epoch.
+- `-- other: reason`: it does neither, and the reason says why.
+
+Arguments are written `:name` and become `$n` in the order of their first use.
 `{node_fields}` stands for the branches of a CASE with a value for each name in `delivery.selectors.NODE_FIELDS`.
 """
 
@@ -55,7 +59,7 @@ def parse(text: str, *, group: str) -> list[Statement]:
     for header, end in zip(headers, [*(later.start() for later in headers[1:]), len(text)], strict=True):
         name, mark, reason = header["name"], header["mark"], header["reason"] or ""
         if name.partition(".")[0] != group or mark not in MARKS or (mark == "other") != bool(reason):
-            raise Bug(f"queries/{group}.sql: {name} has a foreign group, an unknown mark, or `other` without a reason")
+            raise Bug(f"queries/{group}.sql: {name} has the wrong group, an unknown mark, or `other` without a reason")
         found.append(_statement(name, mark, reason, text[header.end() : end].strip().removesuffix(";")))
     return found
 

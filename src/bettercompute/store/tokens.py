@@ -129,9 +129,9 @@ async def redeem(
 ) -> RedeemedToken:
     """Redeem a token for one certificate request, or refuse with the reason.
 
-    The token may name the node; otherwise the node gets `drawn_node_id`, which the caller has chosen. `asked_node_id`
-    is the id that the node asks for. `source` is the address of the caller. If several requests redeem at once, one
-    wins and the others wait for its transaction.
+    The node gets the id that the token names, or else `drawn_node_id`. `asked_node_id` is the id that the machine asks
+    for, and `source` is the machine's address. If several requests redeem at once, one wins and the others wait for its
+    transaction.
     """
     row = await transaction.fetch_one(
         "tokens.redeem",

@@ -121,7 +121,7 @@ async def store_keys(
 async def connected_behind(
     queries: Queries, *, version: int, excepted: Sequence[str] = (), of_excepted: bool = False
 ) -> NodesBehind:
-    """Return the connected nodes that lack `version` and are not in `excepted` (with `of_excepted`: are in it)."""
+    """Return the connected nodes that lack `version`. They exclude `excepted`, or with `of_excepted` are among it."""
     return await _nodes_behind(queries, "trust.connected_behind", excepted, of_excepted, version=version)
 
 

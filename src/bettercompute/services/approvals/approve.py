@@ -85,7 +85,7 @@ async def refuse_run(context: ServiceContext, *, batch_id: str, refused_by: str,
 
 
 def no_approval(batch_id: str) -> Refused:
-    """Return the refusal of an id whose batch needs no approval, or does not exist."""
+    """Return the error for a batch that does not exist or needs no approval."""
     return refuse(
         Reason.NOT_FOUND,
         f"no batch {batch_id} needs approval: `better-compute approve` lists those that do",

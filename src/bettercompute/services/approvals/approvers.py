@@ -1,7 +1,7 @@
 """Change the set of approvers: propose a set, sign it, put it in force.
 
-The first set is in force as soon as it is proposed. Each later set needs signatures of the set in force, as many as
-that set's threshold. See docs/approvals.md.
+While there are no approvers, a set is in force as soon as it is proposed. Otherwise the current approvers must sign it,
+as many as their threshold. See docs/approvals.md.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ProposedSet:
 async def propose(
     context: ServiceContext, proposal: ProposedSet, *, trust: RotationService, proposed_by: str, why: str = ""
 ) -> None:
-    """Propose a set. If there is no current set, it takes effect at once."""
+    """Propose a set. If there are no current approvers, it takes effect at once."""
     async with context.database.transaction() as transaction:
         await stored_trust.lock(transaction)
         if await stored.proposed(transaction) is not None:
@@ -82,7 +82,7 @@ async def sign(
         if target_set.state == stored.PROPOSED:
             signing_sets = [stored_set for stored_set in signing_sets if stored_set.state == stored.CURRENT]
         signing_input = target_set.approvers.signing_input(trust_domain=context.trust_domain)
-        _check_new(signature, target_set)
+        _check_can_add_signature(signature, target_set)
         check_approver(
             signature,
             approver_keys=[spki for stored_set in signing_sets for spki in stored_set.approvers.keys],
@@ -136,7 +136,7 @@ def _approver_set(proposal: ProposedSet, *, epoch: int) -> ApproverSet:
     return ApproverSet(epoch=epoch, keys=(), threshold=0, tiers=())
 
 
-def _check_new(signature: messages.Signature, target: StoredSet) -> None:
+def _check_can_add_signature(signature: messages.Signature, target: StoredSet) -> None:
     if any(messages.Signature.FromString(existing).kid == signature.kid for existing in target.signatures):
         raise refuse(Reason.CONFLICT, "this approver has signed it already")
     if len(target.signatures) >= APPROVERS_MAX:

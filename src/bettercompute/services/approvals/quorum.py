@@ -105,7 +105,7 @@ def check_stepwise(*, batch_id: str | None) -> None:
 
 
 async def refuse_adding(queries: Queries, *, batch_id: str, approvers: ApproverSet | None) -> None:
-    """Refuse to add to a batch that is approved as a whole, or would have to be: approvers never saw the addition."""
+    """Refuse to add commands that need approval, or to add to a batch that was held: approvers sign whole batches."""
     if approvers is not None or await stored_approvers.batch(queries, batch_id=batch_id) is not None:
         raise refuse(
             Reason.CONFLICT,

@@ -33,7 +33,7 @@ REPLAY_PURPOSE = "join-challenge"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SealedSecret:
-    """A secret that was sealed for this request, and for a challenge if one was answered."""
+    """The decrypted secret of a join request, and the challenge that the request answers, if any."""
 
     secret: bytes = field(repr=False)
     sealed_to: ec.EllipticCurvePublicKey
@@ -86,7 +86,7 @@ class Challenges:
         )
 
     def read(self, challenge: bytes, csr: Request, *, bound_data: bytes = b"") -> JoinChallenge:
-        """Verify a challenge that `make` has made for the same request and `bound_data`."""
+        """Verify that `make` created this challenge for the same request and `bound_data`, and return it."""
         return join_challenge.read_challenge(
             self.keys.read().join_encryption_keys,
             challenge,

@@ -29,7 +29,7 @@ from bettercompute.store.tokens import RedeemedToken
 NAME = cloud_documents.ATTESTOR
 
 CloudSigners = Callable[[Cloud], Sequence[x509.Certificate]]
-"""Returns the certificates that sign a cloud's documents now."""
+"""Returns the current certificates with which a cloud signs its identity documents."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,12 +51,13 @@ class CloudClaim:
         if issued is not None:
             return issued
         redeemed = await self._redeem_token(transaction, context)
-        # `again`: this certificate request has redeemed the token before, so this join would not count as a use.
+        # Also refuse a request that redeemed the token before (`again`): this join would not count as a use of it.
         if not first_use or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
             raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {remedy}")
         if expires_at_ms <= context.now_ms:
             raise refuse_instance(
-                f"its document is valid for only an hour (on aws, from the instance's start): {remedy}"
+                "its identity document has expired; it is valid for only an hour (on aws, from the instance's start): "
+                f"{remedy}"
             )
         return grant_of(redeemed)
 

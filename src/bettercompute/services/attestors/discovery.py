@@ -133,7 +133,7 @@ class DiscoveryAttestor:
 
 
 async def _check_agent(transaction: Transaction, assertion: VerifiedAssertion, *, now_ms: int) -> None:
-    """Refuse a site agent that is quarantined, revoked or replaced, or that has an older identity."""
+    """Refuse a site agent that is unknown or quarantined, or whose certificate is no longer valid."""
     agent_id = assertion.site_agent.node_id
     agent = await nodes.get(transaction, node_id=agent_id)
     certificate = await stored_certificates.find(transaction, serial=assertion.shown.serial)

@@ -21,7 +21,7 @@ from bettercompute.world import Clock
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinTokenClaim:
-    """The secret of a token, which was encrypted for this request."""
+    """The digest of a token's secret, which the machine had encrypted for this request."""
 
     secret_sha256: bytes = field(repr=False)
     request: Request
@@ -79,7 +79,7 @@ def grant_of(redeemed: RedeemedToken) -> Grant:
 async def require_previous_identity(
     transaction: Transaction, node_id: str, request: Request, *, now_ms: int
 ) -> IssuedIdentity:
-    """Return the identity that the same request got before."""
+    """Return the identity that the same request got before. Refuse if its node has since been forgotten."""
     issued = await find_previous_identity(transaction, node_id=node_id, request=request, now_ms=now_ms)
     if issued is None:
         raise refuse(Reason.TOKEN_USED, f"node {node_id}, which used this token, was forgotten: make another token")

@@ -25,11 +25,11 @@ FIELDS = (*_IDENTIFIERS, _ADDRESSES)
 
 def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
     """Return the claims of a request. Refuse values that cannot be stored with INVALID_ARGUMENT."""
-    claims: dict[str, Any] = {"daemon_version": _bounded("daemon_version", request.daemon_version)}
+    claims: dict[str, Any] = {"daemon_version": _storable_text("daemon_version", request.daemon_version)}
     for field in request.hardware.DESCRIPTOR.fields:
         if field.name != "mac_addresses":
-            claims[field.name] = _bounded(field.name, getattr(request.hardware, field.name))
-    claims["mac_addresses"] = [_bounded("mac_addresses", address) for address in request.hardware.mac_addresses]
+            claims[field.name] = _storable_text(field.name, getattr(request.hardware, field.name))
+    claims["mac_addresses"] = [_storable_text("mac_addresses", address) for address in request.hardware.mac_addresses]
     return {name: value for name, value in claims.items() if value}
 
 
@@ -42,7 +42,7 @@ def claims_to_store(claims: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def identifying_claims(claims: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the stored claims that identify a machine."""
+    """Return only the claims that identify a machine."""
     return {name: claims[name] for name in FIELDS if claims.get(name)}
 
 
@@ -68,7 +68,7 @@ def _normalize_all(texts: Sequence[object]) -> set[str]:
     return {_normalize(text) for text in texts}
 
 
-def _bounded(name: str, text: str) -> str:
+def _storable_text(name: str, text: str) -> str:
     if len(text) > MAX_NAME_CHARS or "\0" in text:
         raise refuse(
             Reason.BAD_REQUEST,

@@ -20,7 +20,7 @@ from bettercompute.store.database import Transaction
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Grant:
-    """What the evidence grants: the node's identity and role, and who authorized the join."""
+    """The identity and role that the evidence grants to the node, and who authorized the join."""
 
     node_id: str
     site: str

@@ -34,7 +34,7 @@ NAME = "tpm"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TpmClaim:
-    """A TPM of a listed manufacturer that has made the key of the request."""
+    """Verified evidence that a TPM from a listed manufacturer generated the request's key."""
 
     endorsement_key: rsa.RSAPublicKey
     attestation_key: PublicArea

@@ -1,11 +1,12 @@
 """Attestor `x509pop`: a node whose certificate has expired proves that it has its key, and joins again by itself.
 
 The proof covers the new certificate request, the node id and the time. It is accepted once, within 60 s of the
-database's time. The certificate must belong to the node's current identity, must not be revoked or superseded by one in
-use, and may be at most 72 h past its expiry: an older key may have changed hands. A valid certificate is refused and
-must be renewed instead, so that a gateway cannot force one re-join after another. A repeated request gets the same
-certificate, or a new one for the same key if the first expired unused. So a node that crashed before it stored the
-answer is not locked out. See docs/joining.md, "Renewal and return".
+database's time. The certificate must belong to the node's current identity, and must be neither revoked nor superseded.
+It may be at most 72 h past its expiry, because an older key may have changed hands. A certificate that is still valid
+is refused and must be renewed instead, so that a gateway cannot force one re-join after another.
+
+A repeated request gets the same certificate, or a new one for the same key if the first expired unused. So a node that
+crashed before it stored the answer is not locked out. See docs/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ class X509PopClaim:
 
 @dataclass(frozen=True, slots=True)
 class X509PopAttestor:
-    """Verifies proofs of possession under certificates that may have expired."""
+    """Verifies that a node has the private key of its certificate, which may have expired."""
 
     issuer: Issuer
 

@@ -56,7 +56,8 @@ async def cancel_batch(
 ) -> tuple[list[str], list[str]]:
     """Cancel a batch's unfinished commands. Return the ids of the unsent ones, and of those asked to stop.
 
-    A batch that waits for approvals is marked as refused: it has nothing left to approve.
+    A batch that waits for approvals is marked as refused: it has nothing left to approve. With `only_unacked`, commands
+    that their nodes have acknowledged keep running.
     """
     async with context.database.transaction() as transaction:
         await withdraw_approval(
@@ -75,8 +76,8 @@ async def cancel_batch(
             only_unacked=only_unacked,
         )
         cancelled, requested = (
-            [command_id for command_id, found in outcomes.items() if found is outcome]
-            for outcome in (CancelOutcome.CANCELLED, CancelOutcome.REQUESTED)
+            [command_id for command_id, outcome in outcomes.items() if outcome is wanted]
+            for wanted in (CancelOutcome.CANCELLED, CancelOutcome.REQUESTED)
         )
         if cancelled or requested:
             await context.record(

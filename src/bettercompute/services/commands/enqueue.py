@@ -50,13 +50,13 @@ class EnqueueRequest:
     payload: Mapping[str, Any] = field(default_factory=dict)
     targets: Targets
     asked_by: str
-    """A user's name, or a controller's: only the same name may add to the batch, release steps of it or stop it."""
+    """The name of a user or a controller. Only this caller may add to the batch, release its steps or stop it."""
     timeout_ms: int | None = None
     """None: the default of the kind."""
     not_before_in_ms: int = 0
-    """Commands are sent this long from now at the earliest."""
+    """The delay, counted from now, before the commands may be sent."""
     not_after_in_ms: int = DEFAULT_NOT_AFTER_MS
-    """Commands that have not begun this long from now expire."""
+    """A command expires if it has not started within this time from now."""
     idempotency_key: str | None = None
     """A second request with this key makes nothing and returns the first result."""
     batch_id: str | None = None
@@ -67,7 +67,7 @@ class EnqueueRequest:
     login: Login = Login.NONE
     """The account on a node that `asked_by` may run programs as. Scripts need one."""
     stepwise: bool = False
-    """Make all commands now, and send each when `runs.release_step` names it; `runs.stop_run` ends the rest."""
+    """Create all commands now, but hold each until `runs.release_step` releases it or `runs.stop_run` cancels it."""
 
     @property
     def name(self) -> str:
@@ -90,7 +90,7 @@ class EnqueueResult:
     batch_id: str
     kind: str
     gives_up_after_ms: int
-    """This long after the request, no command of the run can begin or run."""
+    """The time from the request until every command of the run has expired or timed out."""
     commands: Sequence[EnqueuedCommand]
     without_session: Sequence[str]
     """Nodes that were not connected. Their commands wait for them."""
@@ -140,7 +140,7 @@ async def enqueue_in(context: ServiceContext, transaction: Transaction, request:
 
 
 async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
-    """Check a request and choose its nodes, as `enqueue` does first, with the same refusals."""
+    """Validate a request and choose its nodes, without creating commands. This is the first step of `enqueue`."""
     kind = kind_named(request.kind)
     scripts.check_script_access(kind, request)
     check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=request.not_after_in_ms)

@@ -172,7 +172,7 @@ def _check_invocation(kind: CommandKind, payload: messages.ProtoMessage) -> None
     raise _invalid_payload(kind, f'input is {shown(payload.input)}: it takes a JSON object, as in {{"outlet": 3}}')
 
 
-# Rules beyond the payload's types: what a node would ignore or fail at is refused here.
+# Checks beyond the field types. They refuse values that a node would ignore or fail on.
 _CHECKS: Mapping[type[messages.ProtoMessage], Callable[[CommandKind, messages.ProtoMessage], None]] = MappingProxyType(
     {
         messages.InventoryRefreshPayload: _check_sections,

@@ -6,7 +6,8 @@ from bettercompute.services.doctor.finding import DoctorContext, Finding, failed
 from bettercompute.store import controller_runs, doctor, migrations
 from bettercompute.store.migrations import MigrationPhase
 
-# Certificates, proofs and lock expiry all use the database's clock. A proof of possession allows 60 s of skew.
+# Limits for the skew of the database's clock, which certificates, proofs and lock expiry all use. A proof of possession
+# allows 60 s.
 CLOCK_WARNS_MS = 2_000
 CLOCK_FAILS_MS = 30_000
 # Limits for the used fraction of PostgreSQL's NOTIFY queue.
@@ -25,7 +26,7 @@ async def check_migrations(context: DoctorContext) -> Finding:
 
 
 def evaluate_migrations(status: migrations.SchemaStatus) -> Finding:
-    """Fail for a changed or missing migration. Warn of pending clean-up (contract) ones or a newer schema."""
+    """Fail for a changed or missing migration. Warn of a newer schema or pending contract migrations."""
     missing = [migration for migration in status.pending if migration.phase is MigrationPhase.EXPAND]
     if status.changed:
         return failed(
@@ -59,9 +60,9 @@ async def check_clock(context: DoctorContext) -> Finding:
 def evaluate_clock(offset_ms: int, *, ahead_ms: int = 0) -> Finding:
     """Rate the clock skew.
 
-    `offset_ms` is how far server time (`compute_now()`) is ahead of the API's clock. `ahead_ms` is how far the
-    database's clock is ahead of server time. Server time departs from the database's clock when it finds that clock
-    wrong.
+    Server time (`compute_now()`) is normally the database's clock, but follows the control plane's hosts if that clock
+    is wrong (`store.clock`). `offset_ms` is how far server time is ahead of the API's clock. `ahead_ms` is how far the
+    database's clock is ahead of server time.
     """
     if abs(ahead_ms) > CLOCK_FAILS_MS:
         return failed(

@@ -56,7 +56,7 @@ class DoctorContext:
     authorities: Callable[[], Mapping[str, x509.Certificate]]
     """Returns the issuing and signing certificates that are on disk now, by file name."""
     disk: Callable[[], DiskSpace]
-    """Returns the space on the file system that holds this process's state."""
+    """Returns the total and free space of the file system that holds this process's state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,8 +82,8 @@ def evaluate_clocks(unconfirmed: Sequence[AffectedNode]) -> Finding:
         return ok("every node's clock agrees with the control plane's")
     return warning(
         f"{count_of(unconfirmed)} with a host clock more than an hour from the control plane's",
-        cure="set the clocks of these hosts (chrony): a node accepts a false gateway time that matches its clock, "
-        "which locks the node out until `bcd clock reset`; or, if theirs are right, see db.clock and gateways.clocks",
+        cure="set the clocks of these hosts (chrony); if they are right, see db.clock and gateways.clocks. A node with "
+        "a wrong clock may accept a false time from a gateway, and is then locked out until `bcd clock reset`",
         nodes=unconfirmed,
     )
 
@@ -119,7 +119,7 @@ async def check_disks(context: DoctorContext) -> Finding:
 
 
 def evaluate_disks(full: Sequence[AffectedNode]) -> Finding:
-    """Report the nodes that accept no new work."""
+    """Report the nodes that refuse new commands because their journal has no room."""
     if not full:
         return ok("every node has room for its journal")
     return failed(
@@ -135,7 +135,7 @@ async def check_refusals(context: DoctorContext) -> Finding:
 
 
 def evaluate_refusals(refusing: Sequence[AffectedNode]) -> Finding:
-    """Report the nodes that keep an older spec, trust bundle or approver set."""
+    """Report the nodes that refused a spec, a trust bundle or an approver set, and so keep an older one."""
     if not refusing:
         return ok("no node refuses a spec, a trust bundle or an approver set")
     return failed(

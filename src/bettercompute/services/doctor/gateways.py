@@ -20,7 +20,7 @@ SERVING_LIFE_MS = 90 * 86_400_000
 
 
 async def check_leases(context: DoctorContext) -> Finding:
-    """Whether there is a gateway that takes sessions, and none that was lost."""
+    """Whether at least one gateway accepts sessions, and no gateway's lease has expired."""
     return evaluate_leases(await doctor.gateways(context.database))
 
 

@@ -90,6 +90,6 @@ class DoctorService:
             # One broken check must not hide the others.
             log.exception("check failed", check=check.name)
             finding = failed(
-                f"it failed: {type(error).__name__}: {error}", cure="report this bug: the API's log has details"
+                f"the check crashed: {type(error).__name__}: {error}", cure="report this bug: the API's log has details"
             )
         return CheckResult(name=check.name, finding=finding, took_ms=clock.monotonic_ms() - began_ms)

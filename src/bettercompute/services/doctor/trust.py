@@ -35,7 +35,7 @@ async def check_authorities(context: DoctorContext) -> Finding:
 def evaluate_authorities(lifetimes: Mapping[str, tuple[int, int]]) -> Finding:
     """Judge each certificate by its remaining and its total lifetime, in ms. Report the worst."""
     findings = [
-        evaluate_lifetime(f"{name}", left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
+        evaluate_lifetime(name, left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
         for name, (left_ms, life_ms) in lifetimes.items()
     ]
     return max(

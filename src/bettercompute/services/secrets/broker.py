@@ -93,7 +93,8 @@ class SecretBroker:
             )
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
-        # A request for a field (unit) of the spec's section `host` has fixed ids. Any other is for a command.
+        # Fixed workflow and step ids mark a request for a field (unit) of the spec's section `host`. Any other ids name
+        # a batch and a command.
         unit = next(
             (name for name, step in HOST_SECRET_FIELDS.items() if step == (request.workflow_id, request.step_id)), None
         )

@@ -18,7 +18,7 @@ from bettercompute.text.quoting import shown
 NAME_FORM: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 
 OWN_PREFIX: Final = "system."
-"""Names of the control plane's own secrets begin with it. No command may refer to them."""
+"""The prefix of the control plane's own secrets. No command may refer to them."""
 
 _STORED = re.compile(rf"secret://({NAME_FORM})", re.ASCII)
 _VAULT = re.compile(r"vault://([^/#?\s]+)/([^#?\s]+)#([^#\s]+)")

@@ -62,7 +62,7 @@ async def check_host_units(
 
 
 def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSection, caller: Caller) -> None:
-    """Refuse a unit with secrets that differs from `held`, the current section, if the caller may not set it.
+    """Check that the caller may change the units that refer to secrets. `held` is the current section.
 
     Any change counts, because a new address alone would send the secret elsewhere. The node checks the values, and the
     broker checks whether the node may have the secret.

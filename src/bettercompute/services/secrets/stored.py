@@ -37,7 +37,7 @@ class SecretStore:
 
         If `labels` is None, the secret keeps its labels, so that a new value does not expose it to every node.
         """
-        _check(name, value)
+        _check_name_and_size(name, value)
         for key, label in (labels or {}).items():
             check_label(key, label)
         async with context.database.transaction() as transaction:
@@ -64,7 +64,7 @@ class SecretStore:
 
     async def delete(self, context: ServiceContext, *, name: str, deleted_by: str) -> None:
         """Delete a secret. References to it get `not-found` from now on."""
-        _check(name, b"")
+        _check_name_and_size(name, b"")
         async with context.database.transaction() as transaction:
             if not await secrets.delete(transaction, name=name):
                 raise refuse(Reason.NOT_FOUND, f"there is no secret {shown(name)}")
@@ -115,7 +115,7 @@ class SecretStore:
         return len(page)
 
     async def _ensure_key(self, transaction: Transaction) -> None:
-        """Create the key file for the first secret. Refuse if secrets were sealed with another process's file."""
+        """Create the key file if it is missing. Raises Unavailable if stored secrets need a key that it lacks."""
         keys = self.keys.keys()
         used = await secrets.used_keys(transaction)
         if used - key_ids(keys):
@@ -124,7 +124,7 @@ class SecretStore:
             self.keys.create()
 
 
-def _check(name: str, value: bytes) -> None:
+def _check_name_and_size(name: str, value: bytes) -> None:
     if name.startswith(OWN_PREFIX):
         raise refuse(Reason.BAD_REQUEST, f"names that begin with {OWN_PREFIX} are reserved for the control plane")
     if re.fullmatch(NAME_FORM, name, re.ASCII) is None:

@@ -95,14 +95,17 @@ class Vault:
                 return self._token  # another task has logged in meanwhile
             settings = self._settings
             if settings.token_file is not None:
-                self._token = _read(settings.token_file)
+                self._token = _read_credential(settings.token_file)
                 return self._token
             if settings.role_id_file is None or settings.secret_id_file is None:
                 raise NoSecret(SecretError.UNAVAILABLE, "[secrets.vault] has neither token_file nor an AppRole's files")
             response = await self._request(
                 "POST",
                 "/v1/auth/approle/login",
-                body={"role_id": _read(settings.role_id_file), "secret_id": _read(settings.secret_id_file)},
+                body={
+                    "role_id": _read_credential(settings.role_id_file),
+                    "secret_id": _read_credential(settings.secret_id_file),
+                },
             )
             if response.status_code in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
                 raise NoSecret(
@@ -141,7 +144,7 @@ class Vault:
         return self._client
 
 
-def _read(path: Path) -> str:
+def _read_credential(path: Path) -> str:
     try:
         text = path.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:

@@ -1,7 +1,7 @@
 -- The time of a session. See store/clock.py.
 
 -- name: clock.keep
--- other: a session's own settings; the host's clock counts if it is nearer to the last lease renewal
+-- other: a session's own settings; if the clocks differ by over 30 s, use the one nearer to the last lease renewal
 WITH clocks AS (
   SELECT at_ms(:host_ms::bigint) AS host, database_now() AS server, (SELECT max(renewed_at) FROM leases) AS renewed
 ), judged AS (

@@ -1,4 +1,4 @@
--- Commands as people and the API see them. What gateways do with them is in delivery.sql.
+-- The API's statements on commands: enqueue, read and cancel. The gateways' statements are in delivery.sql.
 
 -- name: commands.allocate_seqs
 -- other: the sequence number is part of the signed body, so it is needed before the row exists
@@ -109,7 +109,7 @@ SELECT id AS command_id, node_id, state, reason, message FROM commands
 SELECT node_id, body, signature, result, update_signature FROM commands WHERE id = :command_id;
 
 -- name: commands.output
--- other: read; output that ends before from_offset belongs to a new run on the node, which started at 0 again
+-- other: read; if the stored output ends before from_offset, the node has restarted the command, so read from 0
 SELECT output_offset, data, dropped_bytes FROM command_output
  WHERE command_id = :command_id
    AND output_offset >= CASE WHEN :from_offset > (
@@ -183,14 +183,14 @@ SELECT id AS command_id, node_id, state, reason, message FROM commands WHERE bat
  ORDER BY id;
 
 -- name: commands.newest_batches
--- other: read; steps along the index from batch to batch, which reads only the commands of those that are returned
+-- other: read; skips along the index from batch to batch, so it reads only the commands of the returned batches
 WITH RECURSIVE newest AS (
   (SELECT batch_id, 1 AS place FROM commands WHERE batch_id < :before ORDER BY batch_id DESC LIMIT 1)
   UNION ALL
   SELECT (SELECT c.batch_id FROM commands c WHERE c.batch_id < newest.batch_id ORDER BY c.batch_id DESC LIMIT 1),
          newest.place + 1
     FROM newest WHERE newest.batch_id IS NOT NULL AND newest.place < :page_size)
-SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS created_at_ms, all_of_it.counts
+SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS created_at_ms, totals.counts
   FROM newest
  CROSS JOIN LATERAL (
    SELECT c.kind, c.created_by, c.created_at FROM commands c
@@ -198,5 +198,5 @@ SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS creat
  CROSS JOIN LATERAL (
    SELECT json_object_agg(state, commands)::text AS counts
      FROM (SELECT c.state, count(*) AS commands FROM commands c
-            WHERE c.batch_id = newest.batch_id GROUP BY c.state) counted) all_of_it
+            WHERE c.batch_id = newest.batch_id GROUP BY c.state) counted) totals
  ORDER BY newest.batch_id DESC;

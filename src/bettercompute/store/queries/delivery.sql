@@ -57,7 +57,7 @@ WITH batches AS MATERIALIZED (
   FOR NO KEY UPDATE OF s
 ), stored AS (
   INSERT INTO node_events (node_id, journal_id, seq, event_id, type, occurred_at, recovered, payload)
-  -- Columns come as text, separated by chr(31); the column of a single event without a payload is the empty text.
+  -- Each column is one string, split at chr(31). One event with an empty payload splits into no element, hence NULL.
   SELECT b.node_id, b.journal_id, u.seq, u.event_id, u.type, at_ms(u.occurred_at_ms), u.recovered,
     convert_to(coalesce(u.payload, ''), 'UTF8')
   FROM unnest(string_to_array(:batch_numbers::text, chr(31))::int[], string_to_array(:seqs::text, chr(31))::bigint[],
@@ -171,8 +171,8 @@ WHERE o.command_id = locked.command_id AND o.output_offset = locked.output_offse
 -- name: delivery.trim_output
 -- fact
 WITH sized AS MATERIALIZED (
-  -- Sum the stored sizes instead of trusting the daemon's offsets, which could keep a piece at every offset.
-  -- Each piece counts as a minimum size to bound their number, because every trim reads them all.
+  -- Sum the stored sizes instead of trusting offsets: with overlapping pieces, a daemon could store one at each offset.
+  -- Small pieces count as piece_bytes_min. That limits their number, which matters because every trim reads them all.
   SELECT o.command_id, o.output_offset,
     sum(greatest(octet_length(o.data), :piece_bytes_min::int))
       OVER (PARTITION BY o.command_id ORDER BY o.output_offset DESC ROWS UNBOUNDED PRECEDING)
@@ -230,8 +230,8 @@ WITH input AS MATERIALIZED (
   SELECT held.id, routed.* FROM routed JOIN unnest(:held_node_ids::text[], :held_ids::text[]) AS held (node_id, id)
     ON held.node_id = routed.node_id
 ), locked AS MATERIALIZED (
-  -- Check the state below, on the locked rows. Here the planner would use statistics that may date from an idle
-  -- moment, expect one pending row, and join thousands in nested loops over whole tables.
+  -- The UPDATE below checks the state. With that check here, statistics from an idle moment could make the planner
+  -- expect one pending row, and then join thousands in nested loops over whole tables.
   SELECT c.id, c.state, c.cancel_requested_at, chosen.session_id, chosen.session_epoch, chosen.boot_id,
     (c.session_id, c.session_epoch) = (chosen.session_id, chosen.session_epoch) AS in_session
   FROM commands c JOIN chosen ON chosen.id = c.id AND chosen.node_id = c.node_id

@@ -1,4 +1,4 @@
--- State changes that no gateway records, by the liveness controller. None of them releases resources.
+-- The liveness controller's statements: state changes that no gateway records. None of them releases resources.
 
 -- name: liveness.overdue
 -- other: read; connected nodes whose gateway is lost, or that were silent for at least the shortest limit

@@ -1,4 +1,4 @@
--- Lock, revoke and forget nodes. All statements run under the lock of nodes.lock_session.
+-- Lock, revoke and forget nodes. All writes run under the lock of nodes.lock_session.
 
 -- name: node_locks.lock
 -- other: an operator's request; a second lock replaces the first
@@ -9,7 +9,7 @@ UPDATE nodes
 RETURNING node_id;
 
 -- name: node_locks.unlock
--- other: an operator's request; an expired lock needs no removal
+-- other: an operator's request; also clears an expired lock, and returns whether the lock was still in force
 WITH held AS (
   SELECT node_id, locked_until IS NULL OR locked_until > compute_now() AS holds
     FROM nodes WHERE node_id = :node_id AND locked_at IS NOT NULL ORDER BY node_id FOR NO KEY UPDATE)

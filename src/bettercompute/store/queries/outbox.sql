@@ -42,7 +42,7 @@ SELECT id, type, node_id, payload::text AS payload, to_ms(created_at) AS created
  LIMIT :page_size;
 
 -- name: outbox.read_span
--- other: read; the limits of the range bound the cost of finding a node's few events among many others
+-- other: read; the range limits the cost of searching for one node's few events among many others
 SELECT id, type, node_id, payload::text AS payload, to_ms(created_at) AS created_at_ms, position
   FROM outbox
  WHERE position BETWEEN :first_position AND :last_position AND (:node_id::text IS NULL OR node_id = :node_id)

@@ -23,7 +23,7 @@ SELECT c.id AS command_id, c.kind, c.lane::int AS lane, c.state::int AS state, c
       AND h.session_id = s.session_id AND h.session_epoch = s.session_epoch
       AND h.finished_at + ms(h.timeout_ms) > compute_now()
     ORDER BY h.seq LIMIT :holders_max) AS abandoned,
-  -- Commands for a later time do not block others.
+  -- Count the commands ahead in the queue. Those scheduled for later are left out, as they block nothing.
   (SELECT count(*) FROM (
      (SELECT FROM commands b
        WHERE b.node_id = c.node_id AND b.lane = c.lane AND b.state = 1 AND b.not_before IS NULL AND b.seq < c.seq

@@ -75,8 +75,9 @@ SELECT count(*) AS nodes FROM workflows w LEFT JOIN nodes n ON n.node_id = w.sub
 SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'halted' ORDER BY rollout_id DESC;
 
 -- name: rollouts.progress
--- other: read at each step under the rollout's lock; reads only one waiting and one succeeded node, not thousands
-WITH telling AS (
+-- other: read at each step under the rollout's lock; besides canaries, reads only one waiting, one succeeded and one
+-- skipped node, not thousands
+WITH relevant AS (
   SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('running', 'failed', 'cancelled')
   UNION ALL
   SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('waiting', 'succeeded', 'skipped') AND canary
@@ -100,7 +101,7 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
          SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
        coalesce(to_ms(max(w.ended_at) FILTER (WHERE w.canary)), 0) AS last_canary_ended_at_ms,
        coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS past_canaries
-  FROM telling w;
+  FROM relevant w;
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; waiting nodes that can start now, in starting order
@@ -115,7 +116,7 @@ SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;
 
 -- name: rollouts.running
--- other: read under the rollout's lock; running nodes whose command has ended, or that have been silent too long
+-- other: read under the rollout's lock; running nodes whose command has ended or is missing, or that are overdue
 SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
        c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report
   FROM workflows w
@@ -195,7 +196,7 @@ SELECT s.node_id FROM node_sessions s
    AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running');
 
 -- name: rollouts.reported_specs
--- other: read when a spec rollout begins; before the oldest generation that is kept, the sections may have differed
+-- other: read when a spec rollout begins; if no stored generation changed the sections, assume that the oldest one did
 SELECT n.node_id, n.spec_body, t.report,
        (SELECT coalesce(max(s.generation) FILTER (WHERE s.changed && :sections::text[]), min(s.generation),
                         n.spec_generation)

@@ -1,6 +1,6 @@
 -- Sessions: the Hello transaction, liveness, closing. Lock order: node_sessions, nodes, node_certs, commands, inserts.
--- `coalesce` around a comparison of `gateway_id` keeps the planner off that column's index. Statistics from before the
--- nodes connected promise one row there, and the plan would compare each session of the gateway with each input row.
+-- `coalesce` around a comparison of `gateway_id` keeps the planner off that column's index. With statistics from before
+-- the nodes connected, it would expect one row per gateway, and compare each of its sessions with each input row.
 
 -- name: sessions.lock_for_hello
 -- other: takes the lock under which the following statements of a Hello run
@@ -110,7 +110,8 @@ WITH taken AS (
   INSERT INTO node_labels (node_id, source, key, value)
   SELECT taken.node_id, 'system', u.key, u.value
   FROM taken, unnest(:capability_labels::text[], :label_values::text[]) AS u (key, value)
-  -- A gateway may neither read nor update values. The count makes the deletion of a driver's old version come first.
+  -- A gateway may neither read nor update label values, so driver labels are deleted and inserted again. The count
+  -- makes the deletion run first.
   WHERE (SELECT count(*) FROM unlabelled) >= 0
   ORDER BY u.key
   ON CONFLICT DO NOTHING
@@ -237,7 +238,7 @@ WITH input AS MATERIALIZED (
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), closed AS (
-  -- An orderly close ends the live window in which another boot id would count as a duplicate.
+  -- After an orderly close, a Hello with another boot id no longer counts as a duplicate machine.
   UPDATE node_sessions s SET gateway_id = NULL, disconnected_at = compute_now()
   FROM locked WHERE s.node_id = locked.node_id
 ), nodes_locked AS MATERIALIZED (

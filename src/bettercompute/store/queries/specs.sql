@@ -39,7 +39,7 @@ LEFT JOIN node_status t ON t.node_id = :node_id
 WHERE n.node_id = :node_id;
 
 -- name: specs.signed
--- other: read by the issuer of workload tokens, which verifies the signature
+-- other: read by the secret broker and the issuer of workload tokens, which verify the signature
 SELECT spec_body AS body, spec_signature AS signature FROM nodes WHERE node_id = :node_id AND spec_body IS NOT NULL;
 
 -- name: specs.generation

@@ -37,7 +37,7 @@ RETURNING node_id;
 SELECT node_id FROM join_token_uses WHERE token_id = :token_id AND csr_sha256 = :csr_sha256;
 
 -- name: tokens.find_by_secret
--- other: read, to explain why a token was refused
+-- other: read, to find the machine that a token expects, or to explain why a token was refused
 SELECT token_id, site, role, tenant_controlled, node_id, allowed_kinds, used_csr_sha256, used_node_id,
        to_ms(expires_at) AS expires_at_ms, to_ms(used_at) AS used_at_ms, to_ms(revoked_at) AS revoked_at_ms,
        expires_at <= compute_now() AS expired, attestor, machine::text AS machine, uses, labels::text AS labels
@@ -61,7 +61,7 @@ UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
 RETURNING token_id;
 
 -- name: tokens.replace
--- other: requested by an operator, who expects the same TPM or account again; the older token stays in the list
+-- other: an operator registers the same TPM or account again; the old token gets another digest and stays in the list
 UPDATE join_tokens
    SET secret_sha256 = sha256(secret_sha256 || convert_to(token_id, 'UTF8')),
        revoked_at = CASE WHEN used_at IS NULL THEN coalesce(revoked_at, compute_now()) ELSE revoked_at END,
@@ -69,7 +69,7 @@ UPDATE join_tokens
  WHERE secret_sha256 = :secret_sha256;
 
 -- name: tokens.revoke_tpms
--- other: requested by an operator, who expects another TPM for the node
+-- other: an operator registers another TPM for the node
 UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
  WHERE attestor = 'tpm' AND node_id = :node_id AND revoked_at IS NULL AND used_at IS NULL;
 

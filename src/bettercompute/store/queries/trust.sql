@@ -10,7 +10,7 @@ SELECT version, content_sha256, signed_bundle, to_ms(created_at) AS created_at_m
 LOCK TABLE trust_bundles IN SHARE ROW EXCLUSIVE MODE;
 
 -- name: trust.insert
--- other: published by JoinService
+-- other: under trust.lock
 INSERT INTO trust_bundles (version, content_sha256, signed_bundle) VALUES (:version, :content_sha256, :signed_bundle);
 
 -- name: trust.notify
@@ -43,15 +43,15 @@ UPDATE trust_keys SET first_version = :version
  WHERE first_version = 0 AND stage <> 'retired' AND purpose = ANY (:purposes::text[]);
 
 -- name: trust.connected_behind
--- other: a step of a rotation: the connected nodes without a version, and their number; without or only with the
--- excepted nodes
+-- other: a step of a rotation: connected nodes that lack this bundle version, and their number; `of_excepted` chooses
+-- between the excepted nodes and all others
 SELECT s.node_id AS name, count(*) OVER () AS total FROM node_sessions s
  WHERE s.gateway_id IS NOT NULL AND s.trust_version < :version::bigint
    AND (s.node_id = ANY (:excepted::text[])) = :of_excepted::boolean
  ORDER BY s.node_id LIMIT :named_max;
 
 -- name: trust.returning_behind
--- other: a step of a rotation: nodes without a version that can still reconnect with their certificate
+-- other: a step of a rotation: nodes that lack this bundle version and can still reconnect with their certificate
 SELECT s.node_id AS name, count(*) OVER () AS total FROM node_sessions s
  WHERE s.trust_version < :version::bigint
    AND (s.node_id = ANY (:excepted::text[])) = :of_excepted::boolean AND EXISTS (
