@@ -70,12 +70,15 @@ async def oldest_unnumbered_ms(queries: Queries) -> int:
 
 
 async def conditions(queries: Queries, *, types: Sequence[str]) -> list[AffectedNode]:
-    """Return the nodes that have one of these conditions."""
-    rows = await queries.fetch("doctor.conditions", types=list(types), named_max=NAMED_MAX + 1)
-    return [
-        AffectedNode(node_id=row["node_id"], about=f"{row['type']} ({row['reason']})" if row["reason"] else row["type"])
-        for row in rows
-    ]
+    """Return the nodes that have any of these conditions, each node once."""
+    # A node has up to one row per type, so this many rows hold enough different nodes.
+    rows = await queries.fetch("doctor.conditions", types=list(types), named_max=(NAMED_MAX + 1) * len(types))
+    by_node: dict[str, list[str]] = {}
+    for row in rows:
+        condition = f"{row['type']} ({row['reason']})" if row["reason"] else row["type"]
+        by_node.setdefault(row["node_id"], []).append(condition)
+    affected = [AffectedNode(node_id=node_id, about=", ".join(found)) for node_id, found in by_node.items()]
+    return affected[: NAMED_MAX + 1]
 
 
 async def expiring(queries: Queries, *, within_ms: int) -> list[AffectedNode]:

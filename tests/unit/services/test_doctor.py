@@ -232,3 +232,14 @@ async def test_nodes_are_found_by_what_is_wrong_with_them(database: Database, ar
 async def test_the_schema_is_compared_with_the_files(around: DoctorContext) -> None:
     finding = await database_checks.check_migrations(around)
     assert finding == ok(f"all {len(migrations.read())} migrations are applied")
+
+
+async def test_a_node_with_two_conditions_counts_once(database: Database, around: DoctorContext) -> None:
+    await seed.add_node(database, "n1", serial="a1")
+    await database.query(
+        "INSERT INTO node_conditions (node_id, type, source, status, reason) VALUES "
+        "('n1', 'SpecRefused', 'daemon', 'true', 'bad-signature'), ('n1', 'TrustBundleRefused', 'daemon', 'true', '')"
+    )
+    finding = await fleet.check_refusals(around)
+    assert finding.sentence.startswith("1 node refused")
+    assert finding.nodes == (AffectedNode(node_id="n1", about="SpecRefused (bad-signature), TrustBundleRefused"),)
