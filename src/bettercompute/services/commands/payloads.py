@@ -103,7 +103,8 @@ def with_quantities(descriptor: Descriptor, value: Mapping[str, Any]) -> dict[st
 
     Only unsigned fields are durations and sizes: timestamps are signed, and a duration there would mean the year 1970.
     """
-    return {name: _quantity(descriptor.fields_by_name.get(name), item) for name, item in value.items()}
+    fields = {**descriptor.fields_by_camelcase_name, **descriptor.fields_by_name}
+    return {name: _quantity(fields.get(name), item) for name, item in value.items()}
 
 
 def _quantity(field: FieldDescriptor | None, value: object) -> object:
