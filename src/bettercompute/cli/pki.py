@@ -96,9 +96,10 @@ def issue_gateway(
     else:
         output.print_facts({**facts, "names": ", ".join(names)})
     if dropped := [name for name in current_names if name not in names]:
+        all_names = dict.fromkeys([*current_names, *names])
         output.note(
             f"warning: the new certificate does not list {', '.join(dropped)}, so nodes that dial it cannot reconnect; "
-            f"if any do, repeat the command with --san {' --san '.join(map(shlex.quote, current_names))}"
+            f"if any do, repeat the command with --san {' --san '.join(map(shlex.quote, all_names))}"
         )
     if all(name.startswith("*.") for name in names):
         output.note("nodes cannot dial such a name: set advertise_url under [gateway] in the configuration")

@@ -297,6 +297,7 @@ def test_renewal_keeps_the_names_and_warns_of_a_dropped_one(installation: KeyFol
     renewed = issue()
     assert "gw.example.org, ::1" in renewed.stdout
     assert "warning" not in renewed.stderr
-    assert "with --san gw.example.org --san ::1" in issue("--san", "gw.exmaple.org").stderr
+    warned = issue("--san", "new.example.org", "--san", "::1")
+    assert "with --san gw.example.org --san ::1 --san new.example.org\n" in warned.stderr
     (out / "gateway.pem").write_text("damaged")
     assert issue("--san", "gw.example.org").exit_code == 0
