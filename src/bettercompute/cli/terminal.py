@@ -31,7 +31,8 @@ class Terminal:
         """The console of rich, for progress bars and widths."""
         from rich.console import Console
 
-        return Console(stderr=self._stderr, soft_wrap=True, highlight=False)
+        # By default rich reads `[red]` as a style, and `:1234:` in an IPv6 address as an emoji.
+        return Console(stderr=self._stderr, soft_wrap=True, highlight=False, markup=False, emoji=False)
 
     @property
     def width(self) -> int:

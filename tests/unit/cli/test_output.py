@@ -7,6 +7,7 @@ import pytest
 from bettercompute.cli import output
 from bettercompute.cli.nodes import print_refusals
 from bettercompute.cli.results import print_outcome
+from bettercompute.cli.terminal import Terminal
 
 FORGED = "disk\nnode-9: succeeded\x1b[2J"
 
@@ -32,3 +33,11 @@ def test_a_line_break_in_a_message_names_no_other_node(capsys: pytest.CaptureFix
         "0 of 1 succeeded",
         "n1: failed (no-disk: disk node-9: succeeded\ufffd[2J)",
     ]
+
+
+@pytest.mark.parametrize("options", [{}, {"markup": False}])
+@pytest.mark.parametrize("text", ["52:54:ab:01:cd:02", "fd00:1234:a::1", "GPU [/x]", "[red]GPU"])
+def test_a_terminal_shows_text_literally(text, options, capsys, monkeypatch) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    Terminal().print(text, **options)
+    assert capsys.readouterr().out == f"{text}\n"
