@@ -18,17 +18,17 @@ _SLACK_MS_MAX: Final = 60_000
 
 
 def parse_past(text: str, *, now: datetime) -> datetime:
-    """Parse `text` as a time in the past, in the time zone of `now`.
+    """Parse `text` as a time in the past. Without a zone it is local time, with the UTC offset of that date.
 
     Raises `typer.BadParameter` with the accepted formats.
     """
     text = text.strip()
     if text.lower() in _DAYS_AGO:
-        return datetime.combine(now.date() - timedelta(days=_DAYS_AGO[text.lower()]), time(), tzinfo=now.tzinfo)
+        return datetime.combine(now.date() - timedelta(days=_DAYS_AGO[text.lower()]), time()).astimezone()
     try:
         found = _clock_time(text, now=now) if ":" in text[:3] else datetime.fromisoformat(text.upper())
-        return found if found.tzinfo is not None else found.replace(tzinfo=now.tzinfo)
-    except ValueError:
+        return found if found.tzinfo is not None else found.astimezone()
+    except (ValueError, OverflowError):
         pass
     try:
         return now - timedelta(milliseconds=parse_duration_ms(text.removesuffix("ago")))
@@ -40,12 +40,11 @@ def parse_past(text: str, *, now: datetime) -> datetime:
 
 
 def _clock_time(text: str, *, now: datetime) -> datetime:
-    """Return the most recent occurrence of this time of day."""
+    """Return the most recent occurrence of this time of day. It has a zone only if `text` names one."""
     hour, _, rest = text.upper().partition(":")
     time_of_day = time.fromisoformat(f"{hour.zfill(2)}:{rest}")
-    zone = time_of_day.tzinfo or now.tzinfo
-    found = datetime.combine(now.astimezone(zone).date(), time_of_day, tzinfo=zone)
-    return found if found <= now else found - timedelta(days=1)
+    found = datetime.combine(now.astimezone(time_of_day.tzinfo).date(), time_of_day)
+    return found if found.astimezone() <= now else found - timedelta(days=1)
 
 
 def relative(moment: str | None) -> str:

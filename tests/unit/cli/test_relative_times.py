@@ -1,10 +1,21 @@
 """A moment is shown with the distance that the operator has just asked for."""
 
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from bettercompute.cli.times import parse_past, relative
+
+
+@pytest.fixture
+def in_helsinki():
+    """Local time is UTC+2, and UTC+3 from 29 March to 25 October 2026."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "EET-2EEST,M3.5.0/3,M10.5.0/4")
+        time.tzset()
+        yield
+    time.tzset()
 
 
 @pytest.mark.parametrize(("hours", "shown"), [(4, "in 4h"), (3.9, "in 3h"), (2400, "in 100d"), (-4, "4h ago")])
@@ -22,6 +33,23 @@ def test_the_time_that_a_request_takes_does_not_cost_a_whole_unit(hours, shown):
         ("7:00+09:00", "2026-12-24T07:00+09:00"),
     ],
 )
+@pytest.mark.usefixtures("in_helsinki")
 def test_a_time_of_day_is_its_latest_occurrence_in_its_own_zone(text: str, expected: str) -> None:
     now = datetime.fromisoformat("2026-12-24T01:00+02:00")
+    assert parse_past(text, now=now) == datetime.fromisoformat(expected)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2026-10-20T10:00", "2026-10-20T10:00+03:00"),
+        ("yesterday", "2026-10-24T00:00+03:00"),
+        ("22:00", "2026-10-24T22:00+03:00"),
+        ("9:00", "2026-10-25T09:00+02:00"),
+        ("24h", "2026-10-24T13:00+03:00"),
+    ],
+)
+@pytest.mark.usefixtures("in_helsinki")
+def test_a_local_time_before_a_clock_change_has_the_offset_of_that_time(text: str, expected: str) -> None:
+    now = datetime.fromisoformat("2026-10-25T12:00+02:00")
     assert parse_past(text, now=now) == datetime.fromisoformat(expected)
