@@ -8,6 +8,7 @@ with the command. See docs/testing.md, "Simulator".
 from __future__ import annotations
 
 import contextlib
+import shlex
 import shutil
 import subprocess
 import tempfile
@@ -124,9 +125,8 @@ def run(
     failed = output.run(lambda: _run(seed, scenario=scenario, json=json))
     if failed:
         seeds = ", ".join(str(number) for number in failed)
-        output.fail(
-            f"invariants were violated by seed {seeds} of {scenario}, at {_commit()}: `make sim SEED={failed[0]}`"
-        )
+        repeat = f"make sim SEED={failed[0]} SCENARIO={shlex.quote(scenario)}"
+        output.fail(f"invariants were violated by seed {seeds} of {scenario}, at {_commit()}: `{repeat}`")
 
 
 def _run(seed: str, *, scenario: str, json: bool) -> list[int]:

@@ -102,7 +102,7 @@ def test_a_broken_promise_says_how_to_see_it_again(tiny: str, monkeypatch: pytes
     assert "BROKEN epochs rise: n1: 3 after 4" in told.output
     assert "no more faults" in told.output
     assert "invariants were violated by seed 7" in told.output
-    assert "make sim SEED=7" in told.output
+    assert f"make sim SEED=7 SCENARIO={tiny}`" in told.output
 
 
 @pytest.mark.parametrize(
