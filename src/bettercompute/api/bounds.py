@@ -27,7 +27,7 @@ from bettercompute.protocol.limits import KIB, MIB
 from bettercompute.rollouts.release_file import RELEASE_BYTES_MAX
 from bettercompute.text.quoting import shown
 
-# A run names up to 20,000 nodes and carries a payload of up to 1 MiB.
+# A run names up to 20,000 nodes and carries a payload of up to 1 MiB. A step names up to 20,000 commands.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
 RUN_PATHS: Final = frozenset({"/v1/commands", "/v1/commands/preview", "/v1/rollouts"})
 # The limit for a spec as JSON. A stored spec may be twice this size, but only the control plane itself writes
@@ -70,6 +70,8 @@ def needs_principal(path: str) -> bool:
 def body_bytes_max(method: str, path: str) -> int:
     """Return how large this request's body may be."""
     if method == "POST" and path in RUN_PATHS:
+        return RUN_BODY_BYTES_MAX
+    if method == "POST" and path.startswith("/v1/batches/") and path.endswith("/steps"):
         return RUN_BODY_BYTES_MAX
     if method in {"PUT", "PATCH"} and path.startswith("/v1/nodes/") and path.endswith("/spec"):
         return SPEC_BODY_BYTES_MAX

@@ -13,6 +13,7 @@ from bettercompute.api.app import create_app
 from bettercompute.api.auth import Principal, Role
 from bettercompute.api.bounds import RequestLimitsMiddleware
 from bettercompute.server.http import HttpServer, listen
+from bettercompute.services.commands.targets import BATCH_NODES_MAX
 
 BEARER = [(b"authorization", b"Bearer secret-operator")]
 
@@ -103,6 +104,14 @@ async def test_a_body_at_the_bound_is_read(clients, two_nodes):
     headers = {"content-type": "application/json"}
     answer = await clients["operator"].post("/v1/commands", content=text + b"}", headers=headers)
     assert answer.status_code == 201, answer.text
+
+
+async def test_a_step_may_name_every_command_of_a_batch(clients):
+    unknown = "00000000-0000-7000-8000-000000000000"
+    answer = await clients["operator"].post(
+        f"/v1/batches/{unknown}/steps", json={"commands": [unknown] * BATCH_NODES_MAX}
+    )
+    assert answer.status_code == 404
 
 
 async def test_a_body_that_does_not_come_ends_the_request(clients, context, monkeypatch):
