@@ -281,4 +281,4 @@ def test_files_are_copied_over_ssh(with_sshd, tmp_path: Path, tool) -> None:
 def test_a_node_without_sshd_names_the_other_way(fleet: Fleet) -> None:
     ended = fleet.run("ssh", "--stdio", f"{NODE}.bc")
     assert ended.returncode == 255
-    assert b"`better-compute exec node-1` opens a shell without it" in ended.stderr
+    assert b"`better-compute exec node-1` opens a shell without an SSH server" in ended.stderr

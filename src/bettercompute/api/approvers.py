@@ -142,7 +142,7 @@ def read_signature(text: str) -> messages.Signature:
     try:
         found = messages.Signature.FromString(_decode_base64(text))
     except DecodeError as error:
-        raise refuse(Reason.BAD_REQUEST, "the signature does not decode") from error
+        raise refuse(Reason.BAD_REQUEST, "signature is not a serialized Signature message") from error
     return messages.Signature(value=found.value, kid=found.kid)
 
 
@@ -150,7 +150,7 @@ def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except ValueError as error:
-        raise refuse(Reason.BAD_REQUEST, "this is not base64") from error
+        raise refuse(Reason.BAD_REQUEST, "a public key or signature in this request is not base64") from error
 
 
 async def _read_sets(context: ApiContext) -> ApproversShape:

@@ -177,7 +177,7 @@ class BatchWatch:
         return self._batch(command_ids)
 
     def nothing_new(self) -> Batch:
-        """Return the answer of a wait that timed out."""
+        """Return the response without items, for a wait in which no command finished."""
         return self._batch([])
 
     def _batch(self, command_ids: list[str]) -> Batch:

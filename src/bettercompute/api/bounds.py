@@ -35,7 +35,7 @@ RUN_PATHS: Final = frozenset({"/v1/commands", "/v1/commands/preview", "/v1/rollo
 SPEC_BODY_BYTES_MAX: Final = 2 * MIB
 # A secret of 64 KiB in base64, and its labels.
 SECRET_BODY_BYTES_MAX: Final = 128 * KIB
-# The largest of the other requests carries a 16 KiB certificate request.
+# All other requests, except the upload of a release. There is ample room for a 16 KiB certificate request.
 BODY_BYTES_MAX: Final = 64 * KIB
 # Clients send a body in one go. One that pauses for longer is only holding a request slot.
 BODY_WAIT_S: Final = 30
@@ -51,7 +51,7 @@ QUERY_BYTES_MAX: Final = 8 * KIB
 REQUESTS_MAX: Final = 512
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
-# Browsers cannot set headers of a WebSocket, so they name the token as a subprotocol.
+# Browsers cannot set headers on a WebSocket, so they send the token as a subprotocol with this prefix.
 TOKEN_PROTOCOL: Final = "bc.token."  # noqa: S105 - a prefix, not a secret
 # Read and discard up to this much of a refused body. Closing with unread data resets the connection, and the client
 # would not see the response.
@@ -91,13 +91,13 @@ class RequestLimitsMiddleware:
         self._open = {"http": 0, "websocket": 0}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Let a request through, or answer it here."""
+        """Pass a request to the application, or refuse it."""
         kind = scope["type"]
         if kind not in self._open:
             await self._app(scope, receive, send)
             return
         exchange = _Exchange(scope, receive, send) if kind == "http" else _Upgrade(scope, receive, send)
-        refusal = _head_refusal(scope, body_bytes=exchange.declared_bytes)
+        refusal = _refuse_oversized(scope, body_bytes=exchange.declared_bytes)
         if refusal is not None or not needs_principal(scope["path"]):
             await (refusal or self._app)(scope, exchange.receive, exchange.send)
             return
@@ -126,7 +126,7 @@ def _authorization(scope: Scope) -> str:
     return f"Bearer {protocols[0].removeprefix(TOKEN_PROTOCOL)}" if protocols else ""
 
 
-def _head_refusal(scope: Scope, *, body_bytes: int) -> Response | None:
+def _refuse_oversized(scope: Scope, *, body_bytes: int) -> Response | None:
     header_bytes = sum(len(name) + len(value) for name, value in scope["headers"])
     if header_bytes > HEADER_BYTES_MAX or len(scope["headers"]) > HEADERS_MAX:
         return problem(
@@ -191,7 +191,7 @@ class _Upgrade:
 
 
 class _Exchange:
-    """One request and its answer: counts the body, and discards its unread rest when the answer ends."""
+    """One HTTP request and its response. Counts the request body, and discards any unread part at the end."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
@@ -224,7 +224,7 @@ class _Exchange:
         return message
 
     async def send(self, message: Message) -> None:
-        """Send, holding back the end of the answer until the client has had a moment to finish sending."""
+        """Send a message. Delay the end of the response briefly, so that the client can finish sending its body."""
         if message["type"] == "http.response.start":
             # Responses contain untrusted data, which browsers must not render as HTML.
             MutableHeaders(scope=message).setdefault("x-content-type-options", "nosniff")

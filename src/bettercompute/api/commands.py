@@ -43,7 +43,7 @@ class RunRequest(Body):
     selector: SelectorText | None = None
     all: bool = False
     batch_id: Id | None = None
-    """Add the commands to this batch, which the same caller began with the same kind."""
+    """Add the commands to this existing batch. It must have the same creator and the same kind."""
     timeout_ms: Annotated[int, Field(ge=1, le=MAX_TIMEOUT_MS)] | None = None
     not_before_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
     """Send the commands this long from now at the earliest, by the database's clock. Less than `not_after_ms`."""
@@ -103,7 +103,7 @@ class Asked(BaseModel):
 
 
 class Preview(BaseModel):
-    """The nodes on which the run would make commands."""
+    """The nodes that would get a command."""
 
     kind: str
     nodes: list[Asked]
@@ -266,7 +266,7 @@ async def get_output(
 ) -> Output:
     """Return the next pieces of a command's output. About the last 64 KiB are kept.
 
-    A node that restarts may run the command again. Its output then begins at offset 0 again, and so does this answer.
+    A node that restarts may run the command again. The output, and this response, then start at offset 0.
     """
     await label_scopes.check_command(context.database, caller, command_id)
     command = await commands.get(context.database, command_id=command_id)
@@ -287,7 +287,7 @@ async def cancel(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
 ) -> CancelAnswer:
-    """Cancel a command. The request is kept until the node receives it. A result that arrives first is kept."""
+    """Cancel a command. The request is stored until the node receives it. If a result arrives first, it stands."""
     await label_scopes.check_command(context.database, caller, command_id)
     result = await cancelling.cancel(context, command_id=command_id, cancelled_by=caller.name, reason=request.reason)
     return CancelAnswer(id=command_id, outcome=result.outcome.value, state=result.state.name.lower())

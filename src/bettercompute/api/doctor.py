@@ -44,7 +44,7 @@ class CheckShape(BaseModel):
 
 
 class Examination(BaseModel):
-    """All checks that were made, and the worst of their levels."""
+    """The results of the checks, and the worst level among them."""
 
     at: str | None
     level: str

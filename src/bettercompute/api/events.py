@@ -41,7 +41,7 @@ FOLLOW_ROWS = 200
 SEND_S = 20.0
 # How long a stalled client then has to read the final error event.
 END_S = 20.0
-# How many positions one page scans when filtering by node.
+# The most positions that one page scans. This bounds the cost of filtering by node.
 SPAN_POSITIONS = 20_000
 # How often an idle stream sends a keep-alive. Proxies close connections that are idle for a minute.
 KEEP_ALIVE_S = 15.0
@@ -82,7 +82,7 @@ class EventShape(BaseModel):
 
 
 class EventPage(BaseModel):
-    """Events by position, ascending or descending. Pass `next` as `after`; it is None on the last page."""
+    """A page of events, ordered by position. Pass `next` as `after` for the next page; it is None on the last."""
 
     items: list[EventShape]
     next: int | None
@@ -187,7 +187,9 @@ class EventStream(StreamingResponse):
                 async with asyncio.timeout(SEND_S):
                     await send({"type": "http.response.body", "body": chunk.encode(), "more_body": True})
         except TimeoutError:
-            _log.warning("a reader of events was dropped", reason=Reason.SLOW_CONSUMER, after_s=SEND_S)
+            _log.warning(
+                "disconnected an event stream client that stopped reading", reason=Reason.SLOW_CONSUMER, after_s=SEND_S
+            )
             last = _DROPPED.encode()
         finally:
             # Unsubscribe first, so that a stalled reader no longer counts against SUBSCRIBERS_MAX.

@@ -24,15 +24,15 @@ from bettercompute.api.fields import Storable
 from bettercompute.store import nodes
 from bettercompute.store.nodes import FleetNode
 
-# The copy is stale once it is older than both AGE_MS_MIN and AGE_PER_READ times the duration of a read. All callers
-# together thus cost at most a twentieth of a core.
+# The copy stays fresh for AGE_PER_READ times as long as reading it took, and for at least AGE_MS_MIN. Refreshing thus
+# costs at most a twentieth of a core, however many callers there are.
 AGE_MS_MIN: Final = 1_000
 AGE_PER_READ: Final = 20
 # How many deleted nodes are remembered for deltas.
 # Beyond that, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
 TAG_CHARACTERS_MAX: Final = 64
-# How many responses are cached. There is one for each version in callers' tags, and most tags are recent.
+# How many responses are cached, one for each version that callers ask from. Most ask from a recent version.
 ANSWERS_MAX: Final = 16
 # gzip levels. The whole fleet is compressed once for many callers, but a delta serves only a few.
 WHOLE_LEVEL: Final = 5
@@ -61,7 +61,7 @@ class FleetShape(BaseModel):
 
 
 class FleetCopy:
-    """The fleet in memory, with the version in which each node changed last."""
+    """An in-memory copy of the fleet. For each node it records the version of the copy that last changed it."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context

@@ -1,6 +1,6 @@
 """A summary of a node's machine: host name, address and operating system.
 
-They come from three small inventory sections, so that a page of a listing costs one more query and no large body.
+It is built from three small inventory sections, so adding it to a page of nodes costs one query and little data.
 """
 
 from __future__ import annotations

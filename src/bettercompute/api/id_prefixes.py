@@ -21,7 +21,7 @@ from bettercompute.store import id_prefixes
 from bettercompute.store.id_prefixes import IdKind
 
 # The shortest prefix. Ids created within about a minute share their first 8 characters.
-# On a quiet day, a shorter prefix could match the only command by accident.
+# If there are few commands, a shorter prefix could match one by accident.
 CHARACTERS_MIN: Final = 8
 CANDIDATES_MAX: Final = 10
 

@@ -40,7 +40,7 @@ _HTTP = {
 # The reason codes for HTTP exceptions raised by the framework or by the request limits middleware.
 _REASONS = {HTTPStatus.REQUEST_ENTITY_TOO_LARGE: "too-large", HTTPStatus.REQUEST_TIMEOUT: "slow-body"}
 
-# SQLSTATE class 22, data exception: the statement is right, a value that it was given is not.
+# SQLSTATE class 22, data exception: the statement is valid, but one of its values is not.
 _DATA_EXCEPTION = "22"
 
 
@@ -58,7 +58,7 @@ def problem(
 def answer(error: BetterComputeError, *, path: str) -> JSONResponse:
     """Return the problem document of one of our errors; internal details are logged, not sent."""
     if isinstance(error, StatementFailed) and error.sqlstate.startswith(_DATA_EXCEPTION):
-        _log.warning("a value that the database cannot hold came through the api", path=path, error=str(error))
+        _log.warning("api validation let through a value that the database cannot store", path=path, error=str(error))
         detail = "a value in this request cannot be stored: send plain text without NUL, and numbers within their range"
         return problem(HTTPStatus.BAD_REQUEST, detail, reason=Reason.BAD_REQUEST)
     if isinstance(error, Bug):

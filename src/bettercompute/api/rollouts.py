@@ -123,7 +123,7 @@ class RolloutShape(BaseModel):
     created_by: str
     created_at: str | None
     leader: str
-    """The person who began it, or resumed or paused it last."""
+    """The name of the API token that last began, paused or resumed it."""
     changed_at: str | None
     ended_at: str | None
     revision: int
@@ -131,7 +131,7 @@ class RolloutShape(BaseModel):
 
 
 class RolloutNode(BaseModel):
-    """The work on one node."""
+    """The status of one node in a rollout."""
 
     node_id: str
     state: str

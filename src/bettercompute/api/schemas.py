@@ -1,4 +1,4 @@
-"""The JSON of nodes, commands and tokens: what clients may rely on. Times are RFC 3339 in UTC."""
+"""The response models of nodes, commands and tokens. Clients may rely on them. Times are RFC 3339 in UTC."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def rfc3339(moment_ms: int | None) -> str | None:
 
 
 def message_json(message: messages.ProtoMessage) -> dict[str, Any]:
-    """Return a message as protobuf's JSON with the names of the .proto files."""
+    """Return a message as protobuf's JSON, with the field names used in the .proto files."""
     return MessageToDict(message, preserving_proto_field_name=True)
 
 
@@ -82,7 +82,7 @@ class LockShape(BaseModel):
 
 
 class RevocationShape(BaseModel):
-    """Why the node's certificates are revoked. `by` is None if the control plane revoked them."""
+    """Why a node was revoked or quarantined. `by` is None for a quarantine, which the control plane imposes."""
 
     by: str | None
     reason: str
@@ -215,7 +215,7 @@ class CommandShape(BaseModel):
 
 
 class OutputShape(BaseModel):
-    """A piece of a command's output; bytes dropped before it will never come."""
+    """A piece of a command's output. `dropped_bytes` counts the bytes just before it that are lost for good."""
 
     offset: int
     data_base64: str
@@ -448,7 +448,7 @@ def _result(command: Command) -> dict[str, Any] | None:
 
 
 def token_shape(token: Token) -> TokenShape:
-    """Return a token with its state in a word."""
+    """Return a join token as JSON, with its state derived from its uses, expiry and revocation."""
     state = "unused"
     if token.revoked_at_ms is not None:
         state = "revoked"

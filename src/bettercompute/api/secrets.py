@@ -46,7 +46,7 @@ class SecretShape(BaseModel):
 
 
 class ResealedShape(BaseModel):
-    """How many secrets were sealed under a key other than the first."""
+    """How many secrets were re-encrypted with the first key of `secrets.key`."""
 
     resealed: int
 

@@ -85,7 +85,7 @@ async def list_sessions(context: Context, caller: Caller) -> list[ApiSessionShap
 
 @router.delete("/sessions/{session_id}", status_code=204)
 async def end_session(session_id: Id, context: Context, caller: Caller) -> None:
-    """End a session at once. Operators end their own, and administrators any."""
+    """End a session at once. Administrators may end any session, and other callers only their own."""
     await services.end(
         context, session_id=session_id, token_id=None if _sees_all(caller) else caller.token_id, ended_by=caller.name
     )

@@ -30,7 +30,7 @@ SITE_TYPE: Final = "type.googleapis.com/bettercompute.site.v1.SiteSpec"
 
 
 def read_spec(value: Mapping[str, Any]) -> messages.NodeSpec:
-    """Return a whole spec. Raises `Refused` for the first thing that is wrong in it, or for values out of bounds."""
+    """Parse a whole spec. Raises `Refused` at the first unknown name, wrong type or value out of bounds."""
     spec = messages.NodeSpec()
     for name, section in value.items():
         require_known(name)

@@ -130,7 +130,7 @@ async def list_holders(
     _: Annotated[Principal, Depends(require(Role.VIEWER))],
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
-    behind: Annotated[bool, Query(description="Only those that do not hold the version in force.")] = False,
+    behind: Annotated[bool, Query(description="Only nodes that lack the current trust bundle.")] = False,
 ) -> Page[NodeTrustShape]:
     """List nodes with the trust version and the approver set that they hold."""
     bundle = await stored_trust.current(context.database)
@@ -180,7 +180,7 @@ async def switch(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> RotatedShape:
-    """Use the prepared key. Refused while nodes do not know it; the refusal names them."""
+    """Use the prepared key. Refused while some nodes do not trust it yet; the refusal names them."""
     rotated = await context.trust.switch(
         purpose=purpose, key_sha256=request.key_sha256, asked_by=caller.name, excepted=request.except_nodes
     )
@@ -194,7 +194,7 @@ async def retire(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
 ) -> RotatedShape:
-    """Stop trusting the replaced key. Refused while it has dependents; the refusal names them."""
+    """Stop trusting the replaced key. Refused while anything still depends on it; the refusal says what."""
     rotated = await context.trust.retire(purpose=purpose, asked_by=caller.name, excepted=request.except_nodes)
     return _rotated(rotated, purpose)
 

@@ -182,7 +182,7 @@ class _Client:
         return bytes(data)
 
     async def send(self, message: bytes) -> None:
-        """Send a frame, waiting while the client is behind with reading."""
+        """Send a frame. Waits if the client reads too slowly."""
         try:
             await self._websocket.send_bytes(message)
         except (WebSocketDisconnect, RuntimeError) as error:

@@ -68,7 +68,7 @@ def _field(location: Sequence[str | int]) -> str:
 
 
 def _with_duration(value: Any) -> str:
-    """Return milliseconds as they were written, and as people read them: `604800000 (7d)`."""
+    """Return a number of milliseconds, followed by the readable duration: `604800000 (7d)`."""
     if isinstance(value, str) or not SECOND_MS <= value <= DURATION_MS_MAX:  # query values arrive as text
         return shown(value)
     return f"{shown(value)} ({format_duration(value)})"

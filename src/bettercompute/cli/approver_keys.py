@@ -63,7 +63,7 @@ def read_public(path: Path) -> bytes:
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Ask for confirmation before signing. Without a terminal, `--yes` is required."""
+    """Ask for confirmation before signing. Unless `yes` is set, the answer is read from standard input."""
     if yes:
         return
     if not typer.confirm(question, err=True):

@@ -105,7 +105,8 @@ def sign(
     sets = output.run(lambda: client.get("/v1/approvers"))
     target = sets["current" if current else "proposed"]
     if target is None:
-        output.fail("no approver set is proposed: `pki approvers propose` proposes one", code=2)
+        problem = "there is no current approver set" if current else "no approver set is proposed"
+        output.fail(f"{problem}: `pki approvers propose` proposes one", code=2)
     private_key = approver_keys.read(key)
     approvers = output.run(lambda: _build_set(target))
     _print_change(sets["current"], target, trust_domain=sets["trust_domain"])

@@ -58,7 +58,7 @@ class Run:
     gives_up_at: float = 0.0
     """When to stop waiting for results, on the monotonic clock."""
     sends_from: float = 0.0
-    """No step's commands are sent before this time on the monotonic clock."""
+    """The earliest time at which any command may be sent (--not-before), on the monotonic clock."""
     not_asked: list[str] = field(default_factory=list)
     """Nodes that have not been started yet."""
     held: dict[str, str] = field(default_factory=dict)
@@ -124,7 +124,7 @@ def rebuild_run(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
 
 
 def parse_count_or_percent(text: str, total: int, *, option: str) -> int:
-    """Return `N` as it is, and `P%` of `total`, rounded down."""
+    """Parse a count (`10`), or a percentage of `total` (`25%`), which is rounded down."""
     match = _COUNT_OR_PERCENT.fullmatch(text.strip())
     if match is None or (match[2] and int(match[1]) > 100):
         output.fail(f"{option} {text!r}: write a number (10) or a percentage (25%)", code=output.EXIT_USAGE)

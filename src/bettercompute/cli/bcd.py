@@ -221,7 +221,7 @@ def install_unit(options: argparse.Namespace) -> int:
     if not paths.per_user:
         try:
             _write(f"{units.install_accounts('bcd')}\n")
-        except Refused as refused:  # an account that is missing must not keep a node from running
+        except Refused as refused:  # the node must be able to run without these accounts
             _note(f"{refused.message}. Until then operators' programs run as `nobody`")
     units.compile_byte_code()
     option = "" if paths.config == launcher.default_config() else f" --config {shlex.quote(str(paths.config))}"

@@ -72,7 +72,7 @@ class ApiClient:
 
     @classmethod
     def from_environment(cls, api: str | None) -> ApiClient:
-        """Return a client for `--api`, or for what the environment and the profile file say.
+        """Return a client for the address in `--api`, the environment or the profile file, in that order.
 
         Raises `Refused` if none of them names an address.
         """

@@ -58,7 +58,7 @@ class ApiEndpoint:
                 self.headers = {"proxy-authorization": self._proxy.authorization}
 
     def connect(self, timeout_s: float) -> socket.socket:
-        """Return a socket to write requests to; raises `OSError`."""
+        """Return a connected socket, wrapped in TLS for an https address. Raises `OSError`."""
         sock = self._open(timeout_s)
         try:
             sock.settimeout(timeout_s)
@@ -142,7 +142,7 @@ def _run_blocking(connect: Coroutine[Any, Any, socket.socket]) -> socket.socket:
 
 
 class RoutedConnection(http.client.HTTPConnection):
-    """An `http.client` connection that connects through a `ApiEndpoint`."""
+    """An `http.client` connection that connects through an `ApiEndpoint`."""
 
     def __init__(self, route: ApiEndpoint, *, timeout_s: float) -> None:
         super().__init__(route.host, route.port)
@@ -152,7 +152,7 @@ class RoutedConnection(http.client.HTTPConnection):
         self._timeout_s = timeout_s
 
     def connect(self) -> None:
-        """Connect, when the first request is written."""
+        """Open the socket. `http.client` calls this when it sends the first request."""
         self.sock = self._route.connect(self._timeout_s)
 
 

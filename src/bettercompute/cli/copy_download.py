@@ -196,14 +196,14 @@ def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
     skipped: list[str] = []
     with tarfile.open(fileobj=stream, mode="r|", bufsize=MIB, encoding="utf-8", errors="surrogateescape") as archive:
         for member in archive:
-            path = _inside(folder, member.name)
+            path = _safe_path(folder, member.name)
             path.parent.mkdir(parents=True, exist_ok=True)
             if member.isdir():
                 path.mkdir(member.mode & 0o777 | 0o700, exist_ok=True)
             elif member.issym():
                 links.append((path, member.linkname))
             elif member.islnk():
-                os.link(_inside(folder, member.linkname), path, follow_symlinks=False)
+                os.link(_safe_path(folder, member.linkname), path, follow_symlinks=False)
             elif member.isfile() and (content := archive.extractfile(member)) is not None:
                 with _create(path, member.mode) as file:
                     shutil.copyfileobj(content, file, MIB)
@@ -215,14 +215,14 @@ def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
     return skipped
 
 
-def _inside(folder: Path, name: str) -> Path:
+def _safe_path(folder: Path, name: str) -> Path:
     parts = PurePosixPath(name).parts
     if ".." in parts or name.startswith("/"):
-        raise _outside(name)
+        raise _unsafe_path_error(name)
     return folder.joinpath(*parts)
 
 
-def _outside(name: str) -> Refused:
+def _unsafe_path_error(name: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"the node sent {name!a}, which is outside the target directory")
 
 

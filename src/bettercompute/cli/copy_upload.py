@@ -137,7 +137,7 @@ def _size(path: Path) -> int:
 
 
 def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: CopyProgress) -> None:
-    """Write the archive. It ends without the member `sum` if anything fails, so that the node discards it."""
+    """Write the archive. If anything fails, the last member, `sum`, is missing, so the node discards the copy."""
     names: list[bytes] = []
     digest = hashlib.sha256()
     archive = tarfile.TarFile(

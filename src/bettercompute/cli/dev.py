@@ -183,7 +183,7 @@ def _facts(running: Any, folder: Path, dsn: str) -> dict[str, object]:
 
 
 def _console_link(running: Any) -> str:
-    """Return a link that signs in. Only a browser on this machine accepts the token in it."""
+    """Return a sign-in link. The console accepts the token in it only in a browser on this machine."""
     return f"{running.api_url}/console/#token={running.operator_token}"
 
 

@@ -72,7 +72,7 @@ def drain(
         gateway = output.run(lambda: client.delete(path_of("gateways", gateway_id, "drain")))
         _say(gateway, "undone", f"{gateway_id} takes sessions again", json=json)
         return
-    is_last_gateway = not output.run(lambda: _others_take_over(client, gateway_id))
+    is_last_gateway = not output.run(lambda: _has_other_gateway(client, gateway_id))
     if is_last_gateway and confirmation.should_prompt(yes=force):
         nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
         if nodes:
@@ -106,12 +106,12 @@ def _is_drained(gateway: dict[str, Any]) -> bool:
 
 
 def _tunnels(gateway: dict[str, Any]) -> str:
-    """Return the number of open tunnels in words. Empty: there are none, or the API is older than tunnels."""
+    """Return `1 open tunnel` or `2 open tunnels`. Empty: there are none, or the API is too old to report them."""
     count = gateway.get("tunnels", 0)
     return f"{count} open tunnel{'' if count == 1 else 's'}" if count else ""
 
 
-def _others_take_over(client: ApiClient, gateway_id: str) -> bool:
+def _has_other_gateway(client: ApiClient, gateway_id: str) -> bool:
     return any(
         item["live"] and not item["draining"] and item["gateway_id"] != gateway_id
         for item in client.get("/v1/gateways")["items"]

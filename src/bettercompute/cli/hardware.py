@@ -88,7 +88,7 @@ def describe_network(interfaces: Iterable[dict[str, Any]]) -> str:
 
 
 def describe_bytes(count: int | str) -> str:
-    """Return a size in binary units; protobuf's JSON writes 64-bit numbers as text."""
+    """Return a size in binary units. `count` may be a string, as 64-bit numbers are in protobuf's JSON."""
     size = float(count)
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if size < 1024:

@@ -67,7 +67,7 @@ class HttpClient:
             idle.close()
 
     def request(self, method: str, path: str, **options: Any) -> HttpResponse:
-        """Return the answer; the options are those of `stream`. Raises as `stream` does."""
+        """Send a request and read the whole response. Options and exceptions are the same as for `stream`."""
         with self.stream(method, path, **options) as response:
             return HttpResponse(response.status, response.read(), response.headers)
 

@@ -15,7 +15,7 @@ KeyDir = Annotated[Path | None, typer.Option("--dir", help="The key folder. Defa
 
 
 def key_folder(config: Path | None, folder: Path | None) -> KeyFolder:
-    """Return the key folder that is named, or the configuration's."""
+    """Return the key folder given by `--dir`, or else the one in the configuration."""
     from bettercompute.pki.keyfiles import KeyFolder
     from bettercompute.server.config import load
 

@@ -1,4 +1,4 @@
-"""A group of commands that imports the module of a command only when that command is asked for.
+"""A command group that imports each command's module on first use.
 
 Importing all commands takes longer than most commands take to run.
 """

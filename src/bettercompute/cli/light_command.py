@@ -63,7 +63,7 @@ class LightCommand:
     """Called when arguments are missing. Returns what the user probably meant, or an empty string."""
 
     def parser(self) -> PlainParser:
-        """Return the parser of its options."""
+        """Return the parser for the command's options."""
         parser = PlainParser(prog=f"{PROGRAM} {self.name}", add_help=False)
         parser.usage_exit_code = self.failed_exit_code or EXIT_USAGE
         self.add_options(parser)

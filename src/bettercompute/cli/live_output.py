@@ -19,7 +19,7 @@ from bettercompute.errors import Unavailable
 
 # The most commands whose output one request polls. When one finishes, the next in line takes its place.
 FOLLOWED_MAX = 100
-# An unterminated line is cut and printed at this length, because its newline may never come.
+# Longer lines are truncated. An unterminated line is printed once it is longer, because its newline may never come.
 LINE_CHARACTERS_MAX = 4_096
 COLOURS = ("cyan", "magenta", "yellow", "blue", "green")
 

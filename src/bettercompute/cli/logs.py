@@ -1,6 +1,6 @@
 """`better-compute logs`: print a node's journal, or its log files.
 
-The lines are the live output of a `logs.collect` without an upload address. The command on the node is cancelled when
+It runs `logs.collect` without an upload address, and prints that command's live output. The command is cancelled when
 this process ends.
 """
 
@@ -83,7 +83,7 @@ def logs(
         "not_after_ms": ANSWER_MS,
     }
     client = output.run(lambda: ApiClient.from_environment(api))
-    # A closed terminal cancels the command as Ctrl-C does, unless nohup has the signal ignored.
+    # A closed terminal cancels the command as Ctrl-C does, unless the signal is ignored, as under nohup.
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 # The fewest names that are folded. Two names are easier to read than a range.
 FOLDED_MIN = 3
-# The most names that one range expands to. This is more than a run accepts.
+# The most names that one range expands to. A run accepts fewer nodes than this anyway.
 RANGE_MAX = 100_000
 
 # Matches the last number before the first dot. Numbers in the domain are the same for all hosts.

@@ -78,7 +78,7 @@ def list_nodes(
         ([value(node) for _, value in LISTED] for node in nodes),
         order=("node", "state", "standing", "seen", "host", "address", "system", "site", "role", "daemon", "gateway"),
         wide=wide,
-        empty=(lambda: _none_match(client, filters))
+        empty=(lambda: _no_match_message(client, filters))
         if any(filters.values())
         else "no nodes: create a join token with `better-compute token create`, then run `bcd join` on a machine",
     )
@@ -88,7 +88,7 @@ def _host(node: dict[str, Any]) -> dict[str, str]:
     return node.get("host") or {}
 
 
-def _none_match(client: ApiClient, filters: dict[str, str | None]) -> str:
+def _no_match_message(client: ApiClient, filters: dict[str, str | None]) -> str:
     parts = [f"site={filters['site']}" if filters["site"] else None, filters["selector"]]
     selector = ",".join(part for part in parts if part)
     likely = output.run(lambda: likely_label(client, selector)) if selector else ""
@@ -153,7 +153,7 @@ def _print_node(node: dict[str, Any]) -> None:
     print_inventory(inventory)
     custom_facts = inventory.get("facts", {}).get("facts", ())
     output.print_facts(
-        {fact["name"]: fact.get("value") or "(empty)" for fact in custom_facts[:FACTS_SHOWN]}, title="Own facts"
+        {fact["name"]: fact.get("value") or "(empty)" for fact in custom_facts[:FACTS_SHOWN]}, title="Custom facts"
     )
     if len(custom_facts) > FACTS_SHOWN:
         output.note(f"  and {len(custom_facts) - FACTS_SHOWN} more: --json shows all")
@@ -236,7 +236,7 @@ def print_inventory(inventory: dict[str, Any]) -> None:
 
 
 def _print_commands(client: ApiClient, node_id: str) -> None:
-    """Print the node's pending and running commands, the newest first."""
+    """Print the node's unfinished commands, the newest first."""
     found: dict[str, dict[str, Any]] = {}
     # The first release's API filters by one state at a time. Ask in lifecycle order, so that a command that advances
     # between two requests is not missed.

@@ -70,7 +70,7 @@ def guard(program: Callable[[], object]) -> None:
 
 
 def print_json(value: object) -> None:
-    """Print `value` as one JSON line on standard output, at once: programs wait for it."""
+    """Print `value` as one JSON line on standard output, and flush it: a program may be waiting for it."""
     sys.stdout.write(json_line(value) + "\n")
     sys.stdout.flush()
 
@@ -141,7 +141,7 @@ def note(sentence: str) -> None:
 
 
 def fail(sentence: str, *, code: int = EXIT_FAILED) -> NoReturn:
-    """Print one sentence on standard error and end with `code`."""
+    """Print one sentence on standard error and exit with `code`."""
     _print_error(sentence)
     raise typer.Exit(code)
 
@@ -151,7 +151,7 @@ def _print_error(sentence: str) -> None:
 
 
 def run(action: Callable[[], T]) -> T:
-    """Return what `action` returns; turn our own errors into a sentence and an exit code, never into a traceback."""
+    """Return the result of `action`. On an expected error, print one sentence instead of a traceback, and exit."""
     try:
         return action()
     except (Bug, BrokenPipeError):  # `guard` ends the command quietly when its reader has gone

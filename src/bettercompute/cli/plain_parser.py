@@ -1,4 +1,4 @@
-"""An argparse parser whose errors suggest the likely word instead of printing the whole usage."""
+"""An argparse parser that suggests a correction for a typo instead of printing the whole usage."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def add(
 ) -> None:
     """Sign a release and upload it. Adding the same file again only replaces its signature."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    file, signature = output.run(lambda: _signed(archive, key=key))
+    file, signature = output.run(lambda: _read_and_sign(archive, key=key))
     added = output.run(lambda: client.upload("/v1/releases", file, "application/gzip", signature=signature.hex()))
     if json:
         output.print_json(added)
@@ -82,7 +82,7 @@ def remove(version: Annotated[str, typer.Argument(help="As `releases list` shows
     output.console.print(f"{version}: removed", markup=False)
 
 
-def _signed(archive: Path, *, key: Path) -> tuple[bytes, bytes]:
+def _read_and_sign(archive: Path, *, key: Path) -> tuple[bytes, bytes]:
     """Return the file and its signature. A file that is not a release, such as the key itself, is refused here."""
     from bettercompute.pki import signatures
     from bettercompute.protocol.envelopes import release_input

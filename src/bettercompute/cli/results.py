@@ -29,7 +29,7 @@ Result = Mapping[str, Any]
 
 
 def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
-    """Print the successful results, then their count, then the nodes that failed."""
+    """Print the results, then how many nodes succeeded, then the nodes that failed."""
     ordered = sorted(commands, key=lambda item: str(item["node_id"]))
     print_results([command for command in ordered if command.get("result")])
     failed = [command for command in ordered if command["state"] != "succeeded"]

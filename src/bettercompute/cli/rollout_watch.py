@@ -42,7 +42,7 @@ class RolloutWatch:
         self._reported_waiting = False
 
     def follow(self, progress: Callable[[str, str], None], *, until: float = math.inf) -> None:
-        """Call `progress` with each node that ends and its state, until the rollout is over or has halted.
+        """Call `progress(node_id, state)` as each node finishes, until the rollout is over or has halted.
 
         `until` is the time on the monotonic clock at which to stop waiting for running nodes.
         """
@@ -153,7 +153,7 @@ def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: boo
 
 
 def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
-    """Return the commands of a rollout that has stopped."""
+    """Return the outcome of a stopped rollout: its commands, and the nodes that got none."""
     rollout_id = rollout["rollout_id"]
 
     def read() -> RolloutOutcome:
@@ -176,13 +176,13 @@ def resume_hint(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
     rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
     # After a failed canary, people must know that resuming is not a retry: it sends the change to all the others.
-    without_command = (
+    others = (
         f" with the {output.pluralize(nodes['waiting'], 'other node')} (--retry-failed includes failed nodes)"
         if nodes["failed"] and nodes["waiting"]
         else ""
     )
     return (
-        f"`better-compute rollouts resume {rollout_id}` continues{without_command}, "
+        f"`better-compute rollouts resume {rollout_id}` continues{others}, "
         f"`better-compute rollouts cancel {rollout_id}` ends it"
     )
 

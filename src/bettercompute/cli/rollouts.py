@@ -211,7 +211,7 @@ def upgrade(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Upgrade bcd on many nodes. Nodes that run the version, are pinned or have no release keys are skipped."""
+    """Upgrade bcd on many nodes. It skips nodes that already run the version, are pinned or have no release keys."""
     run_options = RunOptions(
         node=node,
         selector=selector,
@@ -288,7 +288,7 @@ def _headline(rollout: dict[str, Any]) -> str:
 
 
 def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
-    """Return what must happen before the next node starts, and which failure halts the rollout."""
+    """Describe what must happen before the next node starts, and how many failures halt the rollout."""
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
         return f"{rollout['message']}; {resume_hint(rollout)}"

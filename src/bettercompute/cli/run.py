@@ -52,7 +52,7 @@ NO_ROUTE = "http"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """On which nodes a command runs, when, and on how many at once: the options that `run` and `script` share."""
+    """The options that `run` and `script` share: on which nodes to run, when, and on how many at once."""
 
     node: Sequence[str] | None
     selector: str | None
@@ -149,7 +149,7 @@ def run(
 
 
 def request_body(run_options: RunOptions) -> dict[str, Any]:
-    """Return the request for a run, without kind and payload. Exits with an error for an invalid option."""
+    """Return the request body for a run, without kind and payload. Exits with an error for an invalid option."""
     try:
         node = [name for text in run_options.node or () for name in node_names.unfold(text)]
     except ValueError as error:
@@ -340,7 +340,7 @@ def _drive(started: StartedRun, *, json: bool) -> None:
         _follow(client, started.rollout, json=json)
         return
     try:
-        commands = output.run(lambda: _proceed(started, quiet=json))
+        commands = output.run(lambda: _wait_for_commands(started, quiet=json))
     except typer.Exit:
         stop_waiting(client, state)
         raise
@@ -399,10 +399,10 @@ def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> l
     """
     state = Run(kind=made["kind"])
     state.add(made)
-    return _proceed(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet)
+    return _wait_for_commands(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet)
 
 
-def _proceed(started: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
+def _wait_for_commands(started: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
     live = None if quiet else LiveOutput(started.client)
     with RunProgress(started.state.total, kind=started.state.kind, quiet=quiet) as progress:
         proceed(started, live=live, progress=progress)

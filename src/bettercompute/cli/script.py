@@ -42,7 +42,7 @@ from bettercompute.text import files
 
 # A command is limited to 1 MiB. Leave room for its other fields.
 CONTENT_BYTES_MAX: Final = (1 << 20) - (16 << 10)
-# The exit code if the program on a single node did not run to completion, as with ssh and `exec`.
+# With a single node: the exit code if the program did not run to completion. ssh and `exec` use the same code.
 EXIT_NOT_RUN: Final = 255
 # Once no command has finished for this long, cancel the commands that no node has acknowledged.
 BEGINS_WITHIN_S: Final = 10.0
@@ -344,8 +344,10 @@ class _RunFollower:
             reasons = []
         if self._state.waiting[command_id] in self._state.away:
             # Without the node's name, so that the report folds these nodes into one line.
-            barred = {"node-locked": "its node is locked", "node-revoked": "its node is revoked"}
-            return next((barred[reason["code"]] for reason in reasons if reason["code"] in barred), NOT_CONNECTED)
+            restrictions = {"node-locked": "its node is locked", "node-revoked": "its node is revoked"}
+            return next(
+                (restrictions[reason["code"]] for reason in reasons if reason["code"] in restrictions), NOT_CONNECTED
+            )
         return str(reasons[0]["sentence"]) if reasons else "its node did not accept it"
 
 

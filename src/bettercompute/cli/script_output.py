@@ -23,7 +23,7 @@ from bettercompute.errors import Unavailable
 # A command's failure reason when its program exited with a non-zero code.
 EXIT_CODE: Final = "exit-code"
 SHELL_EXIT_CODES: Final[Mapping[str, int]] = {"no-program": 127, "not-executable": 126}
-# The total number of output lines shown on a terminal, and the minimum for each output.
+# On a terminal, the distinct outputs share LINES_MAX lines equally, but each gets at least LINES_MIN.
 LINES_MAX: Final = 1_000
 LINES_MIN: Final = 5
 
@@ -116,7 +116,7 @@ def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> I
 
 
 class LiveStreams:
-    """Prints the output of one node while its program runs. Both streams come as one, as on a terminal."""
+    """Prints the output of one node while its program runs. stdout and stderr are merged, as on a terminal."""
 
     def __init__(self, client: ApiClient) -> None:
         self._client = client
@@ -194,7 +194,7 @@ class Report:
         if b"\0" in stream.data:
             lines: Sequence[str] = [f"[{describe_bytes(len(stream.data))} of binary data: --json prints them]"]
         else:
-            lines = [_shown(line) for line in stream.text.removesuffix("\n").split("\n")]
+            lines = [_visible_text(line) for line in stream.text.removesuffix("\n").split("\n")]
         left_out = 0 if lines_max is None else max(0, len(lines) - lines_max)
         notes = [f"[{describe_bytes(stream.dropped_bytes)} before this were dropped]"] if stream.dropped_bytes else []
         notes += [f"[{output.pluralize(left_out, 'line')} before this: --json prints them]"] if left_out else []
@@ -208,6 +208,6 @@ class Report:
             console.print(f"  {line}".rstrip(), markup=False)
 
 
-def _shown(line: str) -> str:
+def _visible_text(line: str) -> str:
     """Return a line as a terminal would leave it: only the last version of overwritten text."""
     return output.printable(line.rstrip("\r").rpartition("\r")[2])

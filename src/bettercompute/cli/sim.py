@@ -48,7 +48,7 @@ def herd(
     svg: Annotated[Path | None, typer.Option(help="Write the chart to this file as well.")] = None,
     json: Annotated[bool, typer.Option("--json", help="One JSON line.")] = False,
 ) -> None:
-    """Simulate how long a fleet takes to connect under these limits, and draw it."""
+    """Simulate how long a fleet takes to connect under these limits, and draw a chart."""
     outcome = output.run(
         lambda: _herd(
             nodes=nodes, gateways=gateways, rate=rate, max_streams=max_streams, story=story, seed=seed, svg=svg

@@ -57,7 +57,7 @@ def _entry(items: list[Any], index: int) -> object:
 
 
 def print_differences(changes: Sequence[SpecChange], *, title: str) -> None:
-    """Print the changes: a line for each side that has a value, `-` before and `+` after, in colour on a terminal."""
+    """Print the changes as a diff: `-` for an old value and `+` for a new one, in colour on a terminal."""
     output.console.print(title, style="bold", markup=False)
     if not changes:
         output.console.print("no difference", markup=False)

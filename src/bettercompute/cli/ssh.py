@@ -106,7 +106,7 @@ async def _connect(api: ApiClient, node: str, request: SshRequest) -> int:
         tunnel.close()
     exit_code = finish(closed, node=node)
     if closed.reason == TunnelReason.CONNECT_REFUSED:
-        say(f"`better-compute exec {node}` opens a shell without it")
+        say(f"`better-compute exec {node}` opens a shell without an SSH server")
     return exit_code
 
 

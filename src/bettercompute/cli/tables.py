@@ -56,7 +56,7 @@ class Column:
     show: Callable[[Any], str] = _plain
     """How a terminal shows a value, for example a timestamp as its age."""
     text: bool = False
-    """Free text: it is cut where it does not fit."""
+    """The values are free text, which is truncated if it does not fit."""
     state: bool = False
     """The values are states, which are coloured on a terminal."""
 

@@ -28,7 +28,7 @@ class Terminal:
 
     @cached_property
     def rich(self) -> Console:
-        """The console of rich, for progress bars and widths."""
+        """The rich console, for progress bars and widths."""
         from rich.console import Console
 
         # By default rich reads `[red]` as a style, and `:1234:` in an IPv6 address as an emoji.

@@ -59,7 +59,7 @@ def relative(moment: str | None) -> str:
 
 
 def dated(moment: str | None) -> str | None:
-    """Format an RFC 3339 timestamp in local time, with its distance from now."""
+    """Format an RFC 3339 timestamp in local time, followed by `(3m ago)` or `(in 23h)`."""
     return f"{local(moment)} ({relative(moment)})" if moment else None
 
 

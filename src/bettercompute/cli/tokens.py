@@ -36,7 +36,7 @@ def create(
     attestor: Annotated[
         str,
         typer.Option(
-            help="join-token; provisioned: good on one machine only; tpm: for the machine with one TPM; "
+            help="join-token; provisioned: for one specific machine; tpm: for one specific TPM; "
             "or cloud-iid: for the instances of one account."
         ),
     ] = "join-token",
@@ -89,7 +89,7 @@ def create(
 
 
 def _explain(response: Mapping[str, Any], *, uses: int) -> None:
-    """Say on standard error what the token is good for, and what to type on the machine."""
+    """Print on standard error which machines the token admits, and what to type on the machine."""
     role = response["role"]
     machines = f"one {role}" if uses == 1 else f"{uses} machines of role {role}"
     output.note(f"token {response['token_id']}, for {machines}, until {dated(response['expires_at'])}")

@@ -77,7 +77,7 @@ class ClientTunnel:
         self._link.send(tunnel_frames.encode_resize(rows, columns))
 
     def end_input(self) -> None:
-        """Say that no more data follows."""
+        """Tell the node that no more input follows."""
         self._link.send(tunnel_frames.INPUT_END)
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ async def open_tunnel(
 
 
 class _WebSocketLink(asyncio.Protocol):
-    """Carries messages over the WebSocket protocol of `websockets`, with a small buffer."""
+    """A WebSocket connection with a small buffer, built on the sans-I/O protocol of the `websockets` package."""
 
     def __init__(self, api: ApiClient, path: str, *, alive_interval_s: float) -> None:
         self._api = api
@@ -181,7 +181,7 @@ class _WebSocketLink(asyncio.Protocol):
         return message
 
     def send(self, message: bytes) -> None:
-        """Send a binary message. After the end of the connection it is dropped: `receive` says why it ended."""
+        """Send a binary message. If the connection has ended, drop it: `receive` reports why it ended."""
         if self._protocol.state is OPEN:
             self._protocol.send_binary(message)
             self._flush()

@@ -10,7 +10,7 @@ from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.session.tunnels import FAILED_EXIT_CODE, SHELL_EXIT_CODES, TunnelReason
 
 _R = TunnelReason
-_NODE_CONFIG: Final = "root on {node} can change this in [access] of bcd's configuration"
+_NODE_CONFIG_HINT: Final = "root on {node} can change this in [access] of bcd's configuration"
 
 # Used when the closing frame has no message. Each says what the user can do, or who can help.
 SENTENCES: Final[Mapping[TunnelReason, str]] = {
@@ -26,7 +26,7 @@ SENTENCES: Final[Mapping[TunnelReason, str]] = {
     _R.OPEN_TIMEOUT: "{node} did not answer: `better-compute nodes show {node}` says what it has refused",
     _R.OP_OFF: "the section `access` of {node}'s spec does not allow this: an operator can change it with "
     "`better-compute spec set`",
-    _R.NOT_ALLOWED: f"{{node}} does not allow this: {_NODE_CONFIG}",
+    _R.NOT_ALLOWED: f"{{node}} does not allow this: {_NODE_CONFIG_HINT}",
     _R.APPROVAL_REQUIRED: "{node} runs nothing as root without approval: leave out --root, or use `better-compute "
     "script --root`, which asks the approvers",
     _R.TOO_MANY: "too many tunnels are open: `better-compute tunnels list` shows them, `tunnels end` ends one",

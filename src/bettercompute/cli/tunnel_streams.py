@@ -1,4 +1,4 @@
-"""Connect a tunnel with descriptors of this process: standard input and output, or pipes.
+"""Connect a tunnel to file descriptors of this process: standard input and output, or pipes.
 
 Each descriptor has a thread, which may block. O_NONBLOCK is not an option: it would apply to every other process that
 has the same pipe or terminal. So a reader that pauses, such as `less`, holds up neither keystrokes nor keep-alives.
@@ -51,7 +51,7 @@ class BlockingThread:
         return await future
 
     def close(self) -> None:
-        """End the thread after its present call."""
+        """End the thread after the calls that are already queued."""
         self._calls.put(None)
 
     def _work(self) -> None:

@@ -74,7 +74,7 @@ def service_paths(name: str, *, per_user: bool, config: Path | None, variables: 
 
 
 def read_template(name: str) -> str:
-    """Return a unit or an example configuration of this package."""
+    """Return the text of a file in the package's `share` folder, such as a unit or an example configuration."""
     return resources.files("bettercompute").joinpath("share", name).read_text(encoding="utf-8")
 
 
@@ -84,7 +84,7 @@ def program(name: str) -> Path:
 
 
 def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: str = "") -> str:
-    """Return the unit of a program with the paths of this installation; `command` is a module and its arguments."""
+    """Return a program's unit file, with this installation's paths. `command` is a module and its arguments."""
     edit = f"{paths.systemctl} edit {unit_name or name}"
     lines = [f"# Written for {sys.prefix}. Reinstalling overwrites this file: customize it with `{edit}`."]
     template = read_template(f"{name}.service")

@@ -52,7 +52,7 @@ def run_with_plain_errors(main: Callable[..., Any], *arguments: Any, **options: 
     except _UsageError as raised:
         error: Any = raised
         if error.ctx is not None and error.message == error.ctx.get_help():
-            error.show()  # a group without a command: its help is the answer
+            error.show()  # a group was called without a command: show its help
         else:
             sys.stderr.write(f"error: {redacted(sentence(error))}\n")
         sys.exit(EXIT_USAGE)
