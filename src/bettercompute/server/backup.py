@@ -176,6 +176,7 @@ def _install_keys(staged: Path, folder: Path, *, now_ms: int) -> Path | None:
 
 def _restore_token(backup: Backup, config: ServerConfig) -> None:
     if OPERATOR_TOKEN in backup.names():
+        durable_files.make_folders(LocalFiles(), config.state_path)
         durable_files.replace_file(LocalFiles(), config.state_path / OPERATOR_TOKEN_FILE, backup.read(OPERATOR_TOKEN))
 
 

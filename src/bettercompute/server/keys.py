@@ -326,6 +326,8 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
             return token
     if saved is None and await api_tokens.list_all(database):
         return None
+    # Create the folder before the token: once the database has a token, no later start makes another one.
+    durable_files.make_folders(disk, state_dir)
     token = api_tokens.TOKEN_PREFIX + world.ids.random_bytes(24).hex()
     token_id = world.ids.uuid7()
     created = await api_tokens.create(

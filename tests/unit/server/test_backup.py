@@ -81,6 +81,13 @@ def test_a_restore_elsewhere_is_the_same_installation(tmp_path, installation, em
     assert ask(empty_dsn, "SELECT count(*), to_regclass('newer')::text FROM kept") == [(2000, None)]
 
 
+def test_a_restore_creates_the_state_folder_if_the_keys_are_elsewhere(tmp_path, installation, empty_dsn):
+    save(installation, tmp_path / "backup")
+    values = {"state_dir": str(tmp_path / "to"), "database": {"dsn": empty_dsn}, "pki": {"dir": str(tmp_path / "keys")}}
+    restore(validate(values, where="test"), tmp_path / "backup")
+    assert (tmp_path / "to" / "operator-token").read_text() == "bct1_first\n"
+
+
 def test_other_keys_are_kept_beside_the_restored_ones(tmp_path, installation, empty_dsn):
     save(installation, tmp_path / "backup")
     target = configured(tmp_path / "to", empty_dsn)

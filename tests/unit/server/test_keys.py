@@ -26,6 +26,7 @@ from bettercompute.server.keys import (
     check_installation,
     check_serving_files,
     check_writable,
+    ensure_operator_token,
     serving_secrets,
     warn_about_unneeded_keys,
 )
@@ -267,6 +268,12 @@ def test_wrong_keys_are_refused_with_the_cure(installation: KeyFolder, tmp_path:
     for name in ("serving-ca.key", "command-root.key"):
         installation.path(name).unlink()
     check_installation(installation, with_gateway=True, options="")
+
+
+async def test_the_first_token_is_saved_although_the_state_folder_is_missing(database, tmp_path):
+    state_dir = tmp_path / "not" / "yet"
+    token = await ensure_operator_token(database, state_dir=state_dir, world=WORLD)
+    assert (state_dir / "operator-token").read_text() == f"{token}\n"
 
 
 def test_a_folder_of_another_user_says_whose_it_is(installation: KeyFolder, monkeypatch: pytest.MonkeyPatch) -> None:
