@@ -98,7 +98,10 @@ def caller_names(certificate_der: bytes | None) -> tuple[str, ...]:
 
 def names_of(certificate: x509.Certificate) -> tuple[str, ...]:
     """Return the DNS names and addresses in a serving certificate, in their order."""
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return ()
     return tuple(str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
 
 

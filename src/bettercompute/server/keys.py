@@ -158,8 +158,7 @@ def _has(folder: KeyFolder, file_name: str) -> bool:
 
 def _serving_cas(folder: KeyFolder) -> list[x509.Certificate]:
     """Return every serving CA in the folder. During a rotation there are two."""
-    listed = x509.load_pem_x509_certificates(folder.pem(keyfiles.SERVING_CA))
-    return [*listed, *held_certificates(folder, keyfiles.SERVING_CA)]
+    return [*folder.certificates(keyfiles.SERVING_CA), *held_certificates(folder, keyfiles.SERVING_CA)]
 
 
 def _is_issued(leaf: x509.Certificate, *, by: x509.Certificate) -> bool:
@@ -195,7 +194,7 @@ def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str,
         raise refuse(
             Reason.INVALID_CONFIG,
             f"{folder.path(SERVING_FILES[0])} cannot be used with the {SERVING_FILES[2]} beside it: {error.message}; "
-            f"issue a new one for {', '.join(names_of(leaf))}",
+            f"issue a new one for {', '.join(names_of(leaf)) or 'the name that nodes dial'}",
         ) from error
     if f"{keyfiles.NODE_CA}.pem" in files:
         folder.certificate(keyfiles.NODE_CA)

@@ -308,3 +308,17 @@ def test_renewal_keeps_the_names_and_warns_of_a_dropped_one(installation: KeyFol
     assert "with --san gw.example.org --san ::1 --san new.example.org\n" in warned.stderr
     (out / "gateway.pem").write_text("damaged")
     assert issue("--san", "gw.example.org").exit_code == 0
+
+
+def test_a_damaged_serving_ca_is_refused_with_its_path(installation):
+    installation.path("serving-ca.pem").write_text("damaged")
+    with pytest.raises(Refused, match=r"serving-ca\.pem cannot be used"):
+        check_installation(installation, with_gateway=True, options="")
+
+
+def test_a_gateway_certificate_without_names_is_refused_with_the_cure(installation):
+    installation.write_authority("gateway", certificates.make_serving_ca(serial=bytes(16), now_ms=WORLD.clock.now_ms()))
+    with pytest.raises(Refused, match="issue-gateway --san NAME"):
+        check_installation(installation, with_gateway=True, options="")
+    with pytest.raises(Refused, match="issue a new one for the name that nodes dial"):
+        check(installation)
