@@ -319,13 +319,16 @@ def validate(values: dict[str, Any], *, where: Path | str) -> ServerConfig:
 def _describe_problem(problem: dict[str, Any]) -> str:
     key = ".".join(str(part) for part in problem["loc"])
     if problem["type"] == "extra_forbidden":
-        return f"{key} is not a known key; {spelling.hint(str(problem['loc'][-1]), _keys(problem['loc'][:-1]))}"
+        *parents, name = problem["loc"]
+        return f"{key} is not a known key; {spelling.hint(str(name), _known_keys(tuple(parents)))}"
     if key == "database.dsn":  # do not quote it, because it contains a password
         return f"{key}: write postgresql://USER:PASSWORD@HOST/DATABASE, or nothing for the embedded one"
     if problem["type"] in ("model_type", "model_attributes_type"):
         return f"{key} = {problem['input']!r}: it is a table; write [{key}], and its keys below"
     if problem["type"] == "string_pattern_mismatch":
         return f"{key} = {problem['input']!r}: it {_name_rule(str(problem['input']), problem['ctx']['pattern'])}"
+    if problem["type"] == "value_error":  # raised by a validator of this module, whose text is written for the user
+        return f"{key} = {problem['input']!r}: {problem['ctx']['error']}"
     return f"{key} = {problem['input']!r}: {str(problem['msg']).lower()}"
 
 
@@ -333,10 +336,11 @@ def _name_rule(text: str, pattern: str) -> str:
     """Describe the rule for names, and suggest a valid form of `text`."""
     suggestion = re.sub(r"[\s_]+", "-", text.strip().lower())
     example = f", as in {suggestion}" if re.fullmatch(pattern, suggestion) else ""
-    return f"must use only lower-case a-z, digits and -, and must not be empty, too long or start with -{example}"
+    allowed = "a-z, digits, dots and -" if re.fullmatch(pattern, "a.b") else "a-z, digits and -"
+    return f"must use only lower-case {allowed}, and must not be empty, too long or start with -{example}"
 
 
-def _keys(parents: tuple[str | int, ...]) -> list[str]:
+def _known_keys(parents: tuple[str | int, ...]) -> list[str]:
     model: type[BaseModel] = ServerConfig
     for parent in parents:
         annotation = model.model_fields[str(parent)].annotation
