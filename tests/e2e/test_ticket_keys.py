@@ -106,7 +106,7 @@ async def test_a_replaced_worker_key_opens_nothing(in_process_site, context) -> 
 
 
 def test_a_worker_without_its_keys_says_which_files_to_copy(tmp_path) -> None:
-    with pytest.raises(Refused, match=r"lacks worker\.key, worker\.pem, command-root\.pem: copy .* of an api process"):
+    with pytest.raises(Refused, match=r"lacks worker\.key, worker\.pem, command-root\.pem: copy .* of an API process"):
         worker_signing(KeyFolder(tmp_path), world=WORLD)
 
 

@@ -240,7 +240,7 @@ def _unknown_signer(
 def check_update(due: DueUpdate) -> AttestationVerdict:
     """Return the verdict on a command result. A command that was never sent needs no signature.
 
-    `sent` is only the gateway's claim. A success implies that the command was sent, so it always needs a signature.
+    `due.sent` is only the gateway's claim. So a success always needs a signature, even if it is recorded as unsent.
     """
     if not due.sent and due.state != CommandState.SUCCEEDED:
         return AttestationVerdict(Attestation.NONE)

@@ -78,7 +78,7 @@ def _node(node: AwayNode) -> NodeLiveness:
 
 
 class LivenessController:
-    """Reads sessions that may be over, decides, and updates them."""
+    """Marks lost sessions as disconnected, and nodes that stay disconnected as unreachable."""
 
     name = NAME
     interval_ms = INTERVAL_MS
@@ -91,7 +91,7 @@ class LivenessController:
         self._watch: OutageWatch | None = None
 
     async def reconcile(self) -> bool:
-        """Check all sessions that may be over."""
+        """Check all overdue sessions and one page of disconnected nodes. Return whether there may be more."""
         watch = await self._record_run()
         after = ""
         while True:
@@ -128,7 +128,10 @@ class LivenessController:
         watch = rules.record_pass(before, database_ms=now_ms, monotonic_ms=monotonic_ms)
         in_grace = rules.in_grace(watch, monotonic_ms=monotonic_ms)
         if in_grace and watch.quiet_until_ms != before.quiet_until_ms:
-            log.info("no controller was running: node states stay unchanged for a while", grace_ms=rules.GRACE_MS)
+            log.info(
+                "the database or all workers were down: no node is marked as lost during the grace period",
+                grace_ms=rules.GRACE_MS,
+            )
         grace_until_ms = None
         if in_grace and watch.quiet_until_ms is not None:
             grace_until_ms = now_ms + watch.quiet_until_ms - monotonic_ms

@@ -32,7 +32,7 @@ class Controller(Protocol):
 
     @property
     def name(self) -> str:
-        """Return the name in logs and metrics."""
+        """Return the controller's name for logs and metrics."""
         ...
 
     @property

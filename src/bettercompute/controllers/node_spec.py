@@ -7,7 +7,7 @@ During a rotation of the command root, this controller also signs specs again wi
 not verify them after the old root is retired. Each re-signed spec lists the new worker key for tunnel tickets. A
 leak of the old worker key then opens no tunnel. See docs/rotation.md.
 
-It also signs the specs from before signing was switched on, because their nodes accept only signed ones.
+It also signs specs that were published before signing was switched on, because nodes then accept only signed specs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.controllers.node_spec")
 
 NAME: Final = "node_spec"
-# Also runs when a notification reports a Hello.
+# Also runs when a gateway notifies it of a Hello with news, such as a spec newer than the stored one.
 INTERVAL_MS: Final = 10_000
 BATCH: Final = 100
 ISSUED_BY: Final = "controller/node_spec"
@@ -50,7 +50,7 @@ class Republish:
 
 
 def decide(generations: NodeGenerations) -> Republish | None:
-    """Return what to do for a node. None if it never had a spec, or its generation needs no correction."""
+    """Return how to republish a node's spec. None if it never had a spec, or its generation needs no correction."""
     above = overtaken_by(generations)
     if generations.generation == 0 or above is None:
         return None

@@ -14,7 +14,7 @@ INTERVAL_MS = 1_000
 
 
 class OutboxController:
-    """Numbers new events. Several workers take turns."""
+    """Assigns positions to new events. Only one worker does so at a time."""
 
     name = NAME
     interval_ms = INTERVAL_MS
@@ -23,5 +23,5 @@ class OutboxController:
         self._database = database
 
     async def reconcile(self) -> bool:
-        """Number one batch. Return whether there may be more."""
+        """Assign positions to one batch. Return whether there may be more."""
         return await outbox.assign_positions(self._database) >= outbox.PUBLISH_BATCH

@@ -14,7 +14,7 @@ log = structlog.get_logger("bettercompute.controllers.retention")
 NAME = "retention"
 INTERVAL_MS = 60_000
 BATCH = 1_000
-# One rollout may have the rows of 20,000 nodes.
+# Small, because deleting one rollout may delete the rows of 20,000 nodes.
 ROLLOUTS_BATCH = 10
 DAY_MS = 86_400_000
 
@@ -27,9 +27,9 @@ class RetentionRule:
     outbox_ms: int = 30 * DAY_MS
     events_ms: int = 30 * DAY_MS
     certificates_ms: int = 7 * DAY_MS
-    """After the expiry. Longer than the 72 hours in which a node can rejoin with an expired certificate."""
+    """Counted from the expiry. Longer than the 72 hours in which a node can rejoin with an expired certificate."""
     join_tokens_ms: int = 30 * DAY_MS
-    """After the expiry."""
+    """Counted from the expiry."""
     leases_ms: int = 7 * DAY_MS
     idempotency_ms: int = DAY_MS
     replay_ms: int = 300_000

@@ -86,7 +86,7 @@ class RolloutController:
         return REPORTS_INTERVAL_MS if expects_reports else INTERVAL_MS
 
     async def reconcile(self) -> bool:
-        """Take a step in each open rollout. Return whether one of them can go on at once."""
+        """Take a step in each open rollout. Return whether any of them can take another step at once."""
         more = False
         for rollout_id in await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS):
             more |= await self._context.database.retrying(partial(self._step, rollout_id=rollout_id))
@@ -307,7 +307,7 @@ class RolloutController:
     async def _publish_sections(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
-        """Publish the spec sections. Nodes that already have them count as started, so that their status is checked."""
+        """Publish the spec sections. A node that already has them also counts as started, so its status is checked."""
         _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
         rollout_spec = messages.NodeSpec.FromString(spec)
         started: list[StartedNode] = []

@@ -38,7 +38,7 @@ class Worker:
         allowed_references: tuple[str, ...] = (),
     ) -> None:
         """`holder` names this process in the database. Without `trust_domain` it runs no rollouts."""
-        command_controllers: list[Controller] = []
+        rollout_controllers: list[Controller] = []
         if trust_domain is not None:
             context = ServiceContext(
                 database=database,
@@ -47,10 +47,10 @@ class Worker:
                 signing=signing,
                 allowed_references=allowed_references,
             )
-            command_controllers.append(RolloutController(context))
+            rollout_controllers.append(RolloutController(context))
         self.controllers = ControllerSet(
             [
-                *command_controllers,
+                *rollout_controllers,
                 OutboxController(database),
                 ExpiryController(database, world=world),
                 LivenessController(database, world=world, holder=holder),

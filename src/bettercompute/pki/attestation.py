@@ -46,7 +46,7 @@ class Attestation(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AttestationVerdict:
-    """A verdict. `reason` explains every verdict other than VERIFIED."""
+    """A verdict. `reason` says why it is UNSIGNED or FORGED, or why a VERIFIED statement is ignored."""
 
     attestation: Attestation
     reason: str = ""
@@ -132,7 +132,7 @@ def signer_certificate(
 ) -> PossessionProof | None:
     """Return the certificate attached to a signature, if its key made that signature. None: the signature is invalid.
 
-    The database may lack this certificate after a restore. The caller decides whether it is still valid.
+    The database may lack this certificate after a restore. The caller must check that the node is not revoked.
     """
     if not signature.certificate_chain:
         return None

@@ -37,7 +37,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 DAY_MS = 24 * 60 * 60 * 1000
 BACKDATE_MS = 5 * 60 * 1000  # notBefore is this much earlier, for peers whose clocks are slow
 NODE_LIFETIME_MS = DAY_MS  # a stolen node key is valid for one day at most; renewal is automatic
-SERVING_LIFETIME_MAX_MS = 90 * DAY_MS  # short: a daemon believes any server time within the validity
+SERVING_LIFETIME_MAX_MS = 90 * DAY_MS  # short, because a daemon accepts any server time within this period
 WORKER_LIFETIME_MS = 365 * DAY_MS
 AUTHORITY_LIFETIME_MS = 3650 * DAY_MS
 SERIAL_BYTES = 16  # random, with the top bits fixed so that every serial has 32 hex digits
@@ -47,7 +47,7 @@ CHAIN_LENGTH_MAX = 4
 SERVING_NAMES_MAX = 64
 
 # The subject alternative name of a worker certificate.
-_WORKER_STATEMENT = "urn:bc:worker"
+_WORKER_URI = "urn:bc:worker"
 SERVING_COMMON_NAME = "better-compute gateway"
 DNS_NAME_CHARACTERS_MAX = 253
 # Real host names contain underscores, although no standard allows them.
@@ -172,7 +172,7 @@ def make_worker_leaf(
         issuer,
         common_name="better-compute worker",
         public_key=public_key,
-        names=[x509.UniformResourceIdentifier(_WORKER_STATEMENT)],
+        names=[x509.UniformResourceIdentifier(_WORKER_URI)],
         use=Use.INTENT,
         serial=serial,
         now_ms=now_ms,
@@ -412,8 +412,8 @@ def _check_leaf(leaf: x509.Certificate, use: Use) -> None:
     try:
         constraints = leaf.extensions.get_extension_for_class(x509.BasicConstraints).value
         key_usage = leaf.extensions.get_extension_for_class(x509.KeyUsage).value
-        listed = [item.value for item in leaf.extensions if isinstance(item.value, x509.ExtendedKeyUsage)]
-        usages = [usage for usages in listed for usage in usages]
+        extensions = [item.value for item in leaf.extensions if isinstance(item.value, x509.ExtendedKeyUsage)]
+        usages = [usage for extension in extensions for usage in extension]
     except UNREADABLE as error:
         raise _bad_certificate("a required extension is missing or unreadable") from error
     if constraints.ca or key_usage.key_cert_sign or not key_usage.digital_signature:

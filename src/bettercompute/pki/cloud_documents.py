@@ -1,9 +1,9 @@
 """Verify a cloud's instance identity document offline, against configured certificates.
 
-`gcp` signs an identity token for an audience that the instance chooses, so the token binds one certificate request.
-`aws` gives every process of an instance the same signed document, which binds no request. Documents are encrypted
-(sealed) for JoinService, so that the gateway cannot join in the instance's place. See docs/joining.md, "Instances in a
-cloud".
+`gcp` signs an identity token for an audience that the instance chooses, so the token is valid for only one
+certificate request. `aws` gives every process of an instance the same signed document, which is valid for any request.
+Documents are encrypted (sealed) for JoinService, so that the gateway cannot join in the instance's place.
+See docs/joining.md, "Instances in a cloud".
 """
 
 from __future__ import annotations
@@ -107,12 +107,15 @@ def unseal(sealed: bytes, *, key: ec.EllipticCurvePrivateKey, csr_der: bytes, no
     if claims.get("aud") != audience(csr_der):
         raise refuse_instance("its document was sealed for another certificate request")
     if claims.get("cloud") not in list(Cloud):
-        raise refuse_instance(f"its cloud is not one of {', '.join(Cloud)}: join with a token that has a secret")
+        raise refuse_instance(
+            f"its cloud is not one of {', '.join(Cloud)}: join with an ordinary token instead "
+            "(`better-compute token create` without --attestor)"
+        )
     return Document(Cloud(str(claims["cloud"])), str(claims.get("document")))
 
 
 def verify(document: Document, *, signers: Sequence[x509.Certificate], csr_der: bytes) -> Instance:
-    """Return the instance of a document that one of `signers` has signed. Refuse any other with ATTESTATION."""
+    """Return the instance that a document describes. Refuse with ATTESTATION unless one of `signers` signed it."""
     try:
         if document.cloud is Cloud.AWS:
             instance = _verify_aws(document.text, signers)

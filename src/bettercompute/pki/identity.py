@@ -113,8 +113,8 @@ def is_node_id(text: str) -> bool:
 def node_id_of_host(host_name: str) -> str:
     """Return the node id for a host, or an empty string for a default host name such as localhost.
 
-    Only the part before the first dot is used, because daemons of the first release refuse node ids with dots. The
-    result leaves room for the suffix that is added if the id is taken.
+    Daemons of the first release refuse node ids with dots. So only the part before the first dot is used, and the dots
+    of an IPv4 address become dashes. The result leaves room for the suffix that is added if the id is taken.
     """
     name = host_name.lower()
     if _IPV4.fullmatch(name) is None:

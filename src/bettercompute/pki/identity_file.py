@@ -29,7 +29,7 @@ RECORD_BYTES_MAX = 64 * 1024  # real files are below 2 KiB
 
 
 class NewerIdentity(Refused):
-    """A later release wrote the identity. It is not damaged, so nothing may replace it."""
+    """A later release wrote the identity. It is not damaged, so it must not be overwritten."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

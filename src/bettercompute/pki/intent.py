@@ -70,8 +70,8 @@ def check_command(
     """Refuse a command without a valid signature (BAD_PROOF), or of a kind that its root forbids (ACCESS_DENIED).
 
     The command must have been signed within the root's validity period. A signer could backdate it, so the root must
-    still be valid at `now_ms`. The signer's chain must also be valid at `now_ms`. That is no obstacle, because a
-    command is delivered within days.
+    still be valid at `now_ms`. The signer's chain must also be valid at `now_ms`. This rarely rejects a genuine
+    command, because commands are delivered within days.
     """
     if roots:
         _check(
@@ -144,7 +144,7 @@ def _check(
     now_ms: int,
 ) -> None:
     if signature is None:
-        raise refuse(Reason.BAD_PROOF, "it is not signed, and this node accepts only signed intent")
+        raise refuse(Reason.BAD_PROOF, "it is not signed, and this node accepts only signed commands and specs")
     issuers: list[CommandRoot] = []
     last_error: Refused | None = None
     for root in roots:
@@ -164,7 +164,7 @@ def _check(
         assert last_error is not None, "there was at least one root"
         raise refuse(Reason.BAD_PROOF, last_error.message) from last_error
     latest_ms = max(signed_at_ms, now_ms)
-    valid_roots = [root for root in issuers if root.not_before_ms <= signed_at_ms and _ends_ms(root) > latest_ms]
+    valid_roots = [root for root in issuers if root.not_before_ms <= signed_at_ms and _expiry_ms(root) > latest_ms]
     if not valid_roots:
         raise refuse(
             Reason.BAD_PROOF,
@@ -174,5 +174,5 @@ def _check(
         raise refuse(Reason.ACCESS_DENIED, f"the root that signed it may not sign {subject}")
 
 
-def _ends_ms(root: CommandRoot) -> float:
+def _expiry_ms(root: CommandRoot) -> float:
     return root.not_after_ms or float("inf")

@@ -32,7 +32,7 @@ _INFO = b"bettercompute.v1/join-challenge"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinChallenge:
-    """A valid challenge for this request."""
+    """A challenge whose MAC was verified for this request."""
 
     nonce: str
     """The challenge's id, in hex. The database records it when the challenge is used."""
@@ -62,10 +62,13 @@ def read_challenge(
     csr_der: bytes,
     bound_data: bytes = b"",
 ) -> JoinChallenge:
-    """Verify a challenge that one of `keys` made for this attestor, request and `bound_data`. Refuse any other."""
+    """Verify a challenge that one of `keys` made for this attestor, request and `bound_data`. Refuse any other.
+
+    The caller must check that it has not expired and was not used before.
+    """
     if len(challenge) != CHALLENGE_BYTES or not challenge.startswith(_VERSION):
         raise _refused(
-            f"it has {len(challenge)} bytes, or a different version; the expected length is {CHALLENGE_BYTES}"
+            f"its version is unknown or its length is wrong ({len(challenge)} bytes, expected {CHALLENGE_BYTES})"
         )
     head, mac = split(challenge)
     macs = [_mac(key, head, attestor=attestor, csr_der=csr_der, bound_data=bound_data) for key in keys]

@@ -30,10 +30,10 @@ PREFIX = tokens.JOIN_TOKEN
 JOIN_TOKEN = "join-token"  # noqa: S105 - an attestor's name
 SECRET_BYTES = 32  # 256 random bits cannot be guessed, so a plain SHA-256 is safe to store
 NO_SECRET = bytes(SECRET_BYTES)
-"""The placeholder for attestors that need no secret. One token text then works for all machines."""
+"""The secret in tokens whose attestor needs none. All machines can then use the same token text."""
 GATEWAY_URLS_MAX = 8
 GATEWAY_URL_CHARACTERS_MAX = 255  # the length of a field is one byte
-PINS_MAX = 4  # two during a rotation of the serving CA, and a reserve
+PINS_MAX = 4  # a rotation of the serving CA needs two; the rest is headroom
 TOKEN_CHARACTERS_MAX = 4096
 PROOF_LIFETIME_MS = jwe.JOIN_TOKEN.lifetime_ms_max
 
@@ -214,8 +214,8 @@ def _token(values: dict[int, list[bytes]]) -> JoinToken:
         )
     except ValueError as error:
         raise _malformed("a field is missing, repeated or not a point on P-256") from error
-    pins_good = all(_SHA256_HEX.fullmatch(pin) for pin in token.serving_ca_pins)
-    if len(secret) != SECRET_BYTES or not pins_good or not 1 <= len(token.serving_ca_pins) <= PINS_MAX:
+    pins_valid = all(_SHA256_HEX.fullmatch(pin) for pin in token.serving_ca_pins)
+    if len(secret) != SECRET_BYTES or not pins_valid or not 1 <= len(token.serving_ca_pins) <= PINS_MAX:
         raise _malformed("its secret or pin has the wrong length")
     for url in _checked_urls(token.gateway_urls):
         check_gateway_url(url)

@@ -1,6 +1,6 @@
 """Proof of possession: a node presents its certificate and proves with a signature that it has the private key.
 
-Renew, the re-join of an expired node and the assertions of site agents use the same rule. They differ in the signed
+Three things use it: renewals, the re-join of an expired node, and assertions of site agents. They differ in the signed
 content and in the time at which the chain must be valid. The caller must check in the database that the certificate is
 not revoked or replaced. See docs/joining.md, "Renewal and return".
 """

@@ -262,7 +262,7 @@ class UnbatchedRuns:
     at_ms: tuple[int, ...] = ()
 
     def after_boot(self, boot_id: str) -> UnbatchedRuns:
-        """Return the times for a later boot, whose clock starts at 0.
+        """Return the times to use in the boot `boot_id`. After a reboot they are all 0, where the new clock starts.
 
         It is not known how long the machine was off. So each command counts against the allowance for a full hour after
         the boot.

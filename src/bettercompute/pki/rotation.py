@@ -17,7 +17,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 NAMED_MAX = 20
 """The most nodes, gateways or tokens that a refusal lists by name. The rest appear as "and N more"."""
 EXCEPTED_MAX = 1_000
-"""Number of nodes that an operator may exclude from a step by name."""
+"""The most nodes that an operator may exclude from a step by name."""
 SETTLE_MS = 60_000
 """The minimum time between switch and retire. By then, every request that began before the switch has ended."""
 
@@ -138,8 +138,8 @@ def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[Trust
     `held` are the keys of one purpose in the process's key folder, starting with the file that has neither `-next` nor
     `-previous` in its name.
 
-    The first start creates the installation. Later, the folder may contain an unknown key and not the current one. Then
-    the database was restored from a backup before a rotation, and the folder's key becomes the current one. This is
+    If the folder lacks the current key and the database does not know the folder's key, that key becomes the current
+    one. This happens at the very first start, and after a restore of a database backup from before a rotation. It is
     safe, because it only adds trust. A retired key is refused with INVALID_CONFIG, because the folder is an old copy.
     """
     main_key = held[0]
@@ -148,8 +148,8 @@ def adopt(keys: Sequence[TrustedKey], held: Sequence[TrustedKey]) -> tuple[Trust
         return tuple(keys)
     if main_key.key_sha256 not in stages:
         replaced = in_stage(keys, main_key.purpose, KeyStage.CURRENT)
-        before = (replace(key, stage=KeyStage.PREVIOUS) if key in replaced else key for key in keys)
-        return (*before, replace(main_key, stage=KeyStage.CURRENT))
+        demoted = (replace(key, stage=KeyStage.PREVIOUS) if key in replaced else key for key in keys)
+        return (*demoted, replace(main_key, stage=KeyStage.CURRENT))
     if stages[main_key.key_sha256] is KeyStage.RETIRED:
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -171,11 +171,11 @@ def prepare(keys: Sequence[TrustedKey], new: TrustedKey) -> tuple[TrustedKey, ..
             if key.stage is KeyStage.NEXT:
                 return tuple(keys)
             raise refuse(Reason.CONFLICT, f"this {purpose} is {key.stage} already: prepare a new one")
-    for held in in_stage(keys, purpose, KeyStage.PREVIOUS):
+    for previous in in_stage(keys, purpose, KeyStage.PREVIOUS):
         raise refuse(
             Reason.CONFLICT,
-            f"the last rotation of the {purpose} is not finished: {held.key_sha256[:16]} is still trusted; run the "
-            "stage retire first",
+            f"the last rotation of the {purpose} is not finished: {previous.key_sha256[:16]} is still trusted; run "
+            "`--stage retire` first",
         )
     return (*(_after_step(key, RotationStep.PREPARE, purpose) for key in keys), replace(new, stage=KeyStage.NEXT))
 
@@ -189,7 +189,7 @@ def switch(
         return tuple(keys)
     prepared = in_stage(keys, purpose, KeyStage.NEXT)
     if not prepared:
-        raise refuse(Reason.CONFLICT, f"no next {purpose} is prepared: run the stage prepare first")
+        raise refuse(Reason.CONFLICT, f"no next {purpose} is prepared: run `--stage prepare` first")
     if prepared[0].key_sha256 != key_sha256:
         raise refuse(
             Reason.CONFLICT,
@@ -207,8 +207,8 @@ def switch(
         advice = (
             "wait until they have connected; revoke nodes that will not come back, or exclude them with --except NODE"
             if waits_for_absent(purpose)
-            else "gateways ask them to reconnect for it; `pki trust-version` shows the version of each node, and "
-            "--except NODE excludes one"
+            else "wait until they have reconnected, which their gateways ask them to do; `pki trust-version` shows the "
+            "version of each node, and --except NODE excludes one"
         )
         raise refuse(
             Reason.CONFLICT,
@@ -224,7 +224,7 @@ def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependen
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced:
         if in_stage(keys, purpose, KeyStage.NEXT):
-            raise refuse(Reason.CONFLICT, f"the next {purpose} is not in use yet: run the stage switch first")
+            raise refuse(Reason.CONFLICT, f"the next {purpose} is not in use yet: run `--stage switch` first")
         return tuple(keys)
     settled_ms = max(key.changed_at_ms for key in replaced) + SETTLE_MS
     if dependents.now_ms < settled_ms:
@@ -270,4 +270,4 @@ def _after_step(key: TrustedKey, step: RotationStep, purpose: Purpose) -> Truste
 
 def _require_current_key(keys: Sequence[TrustedKey], purpose: Purpose) -> None:
     if not in_stage(keys, purpose, KeyStage.CURRENT):
-        raise refuse(Reason.CONFLICT, f"there is no {purpose} in use yet: start the api, which publishes the first")
+        raise refuse(Reason.CONFLICT, f"there is no {purpose} in use yet: start the API, which publishes the first one")

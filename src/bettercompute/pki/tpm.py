@@ -1,4 +1,4 @@
-"""Verify the statements of a TPM 2.0 about its keys, and make a credential that only one TPM can decrypt.
+"""Verify what a TPM 2.0 certifies about its keys, and make a credential that only one TPM can decrypt.
 
 A TPM has an *endorsement key* that never changes; its manufacturer certifies it. The *attestation key* signs only
 structures that the TPM itself has made. With it, the TPM certifies each new node key for one certificate request. The
@@ -35,14 +35,14 @@ from bettercompute.protocol.statuses import Reason, refuse
 ENDORSEMENT_KEY_BITS = 2048
 CREDENTIAL_BYTES_MAX = 32  # the secret in a credential may be no longer than a digest
 SEED_BYTES = 32
-# A TPM's structures for our keys have at most 200 bytes.
+# Generous: a TPM's structures for our keys have at most 200 bytes.
 STRUCTURE_BYTES_MAX = 1024
 
-_GENERATED_BY_TPM = 0xFF544347  # TPM_GENERATED_VALUE: a restricted key signs it only if the TPM made the structure
+_GENERATED_BY_TPM = 0xFF544347  # TPM_GENERATED_VALUE: a restricted key refuses outside data with this prefix
 _ATTEST_CERTIFY = 0x8017  # TPM_ST_ATTEST_CERTIFY
 _CLOCK_AND_FIRMWARE_BYTES = 17 + 8  # TPMS_CLOCK_INFO and the firmware's version
 _AES_BLOCK_BYTES = 16
-_ROOTS_HINT = "`roots` under [tpm] of the control plane, and restart it"
+_ROOTS_HINT = "the file `roots` under [tpm] in the control plane's configuration, and restart the control plane"
 
 
 class Algorithm(IntEnum):
@@ -191,11 +191,12 @@ def verify_endorsement(
 ) -> rsa.RSAPublicKey:
     """Return the endorsement key that one of the listed manufacturers certifies. Refuse any other with ATTESTATION."""
     if not roots:
-        raise refuse_tpm(f"no manufacturer is trusted here: add their certificates to {_ROOTS_HINT}")
+        raise refuse_tpm(f"no manufacturer is trusted here: add the TPM manufacturer's certificates to {_ROOTS_HINT}")
     if not 1 <= len(chain_der) <= certificates.CHAIN_LENGTH_MAX:
         raise refuse_tpm(
             f"the machine sent {len(chain_der)} endorsement certificates, but 1 to {certificates.CHAIN_LENGTH_MAX} "
-            "are needed: get it from the manufacturer, and name it in `certificate` under [tpm] of bcd's configuration"
+            "are needed: download this TPM's endorsement certificate from its manufacturer, and set `certificate` "
+            "under [tpm] in bcd's configuration to that file"
         )
     try:
         leaf, *intermediates = map(certificates.load_certificate, chain_der)
@@ -208,7 +209,8 @@ def verify_endorsement(
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     if not begin <= now <= end:
         raise refuse_tpm(
-            f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: use a token that has a secret"
+            f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: join with an ordinary token "
+            "instead (`better-compute token create` without --attestor)"
         )
     permit_all = verification.ExtensionPolicy.permit_all()
     ca_policy = permit_all.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
@@ -232,7 +234,7 @@ def verify_endorsement(
 
 
 def endorsement_sha256(key: rsa.RSAPublicKey) -> str:
-    """Return the digest with which an operator registers a TPM: the SHA-256 of the SubjectPublicKeyInfo, in hex."""
+    """Return the digest by which an operator registers a TPM: the SHA-256 of the SubjectPublicKeyInfo, in hex."""
     return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
@@ -246,8 +248,8 @@ def make_credential(
     assert len(secret) <= CREDENTIAL_BYTES_MAX, "a TPM opens at most one digest"
     assert len(seed) == SEED_BYTES, "a seed is as long as a digest"
     name = attestation_key.name
-    sealed = _encrypt_cfb(_derive(seed, b"STORAGE", name, bits=128), with_size_prefix(secret))
-    mac = hmac.digest(_derive(seed, b"INTEGRITY", b"", bits=256), sealed + name, "sha256")
+    sealed = _encrypt_cfb(_derive_key(seed, b"STORAGE", name, bits=128), with_size_prefix(secret))
+    mac = hmac.digest(_derive_key(seed, b"INTEGRITY", b"", bits=256), sealed + name, "sha256")
     sha256 = hashes.SHA256()
     oaep = padding.OAEP(mgf=padding.MGF1(algorithm=sha256), algorithm=sha256, label=b"IDENTITY\0")
     return with_size_prefix(mac) + sealed, endorsement_key.encrypt(seed, oaep)
@@ -299,7 +301,7 @@ def _check_authority(_: verification.Policy, certificate: x509.Certificate, cons
         raise ValueError(f"{certificate.subject.rfc4514_string()} is not an authority")
 
 
-def _derive(seed: bytes, label: bytes, context: bytes, *, bits: int) -> bytes:
+def _derive_key(seed: bytes, label: bytes, context: bytes, *, bits: int) -> bytes:
     """Derive a key of at most one digest (KDFa of the specification's part 1, in counter mode with one round)."""
     message = (1).to_bytes(4, "big") + label + b"\0" + context + bits.to_bytes(4, "big")
     return hmac.digest(seed, message, "sha256")[: bits // 8]

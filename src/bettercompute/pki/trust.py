@@ -38,7 +38,7 @@ _SHA256_BYTES = 32
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandRoot:
-    """A root for worker keys, the kinds that they may sign (empty: all), and its validity period (0: no limit)."""
+    """A root for worker keys, with the kinds that they may sign (empty: all) and its validity (0: no limit)."""
 
     certificate: x509.Certificate
     allowed_kinds: tuple[str, ...] = ()
@@ -132,8 +132,8 @@ def take(signed: bytes, *, held: Trust, approvers: ApproverSet) -> AcceptedTrust
 def newer_of(held: Trust, received: Trust) -> Trust:
     """Return the bundle that a node keeps after a Join or Renew response delivered another one.
 
-    This is the newer one if both belong to the same installation. A gateway can delay an answer, so the answer's bundle
-    may be older.
+    If both belong to the same installation, it keeps the newer one: a gateway can delay a response, so `received` may
+    be the older. Otherwise it keeps `received`.
     """
     if held.version <= received.version or held.content.trust_domain != received.content.trust_domain:
         return received

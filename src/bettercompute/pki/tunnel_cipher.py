@@ -50,7 +50,7 @@ class FrameSealer:
         self._sequence = 0
 
     def seal(self, frame: messages.TunnelFrame) -> bytes:
-        """Return the serialized TunnelFrame that carries `frame` encrypted."""
+        """Encrypt `frame`, and return it wrapped in a serialized TunnelFrame."""
         nonce = self._direction + self._sequence.to_bytes(8, "big")
         self._sequence += 1
         sealed = self._cipher.encrypt(nonce, frame.SerializeToString(), None)

@@ -47,7 +47,7 @@ class NodeClaims:
     first_message_sha256: bytes
     """Empty: the proof does not cover the first message."""
     issued_at_s: int
-    """By the control plane's clock."""
+    """The issue time, by the control plane's clock."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -357,7 +357,7 @@ async def _start_gateway(
     metrics: GatewayMetrics,
     world: World,
 ) -> tuple[Gateway, str | None]:
-    """Return the gateway, and where nodes reach it by WebSocket."""
+    """Start the gateway. Return it and its WebSocket URL, which is None if that listener is off."""
     folder = KeyFolder(config.pki_path)
     advertised = advertised_url(config, folder, gateway_is_here=True)
     # A separate pool with timeouts on the server, so that a hung gateway does not hold locks for long.

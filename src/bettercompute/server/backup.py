@@ -47,7 +47,7 @@ class RestoreResult:
 
 
 def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> BackupResult:
-    """Write a backup to a new file. The control plane may be up. Call it in the main thread, outside any loop."""
+    """Write a backup to a new file, even while the control plane runs. Call it in the main thread, outside asyncio."""
     made_at = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="seconds")
     with (
         backup_file.new_file(path) as file,
@@ -58,7 +58,7 @@ def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: 
         if not facts.is_ours:
             raise refuse(Reason.CONFLICT, "the database contains no installation yet, so there is nothing to back up")
         programs = client_programs.find(major=facts.major, encrypted=facts.encrypted)
-        snapshot, keys = runner.run(dumps.take_snapshot(dsn, read=lambda: _files(config.pki_path)))
+        snapshot, keys = runner.run(dumps.take_snapshot(dsn, read=lambda: _read_key_files(config.pki_path)))
         try:
             writer = backup_file.BackupWriter(file, now_s=now_ms // 1000)
             if config_path is not None:
@@ -97,7 +97,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             raise refuse(
                 Reason.CONFLICT,
                 f"{path} was made by better-compute {manifest['release']}, whose schema is newer than that of this "
-                "release: install that one, and restore it there",
+                "release: install that version, and restore the backup with it",
             )
         if not config.database.dsn and embedded.find_running(config.state_path / "postgres") is not None:
             raise refuse(
@@ -105,7 +105,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
                 f"a control plane is running in {config.state_path}: stop it, and then restore the backup",
             )
         keys = {name.removeprefix(KEYS): backup.read(name) for name in backup.names() if name.startswith(KEYS)}
-        existing_keys = _files(config.pki_path)
+        existing_keys = _read_key_files(config.pki_path)
         if existing_keys and existing_keys != keys and not replace:
             raise _would_replace(f"{config.pki_path} holds other keys")
         with database(config) as dsn, asyncio.Runner() as runner:
@@ -139,7 +139,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
     )
 
 
-def _files(folder: Path) -> dict[str, bytes]:
+def _read_key_files(folder: Path) -> dict[str, bytes]:
     """Return the files of a key folder by name."""
     disk = LocalFiles()
     return {name: disk.read(folder / name) or b"" for name in disk.names(folder) if (folder / name).is_file()}
@@ -161,7 +161,7 @@ def _install_keys(staged: Path, folder: Path, *, now_ms: int) -> Path | None:
     Previous keys cannot be recreated, so they are moved aside. Return their new folder, if any.
     """
     old_keys_folder = None
-    if _files(folder) == _files(staged):
+    if _read_key_files(folder) == _read_key_files(staged):
         durable_files.remove_folder_with_files(LocalFiles(), staged)
         return None
     if folder.exists():

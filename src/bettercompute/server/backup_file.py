@@ -45,11 +45,11 @@ class BackupWriter:
 
     def add(self, name: str, data: bytes) -> None:
         """Write a small part."""
-        self._put(name, iter([data]))
+        self._write_part(name, iter([data]))
 
     def add_stream(self, name: str, source: IO[bytes]) -> None:
         """Write a part from a stream."""
-        self._put(name, iter(lambda: source.read(CHUNK_BYTES), b""))
+        self._write_part(name, iter(lambda: source.read(CHUNK_BYTES), b""))
 
     def finish(self, facts: Mapping[str, object]) -> None:
         """Write the manifest with these properties, and finish the archive."""
@@ -57,7 +57,7 @@ class BackupWriter:
         self.add(MANIFEST, json.dumps(manifest, indent=2).encode() + b"\n")
         self._file.write(bytes(2 * tarfile.BLOCKSIZE))
 
-    def _put(self, name: str, chunks: Iterator[bytes]) -> None:
+    def _write_part(self, name: str, chunks: Iterator[bytes]) -> None:
         start = self._file.tell()
         self._file.write(self._header(name, 0))
         size, digest = 0, hashlib.sha256()
@@ -75,7 +75,7 @@ class BackupWriter:
     def _header(self, name: str, size: int) -> bytes:
         member = tarfile.TarInfo(name)
         member.size, member.mode, member.mtime = size, MODE, self._now_s
-        # A GNU header has the same length for any file size, so `_put` can overwrite it once the size is known.
+        # A GNU header has the same length for any file size, so `_write_part` can overwrite it once the size is known.
         return member.tobuf(tarfile.GNU_FORMAT)
 
 

@@ -14,18 +14,21 @@ _log = structlog.get_logger("bettercompute.server")
 
 
 class CloudSignerFiles:
-    """The files under [cloud]. Refuses an unreadable one at the start."""
+    """The certificate files named under [cloud]. The constructor raises `Refused` if one is unreadable."""
 
     def __init__(self, section: CloudSection) -> None:
         self._paths = {Cloud.AWS: section.aws_certificates, Cloud.GCP: section.gcp_certificates}
         self._last = {cloud: self._read(cloud) for cloud in Cloud}
 
     def current(self, cloud: Cloud) -> list[x509.Certificate]:
-        """Return the certificates in a cloud's file, or the last good ones while it is being rewritten."""
+        """Return the certificates in a cloud's file, or the last good ones if it is unreadable, as during a rewrite."""
         try:
             self._last[cloud] = self._read(cloud)
         except Refused as refusal:
-            _log.warning("the cloud's earlier certificates stay in use", why=refusal.message)
+            _log.warning(
+                "the cloud's certificate file cannot be read; the previous certificates stay in use",
+                why=refusal.message,
+            )
         return self._last[cloud]
 
     def _read(self, cloud: Cloud) -> list[x509.Certificate]:

@@ -62,9 +62,9 @@ STEADY_S = 10.0
 RESTART_PAUSE_MAX_S = 30.0
 # After this many short runs in a row, the user is told that the node does not stay up.
 CRASH_LOOP_EXITS = 3
-# Signs releases of bcd for the stack's nodes. A real control plane never has this key.
+# The key that signs releases of bcd for the stack's nodes. A real control plane never has this key.
 RELEASE_KEY = "release.key"
-# How long an upgraded node must stay connected before its upgrade counts.
+# How long an upgraded node must stay connected before its upgrade is confirmed.
 RELEASE_TRIAL_S = 2
 
 Say = Callable[[str], None]
@@ -103,7 +103,7 @@ class DevNode:
 
 @contextlib.contextmanager
 def dev_folder(folder: Path | None) -> Iterator[Path]:
-    """Lock the stack's folder and yield it. Without a name, use a temporary folder and remove it at the end."""
+    """Lock the stack's folder and yield it. If `folder` is None, use a temporary one and remove it at the end."""
     temporary = None
     if folder is None:
         _remove_stale_folders(Path(tempfile.gettempdir()))
@@ -185,7 +185,7 @@ async def dev_stack(
         given_sections = given.model_fields_set
         config = config.model_copy(update={name: getattr(given, name) for name in given_sections & CONFIGURABLE})
         if ignored := sorted(given_sections - CONFIGURABLE):
-            say(f"dev sets these itself, and ignores them in the configuration: {', '.join(ignored)}")
+            say(f"dev chooses these settings itself and ignores the configured values: {', '.join(ignored)}")
     serving_ca = keys.certificate(keyfiles.SERVING_CA)
     async with (
         control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world) as running,

@@ -34,7 +34,7 @@ def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bo
             dsn=dsn,
             world=world,
             authorities=lambda: _certificates(folder, names),
-            disk=lambda: _disk(config),
+            disk=lambda: _disk_space(config),
         )
     )
 
@@ -71,6 +71,6 @@ def _certificates(folder: KeyFolder, names: list[str]) -> Mapping[str, x509.Cert
     return {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
 
 
-def _disk(config: ServerConfig) -> DiskSpace:
+def _disk_space(config: ServerConfig) -> DiskSpace:
     usage = shutil.disk_usage(config.state_path)
     return DiskSpace(path=str(config.state_path), total_bytes=usage.total, free_bytes=usage.free)

@@ -18,7 +18,7 @@ from bettercompute.protocol.statuses import Reason, Status
 BACKLOG = 512
 # How long open requests may run at shutdown. Only long polls need more, and clients repeat those.
 GRACEFUL_STOP_S = 3
-# How long the requests that are then cancelled get to send a response, before their connections are aborted.
+# Requests that are still open after that are cancelled. They get this long to respond, then their connections are cut.
 CANCELLED_STOP_S = 1
 # If a client reads nothing of an answer for this long, the connection is cut. Otherwise even a closed connection would
 # stay until its client has read everything. The value is twice the limit that the API's event stream has for slow

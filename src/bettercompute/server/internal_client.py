@@ -83,7 +83,7 @@ class RemoteServices:
     """A `GatewayServices` for a JoinService in another process."""
 
     def __init__(self, url: str, *, tls: Callable[[], ssl.SSLContext], world: World) -> None:
-        """Does not connect yet. `url` is `https://HOST:PORT`. `tls` is called before each call."""
+        """Does not connect yet. `url` is `https://HOST:PORT`. `tls` returns the context for each request."""
         self._url = url
         self._tls = tls
         self._world = world
@@ -106,7 +106,7 @@ class RemoteServices:
     async def workload_token(
         self, request: messages.WorkloadTokenRequest, node_id: str
     ) -> messages.WorkloadTokenResponse:
-        """Forward a node's request for an instance's token."""
+        """Forward a node's request for a workload token."""
         return await self._relay(WORKLOAD_TOKEN_PATH, request, {NODE_HEADER: node_id}, messages.WorkloadTokenResponse)
 
     async def trust_bundle(self) -> tuple[int, bytes] | None:

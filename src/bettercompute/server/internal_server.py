@@ -47,7 +47,7 @@ from bettercompute.server.internal_rpc import (
 )
 from bettercompute.server.internal_tls import caller_names, canonical_name
 
-# Open connections. Each gateway needs only a few.
+# The limit of open connections. Each gateway needs only a few.
 CONNECTIONS_MAX = 512
 
 _log = structlog.get_logger("bettercompute.server.internal")
@@ -150,7 +150,7 @@ def _node_id(request: Request) -> str:
 
 
 async def _message(request: Request, cls: type[M]) -> M:
-    """Read a message of limited size. The gateway has already checked it, so an error here is internal."""
+    """Read a message of limited size. The gateway has already checked it, so a bad one gets a plain HTTP error."""
     if request.headers.get("content-type") != MESSAGE_TYPE:
         raise HTTPException(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"the body must be {MESSAGE_TYPE}")
     body = bytearray()

@@ -49,8 +49,8 @@ def listener_tls(
     listener_context = current_context()
 
     def select_context(handshake: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
-        # OpenSSL calls this for every ClientHello, even without a name. Only here can a single connection get another
-        # context.
+        # OpenSSL calls this for every ClientHello, even without a name. It is the only hook that can change the
+        # context of a single connection.
         handshake.context = current_context()
 
     listener_context.sslobject_class = _Handshake
@@ -66,7 +66,10 @@ def dialer_tls(load: Callable[[], ServerSecrets], *, alpn: str = ALPN) -> Callab
 def reloading_context(
     load: Callable[[], ServerSecrets], build: Callable[[ServerSecrets], ssl.SSLContext]
 ) -> Callable[[], ssl.SSLContext]:
-    """Return a function that returns the current context. It raises an error only if there is no earlier context."""
+    """Return a function that returns the current context. If loading fails, it returns the previous context.
+
+    It raises the error only if there is no previous context.
+    """
     cached: tuple[ServerSecrets, ssl.SSLContext] | None = None
     logged_error = ""
 
@@ -83,7 +86,7 @@ def reloading_context(
                 raise
             if logged_error != str(error):
                 logged_error = str(error)
-                _log.warning("new certificates not taken up, the last ones stay", error=logged_error)
+                _log.warning("the new certificates cannot be loaded; the previous ones stay in use", error=logged_error)
         return cached[1]
 
     return current_context

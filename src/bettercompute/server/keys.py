@@ -67,12 +67,12 @@ def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
         data = Path(path).read_bytes()
         if data.startswith(b"\x30"):  # DER, the format that manufacturers publish
             return [x509.load_der_x509_certificate(data)]
-        # Google offers them as strings in JSON.
+        # Google publishes its PEM certificates as JSON strings, so undo the JSON escapes.
         return x509.load_pem_x509_certificates(data.replace(rb"\n", b"\n").replace(rb"\u003d", b"="))
     except OSError as error:
         raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it cannot be read: {error.strerror}") from None
     except UNREADABLE:
-        raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it is not a PEM certificate file") from None
+        raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it is not a PEM or DER certificate file") from None
 
 
 def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -> None:
@@ -90,7 +90,7 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
         )
     needed = [f"{name}.pem" for name in ROOT_KEY_NAMES]
     needed += [f"{name}.key" for name in ROOT_KEY_NAMES if name not in OFFLINE_KEYS]
-    missing = [name for name in needed if not _has(folder, name)]
+    missing = [name for name in needed if not _has_with_any_suffix(folder, name)]
     if missing:
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -126,16 +126,16 @@ def check_writable(folder: Path) -> None:
         return
     raise refuse(
         Reason.INVALID_CONFIG,
-        f"{_user(os.geteuid())} may not write to {nearest}, where {folder} would be: run this as root or as the "
+        f"{_user_name(os.geteuid())} may not write to {nearest}, where {folder} would be: run this as root or as the "
         "service's user, or pass --config with a different state_dir",
     )
 
 
 def _check_readable(path: Path, folder: Path) -> None:
     """Refuse a key file or folder that this user cannot read, and name its owner. Ignore a missing one."""
-    user = _user(os.geteuid())
+    user = _user_name(os.geteuid())
     try:
-        owner = _user(path.stat().st_uid)
+        owner = _user_name(path.stat().st_uid)
     except FileNotFoundError:
         return
     except PermissionError:
@@ -150,7 +150,7 @@ def _check_readable(path: Path, folder: Path) -> None:
     )
 
 
-def _has(folder: KeyFolder, file_name: str) -> bool:
+def _has_with_any_suffix(folder: KeyFolder, file_name: str) -> bool:
     """Return whether a file exists, possibly with the suffix of a rotation."""
     name, _, extension = file_name.rpartition(".")
     return any(folder.has(f"{name}{suffix}.{extension}") for suffix in ("", NEXT_SUFFIX, PREVIOUS_SUFFIX))
@@ -169,7 +169,7 @@ def _is_issued(leaf: x509.Certificate, *, by: x509.Certificate) -> bool:
     return True
 
 
-def _user(user_id: int) -> str:
+def _user_name(user_id: int) -> str:
     try:
         return pwd.getpwuid(user_id).pw_name
     except KeyError:
@@ -177,7 +177,7 @@ def _user(user_id: int) -> str:
 
 
 def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str, now_ms: int) -> None:
-    """Refuse with INVALID_CONFIG if one of `files` is missing or invalid. `what` names their user in the message."""
+    """Refuse with INVALID_CONFIG if one of `files` is missing or invalid. `what` names the part that needs them."""
     missing = [name for name in files if not folder.path(name).is_file()]
     if missing:
         raise refuse(
@@ -242,12 +242,12 @@ def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
     A rotation adds keys while the process runs, so the files are read again when an unknown root is requested. Refuses
     with INVALID_CONFIG if no worker key can sign.
     """
-    missing = [name for name in SIGNING_FILES if not _has(folder, name)]
+    missing = [name for name in SIGNING_FILES if not _has_with_any_suffix(folder, name)]
     if missing:
         raise refuse(
             Reason.INVALID_CONFIG,
             f"this process signs commands and specs, but {folder.folder} lacks {', '.join(missing)}: copy "
-            f"{', '.join(SIGNING_FILES)} there from the key folder of an api process",
+            f"{', '.join(SIGNING_FILES)} there from the key folder of an API process",
         )
     cached = _worker_signers(folder, now_ms=world.clock.now_ms())
 

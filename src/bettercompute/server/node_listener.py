@@ -36,7 +36,7 @@ class NodeProtocol(H11Protocol):
         self._timeout = self.loop.call_later(REQUEST_S, transport.abort)
 
     def handle_events(self) -> None:
-        """Process received data, and cancel the timeout after an upgrade or a complete body."""
+        """Process received data, and cancel the timeout after a WebSocket upgrade or a complete request."""
         super().handle_events()
         if self.transport.get_protocol() is not self or self.conn.their_state in (h11.DONE, h11.MUST_CLOSE):
             self._timeout.cancel()

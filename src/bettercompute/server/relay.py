@@ -1,6 +1,6 @@
 """Connect the API to the gateway that holds a node's session: in memory, or over that gateway's internal listener.
 
-Each tunnel has its own connection there. So a stalled reader blocks no other tunnel, and a cancelled call leaves
+Each tunnel has its own connection to it. So a stalled reader blocks no other tunnel, and a cancelled call leaves
 nothing behind.
 """
 
@@ -29,7 +29,7 @@ ANSWER_S = OPEN_S + 5.0
 
 
 class GatewayRelay:
-    """A `services.tunnel_relay.TunnelRelay`."""
+    """Opens tunnels through the gateways. It implements `services.tunnel_relay.TunnelRelay`."""
 
     def __init__(
         self, database: Database, *, gateway: Gateway | None, tls: Callable[[], ssl.SSLContext], world: World
@@ -41,7 +41,7 @@ class GatewayRelay:
         self._world = world
 
     async def open(self, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
-        """Return the call on which the node has opened the tunnel."""
+        """Ask the node to open a tunnel, and return the call that carries it."""
         refusal = refuse_tunnel(TunnelReason.NOT_CONNECTED, f"{node_id} is not connected: `nodes show {node_id}`")
         tried = set()
         while True:
@@ -65,7 +65,7 @@ class GatewayRelay:
         if holder.internal_url in ("", holder.advertise_url):
             raise refuse_tunnel(
                 TunnelReason.NO_TUNNELS,
-                f"{node_id} is connected to {holder.gateway_id}, which has no address for this API: set internal_url "
+                f"{node_id} is connected to {holder.gateway_id}, which this API cannot dial: set internal_url "
                 "under [gateway] in its configuration and restart it",
             )
         try:

@@ -26,7 +26,7 @@ CLOSE_SILENCE_S: Final = 60.0
 
 
 class WebSocketProtocol(WebSocketsSansIOProtocol):
-    """A connection that was upgraded."""
+    """A connection that was upgraded to a WebSocket."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -39,7 +39,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         self._lost.set()
 
     def data_received(self, data: bytes) -> None:
-        """Process data. If `websockets` rejects the request's head, send an error, or the client waits for ever."""
+        """Process data. If `websockets` rejects the request's headers, send an error, or the client would hang."""
         if self.handshake_initiated and not self.handshake_complete:
             # RFC 6455 requires clients to wait for the response. Otherwise the library would buffer up to a whole
             # message from an unauthenticated client.
@@ -70,9 +70,9 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             self.loop.call_later(CLOSE_SILENCE_S, self.transport.abort)
 
     def _restart_close_timer(self) -> None:
-        """Wait for the client's close frame while the client is alive.
+        """Extend the wait for the client's close frame, because the connection is still active.
 
-        It sends that frame once it has read everything.
+        The client sends that frame once it has read everything.
         """
         assert self.close_timer is not None
         self.close_timer.cancel()
@@ -86,7 +86,7 @@ def _disable_user_timeout(transport: BaseTransport) -> None:
 
 
 def _refusal(head: bytes) -> bytes:
-    """Return the problem document for a head that the library refuses to read."""
+    """Return the HTTP error response for a request whose first line or headers `websockets` has rejected."""
     request, *headers = head.split(b"\r\n")
     longest = max(headers, key=len, default=b"")
     name = longest.partition(b":")[0].decode("ascii", "replace")[:100]

@@ -106,7 +106,7 @@ class FakeCommands:
             self._end(command, Answer(state=CommandState.CANCELLED, reason=CANCELLED))
 
     def acked(self, command_ids: Iterable[str]) -> None:
-        """Forget what the gateway has committed."""
+        """Move the commands whose results the gateway has acked from `held` to `settled`."""
         for command_id in command_ids:
             command = self.held.get(command_id)
             if command is not None and command.update is not None:

@@ -10,9 +10,9 @@ and memory. This table lists all differences from bcd.
 | --- | --- | --- |
 | journal | SQLite, fsynced before anything is sent | memory; gone with the object |
 | commands | handlers; checks kind, lane, deadline, signature | `levers.answers` by kind; checks lanes and profile |
-| after `reboot` | the resume rules apply to unfinished work | it is forgotten, and runs again if it is resent |
-| RUNNING and the end | two frames, a handler runs in between | one, if no `delay_ms` and the gateway takes batches |
-| remembered ids | until acked, 24 h and `not_after` + 5 min | the last 10,000 |
+| unfinished commands after `reboot` | the resume rules apply | forgotten; they run again if they are resent |
+| RUNNING and final update | two frames | one frame, if there is no `delay_ms` and the gateway takes batches |
+| ids of finished commands | kept until acked, for 24 h, and until `not_after` + 5 min | the last 10,000 are kept |
 | desired state | verified, converged, kept | read; sections that the profile knows count as converged |
 | trust bundle | verified under the pinned key | its version is accepted unverified |
 | certificate | renewed | used as given |
@@ -121,7 +121,7 @@ class FakeDaemon:
         """The number of frames received from the gateway, by kind."""
         self.welcomes, self.protocol_version = 0, 0
         self.refusals = 0
-        """Streams that ended with a status before their Welcome, since the last Welcome."""
+        """How many streams gateways have refused since the last Welcome."""
         self.on_ack: Callable[[messages.Ack], None] = lambda _: None
         self._world = world
         self._role = role

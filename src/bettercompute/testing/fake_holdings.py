@@ -19,7 +19,7 @@ EVENT_FRAMING_BYTES = 4
 
 
 class FakeEvents:
-    """Events that the gateway has not acked, by seq without gaps."""
+    """Events that the gateway has not acked, in order and with consecutive sequence numbers."""
 
     def __init__(self) -> None:
         self.last_seq = 0

@@ -1,6 +1,6 @@
 """The tunnels of a FakeDaemon. It verifies tickets and encrypts frames as bcd does; the test supplies the handler.
 
-A FakeDaemon that knows its node key advertises `tunnel` and opens what valid tickets ask for:
+A FakeDaemon that has its node key advertises `tunnel`, and opens a tunnel for each valid ticket:
 
     daemon = FakeDaemon("web-7", dial=dial, world=world, node_key=key)
 
@@ -13,7 +13,7 @@ opens nothing. A test can write its own. It returns the tunnel's last frame, or 
 
     daemon.levers.tunnel = greet
 
-Tickets are verified by the `access` section of the daemon's spec, so the node needs one. `FakeTunnels.refused` says why
+The keys for tickets come from the `access` section of the spec, so the node needs one. `FakeTunnels.refused` says why
 tickets were refused. `testing.tunnel_caller` is the other end, for tests without an API.
 """
 

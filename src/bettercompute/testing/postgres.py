@@ -131,7 +131,7 @@ def serve(data_dir: Path) -> Iterator[TestServer]:
 
 
 async def move_clock(queries: Queries, *, offset_ms: int) -> None:
-    """Move `compute_now()` by an offset from the server's clock, for every session of this database at once."""
+    """Set `compute_now()` to the server's clock plus an offset, for every session of this database at once."""
     await _replace_clock(queries, f"statement_timestamp() + {offset_ms:d} * interval '1 millisecond'")
 
 

@@ -27,7 +27,7 @@ class Profile:
     lacks_kinds: frozenset[str] = frozenset()
     """Command kinds that it rejects as UNSUPPORTED."""
     lacks_sections: frozenset[str] = frozenset()
-    """Sections of a spec that it reports UNSUPPORTED, by their field number, and does not converge."""
+    """Names of the spec sections that it does not apply. It reports them as UNSUPPORTED, by field number."""
     lacks_fields: frozenset[str] = frozenset()
     """Fields of Hello and of StatusReport that it never sends."""
 

@@ -97,7 +97,7 @@ class TunnelCaller:
         one_use_key: ec.EllipticCurvePrivateKey | None = None,
         age_s: int = 0,
     ) -> messages.OpenTunnel:
-        """Return a ticket for a node, made `age_s` ago."""
+        """Return an OpenTunnel message with a ticket for a node, issued `age_s` ago."""
         ticket = Ticket(
             tunnel_id=self._world.ids.uuid7(),
             node_id=node_id,

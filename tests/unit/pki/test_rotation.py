@@ -62,7 +62,7 @@ def test_another_that_is_prepared_makes_way() -> None:
         (lambda keys: rotation.prepare(keys, OLD), "is current already"),
         (
             lambda keys: rotation.switch(keys, ROOT, key_sha256="f" * 64, dependents=Dependents()),
-            "run the stage prepare",
+            "run `--stage prepare`",
         ),
         (
             lambda keys: rotation.switch(
@@ -70,7 +70,7 @@ def test_another_that_is_prepared_makes_way() -> None:
             ),
             "was it prepared in this key folder",
         ),
-        (lambda keys: rotation.retire(rotation.prepare(keys, NEW), ROOT, dependents=LATER), "run the stage switch"),
+        (lambda keys: rotation.retire(rotation.prepare(keys, NEW), ROOT, dependents=LATER), "run `--stage switch`"),
         (lambda keys: rotation.prepare(keys, key("z", KeyStage.NEXT, Purpose.NODE_CA)), "no node-ca in use yet"),
     ],
 )

@@ -91,7 +91,7 @@ class SoftTpm:
         seed = self.endorsement_key.decrypt(challenge.encrypted_seed, oaep)
         name = tpm.read_public(public_area(self.attester.public_key(), ATTESTS)).name
         encrypted = challenge.credential[2 + 32 :]
-        cipher = Cipher(algorithms.AES(tpm._derive(seed, b"STORAGE", name, bits=128)), modes.ECB()).encryptor()
+        cipher = Cipher(algorithms.AES(tpm._derive_key(seed, b"STORAGE", name, bits=128)), modes.ECB()).encryptor()
         blocks = [encrypted[at : at + 16] for at in range(0, len(encrypted), 16)]
         plain = b""
         for previous, block in zip([bytes(16), *blocks], blocks, strict=False):

@@ -409,7 +409,7 @@ async def test_both_ends_take_up_new_certificates(site: Site, secrets: ServerSec
         shown["client"] = ServerSecrets(b"", b"", b"")
         with capture_logs() as logs:
             await client.join(JOIN, source="192.0.2.1")
-        assert logs[0]["event"] == "new certificates not taken up, the last ones stay"
+        assert logs[0]["event"] == "the new certificates cannot be loaded; the previous ones stay in use"
     finally:
         await client.close()
         await running.stop()

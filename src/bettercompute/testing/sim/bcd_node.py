@@ -47,7 +47,7 @@ LIMITS = JournalLimits(max_bytes=4 * 1024 * 1024, reserve_bytes=512 * 1024, ball
 # The same restart delay as under systemd.
 RESTART_S = 10.0
 
-# How many bits the fault `journal-damage` flips in a file.
+# How many bits the fault `journal-damage` flips in a file: one entry is drawn each time.
 FLIPS = (1, 1, 2, 8)
 
 
@@ -60,7 +60,7 @@ class BcdNode:
     parts: SimulatedNodeParts
     clock: SimulatedClock
     token: str = ""
-    """A join token: the daemon joins again with it before it runs."""
+    """If set, the daemon joins again with this token before it runs."""
     starts: int = 0
     boots: int = 1
     disk_full: bool = False

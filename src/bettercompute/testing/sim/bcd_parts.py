@@ -30,7 +30,7 @@ class FillableDisk(JournalDatabase):
         self._wrote = wrote
 
     def apply(self, writes: Sequence[Write]) -> None:
-        """Refuse new work while the disk is full. For other writes the journal has a reserve."""
+        """Refuse new work while the disk is full. Other writes succeed, because they use the journal's reserve."""
         if self._full() and (not writes or any(isinstance(write, REFUSABLE) for write in writes)):
             raise JournalFullError("the disk is full", disk=True)
         super().apply(writes)

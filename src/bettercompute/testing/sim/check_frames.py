@@ -35,7 +35,7 @@ class End:
     state: int
     at_ms: int
     late: bool
-    """The command had already ended for the control plane."""
+    """The control plane had already ended the command, or had no row for it."""
     reason: str
 
 
@@ -159,7 +159,8 @@ class DurabilityRules:
     def lost_end(self, command_id: str, node_id: str, *, state: int, since_ms: int) -> End | None:
         """Return the outcome that a node reported for a command, if the stored outcome differs.
 
-        Reports before `since_ms`, before the node lost its journal, or after the command's end do not count.
+        Reports before `since_ms`, before the node lost its journal, or after the control plane ended the command are
+        ignored.
         """
         ends = self._ends.get(command_id, [])
         if any(end.state == state for end in ends):

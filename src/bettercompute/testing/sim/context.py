@@ -57,7 +57,7 @@ class SimulationContext:
     world: World
     node_parts: SimulatedNodeParts
     copy_kept: bool = False
-    """Whether a copy of the database exists, to be restored later. There is one at a time."""
+    """Whether a copy of the database is waiting to be restored. Only one may exist at a time."""
     signing: Signing | None = None
     """Signs commands and specs. None: this installation does not sign."""
     nodes: list[SimulatedNode] = field(default_factory=list)
@@ -97,19 +97,19 @@ class SimulationContext:
 
         With `why`, do so only if that is the reason for the loss.
         """
-        required_reason, why = why, self._lost_identity(node)
-        while why and required_reason in ("", why):
+        reason = self._why_identity_lost(node)
+        while reason and why in ("", reason):
             try:
                 token = await self.registrar.new_token(self.operator, node.node_id)
             except BetterComputeError:
                 await asyncio.sleep(5)
-                why = self._lost_identity(node)
+                reason = self._why_identity_lost(node)
             else:
-                self.log(f"{node.node_id} joins again: its certificate {why}")
+                self.log(f"{node.node_id} joins again: its certificate {reason}")
                 node.rejoin(token)
                 return
 
-    def _lost_identity(self, node: SimulatedNode) -> str:
+    def _why_identity_lost(self, node: SimulatedNode) -> str:
         """Return why a node needs a new identity, or an empty string."""
         node_row = self.ledger.row("nodes", node.node_id)
         if node.joining:
@@ -135,7 +135,7 @@ class SimulationContext:
         return "was superseded by that of its copy" if copied and row["superseded_at"] is not None else ""
 
     def database_restored(self) -> None:
-        """Check against the rows of the restored database from now on."""
+        """Reload the ledger after a restore, so that the checks use the restored rows."""
         before = self.ledger.rows
         self.ledger.rows = {}
         ledger.reload(self.ledger, self.server)

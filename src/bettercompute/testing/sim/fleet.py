@@ -47,7 +47,7 @@ class Joined:
 class Registrar:
     """Holds the control plane's keys and issues first identities.
 
-    All nodes without a disk share one key, because making thousands takes longer than a run.
+    All nodes without a disk share one key, because generating thousands of keys takes longer than a run.
     """
 
     def __init__(

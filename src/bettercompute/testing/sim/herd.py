@@ -31,7 +31,7 @@ from bettercompute.testing.sim.virtual_loop import VirtualLoop
 
 SAMPLE_S = 0.5
 GIVE_UP_S = 3_600.0
-# Machines of one rack do not reach their network in the same millisecond.
+# Nodes start within this time, because real machines do not come online in the same millisecond.
 POWER_ON_SPREAD_S = 0.5
 
 
@@ -72,7 +72,7 @@ class HerdOutcome:
 
     herd: Herd
     all_connected_s: float | None
-    """None: it took more than an hour."""
+    """The time until every node had a session. None: it took more than an hour."""
     attempts_mean: float
     attempts_max: int
     """The most dials that one node needed."""
@@ -82,7 +82,7 @@ class HerdOutcome:
     pending_hellos_max: int
     statements_per_s: float
     statements_per_s_max: float
-    """In the busiest second."""
+    """The rate in the busiest second."""
     dropped: int
     """The most nodes without a session at one moment."""
     samples: tuple[Sample, ...]

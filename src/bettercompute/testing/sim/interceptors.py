@@ -34,7 +34,7 @@ class FrameRules:
         self._ledger = ledger
         self._violations = violations
         self.busy_expected: set[str] = set()
-        """Nodes whose journal may be full. They may refuse commands for which they gave credits."""
+        """Nodes whose journal may be full. They may refuse a command as BUSY although they granted a credit for it."""
         self.copied: dict[str, int] = {}
         """When each node last ran from a copy of its disk."""
         self.forged: set[str] = set()
@@ -42,15 +42,15 @@ class FrameRules:
         self.checks_signatures: set[str] = set()
         """Nodes that check signatures. FakeDaemons do not."""
         self.met: Counter[str] = Counter()
-        """How often rare situations came up, by name: they show that the rules about them were tested."""
+        """How often each rare situation occurred. The counts show that the rules for it were exercised."""
         self._running: dict[int, set[str]] = {}
         """The commands that were running in the Hello of each stream."""
-        self._overdrawn: set[int] = set()
-        """Streams of nodes that still run a command which has ended for the control plane. It takes up a credit."""
+        self._streams_short_of_credit: set[int] = set()
+        """Streams whose node may answer BUSY: a command that the control plane no longer tracks holds a credit."""
         self._known_commands: dict[int, set[str]] = {}
         """The commands of each stream: those in its Hello, and those delivered since."""
         self._busy_streams: dict[str, int] = {}
-        """The stream on which each command was last refused BUSY. Such a command is pending again."""
+        """The stream on which each command was last refused as BUSY. Such a command is pending again."""
         self._runs: dict[str, list[tuple[str, int]]] = {}
         """The process name and start time of each run of each command."""
         self._delivered_as_new: dict[str, bool] = {}
@@ -68,9 +68,9 @@ class FrameRules:
         self._epochs: dict[str, tuple[int, int]] = {}
         """The epoch and time of each machine's last Welcome."""
         self._hello_epoch: dict[int, int] = {}
-        """The last epoch in the Hello of each stream. It lags if the node refused its last Welcome."""
-        self._welcomed_before_ms: dict[str, int] = {}
-        """The time of each machine's Welcome before the last one."""
+        """`last_epoch` from the Hello of each stream. It is out of date if the node refused its last Welcome."""
+        self._previous_welcome_ms: dict[str, int] = {}
+        """The time of each machine's second-to-last Welcome."""
         self.ends_with_a_reason: Counter[str] = Counter()
         """Expected session ends per node: a new trust bundle requires a reconnect, or a certificate expires early
         because the database's clock was ahead when the session began.
@@ -170,7 +170,7 @@ class FrameRules:
         The gateway cannot detect this case: it looks like a healthy node whose Welcome was lost.
         """
         (first, first_ms), (second, _) = ((who.rpartition("#")[0], at_ms) for who, at_ms in runs[-2:])
-        return first != second and self._welcomed_before_ms.get(second, 0) <= self.copied.get(node_id, -1) <= first_ms
+        return first != second and self._previous_welcome_ms.get(second, 0) <= self.copied.get(node_id, -1) <= first_ms
 
     def has_begun(self, command_id: str) -> bool:
         """Return whether a node has started the effect of a command."""
@@ -207,11 +207,11 @@ class FrameRules:
         if welcome.epoch <= last_epoch and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
             self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last_epoch}")
         self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
-        self._welcomed_before_ms[machine] = last_ms
+        self._previous_welcome_ms[machine] = last_ms
         for command_id in self._running.pop(stream, ()):
             row = self._ledger.row("commands", command_id)
             if row is None or row["state"] >= TERMINAL_FROM or command_id in self._dispatch_lost:
-                self._overdrawn.add(stream)
+                self._streams_short_of_credit.add(stream)
         session = self._ledger.row("node_sessions", node_id)
         if stream > self._last_stale_stream and (session is None or session["session_epoch"] < welcome.epoch):
             text = f"{node_id} was welcomed at {welcome.epoch}, the row says {session}"
@@ -234,7 +234,7 @@ class FrameRules:
             and node_id in self.copied
             and self._busy_streams.get(command_id, stream) != stream
         ):
-            # One machine runs the command, and its clone refused it BUSY. The control plane believes the clone.
+            # One machine runs the command, but its clone refused it as BUSY, so the control plane sends it again.
             del self._busy_streams[command_id]
             self.met["sent-again-after-a-copy-was-busy"] += 1
         elif command_id in known_commands:
@@ -269,7 +269,7 @@ class FrameRules:
             update.state == messages.COMMAND_STATE_REJECTED
             and busy
             and node_id not in self.busy_expected
-            and stream not in self._overdrawn
+            and stream not in self._streams_short_of_credit
             and stream > self._last_stale_stream
         ):
             self._violations.add("credits are never exceeded", f"{node_id} had no credit left for {update.command_id}")

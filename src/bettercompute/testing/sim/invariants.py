@@ -96,7 +96,7 @@ class TransactionRules:
         self._ids_ever_stored: set[tuple[str, str]] = set()
 
     def database_restored(self) -> None:
-        """Check from now on against the rows of the restored database."""
+        """Rebuild the record of stored events from the restored database."""
         events = self._ledger.rows["node_events"]
         self._event_ids = {(node, row["event_id"]): (journal, seq) for (node, journal, seq), row in events.items()}
         self._last_seq = {}
@@ -271,7 +271,7 @@ class TransactionRules:
         missing = {
             seq
             for seq in set(range(first, last + 1)) - self._seqs_ever_stored.get((node_id, journal_id), set())
-            if (node_id, sent.get(seq)) not in self._ids_ever_stored  # else it was recovered from an earlier journal
+            if (node_id, sent.get(seq)) not in self._ids_ever_stored  # it may be stored under an earlier journal
         }
         if missing:
             text = f"{node_id} {journal_id}: {sorted(missing)} of the gap {first} to {last} were never stored"

@@ -122,7 +122,7 @@ async def revoke(context: SimulationContext, node: SimulatedNode) -> bool:
 
 
 async def _request(action: Callable[[], Awaitable[object]], *, retry: bool = True) -> bool:
-    """Send a request; with `retry`, until it is answered. False: it was refused, or its outcome is unknown."""
+    """Send a request. With `retry`, repeat it until it is answered. False: refused, or the outcome is unknown."""
     while True:
         try:
             await action()

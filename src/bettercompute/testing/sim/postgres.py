@@ -34,7 +34,7 @@ CREATE OR REPLACE FUNCTION database_timeline() RETURNS text LANGUAGE sql STABLE
   AS $$ SELECT current_setting('sim.timeline') $$;
 """
 
-# Planning costs more than running where tables are this small.
+# With tables this small, planning a statement costs more than running it.
 _FAST_SETTINGS = "SET plan_cache_mode = force_generic_plan; SET jit = off; SET synchronous_commit = off;"
 
 # The client name of queries that do not belong to the simulated system.

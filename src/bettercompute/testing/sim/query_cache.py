@@ -1,4 +1,4 @@
-"""A cache of query results. It makes long simulations fast and does not change them.
+"""A cache of query results. It speeds up long simulations without changing their outcome.
 
 An idle control plane repeats the same polling queries. A result is cached if its statement changed nothing,
 and stays valid until a table that the statement names is written. Triggers report these writes with the COMMIT.
@@ -32,7 +32,7 @@ CLOCK_WORDS = frozenset({"current_timestamp", "current_date", "current_time", "l
 # Splits a statement into words to find its tables. This misses tables that an SQL function reads, but the only such
 # function also reads the clock, so it is never cached.
 WORD = re.compile(r"[a-z_][a-z_0-9]*")
-# The most cached results.
+# The maximum number of cached results.
 KEPT_MAX = 2_000
 
 _Key: TypeAlias = tuple[str, Hashable]
@@ -78,7 +78,7 @@ class QueryCache:
         return list(found.rows)
 
     def keep(self, sql: str, arguments: Sequence[Any], rows: Iterable[Row]) -> None:
-        """Cache the result of a statement. Neither it nor its transaction may have changed anything."""
+        """Cache the result of a statement. Call this only if its whole transaction changed nothing."""
         tables = self._tables_in(sql)
         if tables is None:
             return

@@ -30,7 +30,7 @@ class Fleet:
     streams_max: int = 5_000
     handshakes_per_s: float = 200
     certificate_life_s: float = 86_400
-    """Applies only to nodes with a disk: the others do not renew."""
+    """The lifetime of node certificates. It applies only to nodes with a disk: the others do not renew."""
     signing: bool = False
     """Whether workers sign commands and specs, and bcd refuses unsigned ones."""
 

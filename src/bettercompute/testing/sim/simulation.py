@@ -63,10 +63,10 @@ class Outcome:
     virtual_s: float
     real_s: float
     settled_s: float | None
-    """How long after the last fault everything had settled."""
+    """The time from the last fault until everything had settled. None: a rule was violated first."""
     faults: Mapping[str, int]
     met: Mapping[str, int]
-    """How often rare situations came up, by name: they show that the rules about them were tested."""
+    """How often each rare situation occurred. The counts show that the rules for it were exercised."""
     statements: int
     frames: int
     commands: int

@@ -70,7 +70,7 @@ class NumberedTask(asyncio.Task[T]):
         context: contextvars.Context | None = None,
         **options: Any,
     ) -> None:
-        self._number = next(loop.task_numbers)  # before the base class, which keeps tasks in a set
+        self._number = next(loop.task_numbers)  # set first: the base class's constructor hashes the task
         assert isinstance(coroutine, Coroutine), "only Python 3.11 takes a generator"
         super().__init__(coroutine, loop=loop, context=context, **options)
         process = PROCESS.get() if context is None else context.get(PROCESS)

@@ -76,7 +76,7 @@ async def enqueue(
     async with context.operator.transaction() as transaction:
         [command] = (await enqueue_in(services, transaction, request)).commands
         if forged:
-            # Before the commit: a gateway may send the command before the operator has the answer.
+            # Record it before the commit: a gateway may send the command before the COMMIT's answer arrives here.
             context.frames.forged.add(command.id)
     return command.id
 

@@ -143,7 +143,7 @@ class MemoryConnection:
 
     @property
     def last_heard_ms(self) -> int:
-        """Return when the client last heard the server; PINGs would keep it fresh while both lines are open."""
+        """Return when the client last heard the server. While both lines deliver, that is the current time."""
         return self.to_client.heard_ms(answering=self.to_server)
 
     @property
