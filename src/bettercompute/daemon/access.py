@@ -21,7 +21,7 @@ from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 OPS: Final = ("script", "exec", "ssh", "tcp")
 ORDINARY_USER: Final = "bcd-run"
 LOCAL_TCP: Final = ("127.0.0.1:*", "[::1]:*")
-# The fallback where the user `bcd-run` was never created, as after an installation by pip.
+# The fallback if the user `bcd-run` was never created, as after an installation by pip.
 _NOBODY: Final = "nobody"
 # Administrators' programs, such as `ip` and `lsblk`, are in the sbin folders.
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -35,7 +35,7 @@ _Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 @dataclass(frozen=True, slots=True)
 class TcpRule:
-    """An entry of `tcp`: addresses, and one port or all."""
+    """An entry of `tcp`: a network, and one port or (`None`) every port."""
 
     network: _Network
     port: int | None
@@ -46,10 +46,10 @@ class TcpRule:
 
 
 def parse_tcp_rule(text: str) -> TcpRule:
-    """Return the rule in ADDRESS:PORT or NETWORK:PORT. `*` is every port; an IPv6 address may be in brackets.
+    """Parse ADDRESS:PORT or NETWORK:PORT. `*` is every port; an IPv6 address may be in brackets.
 
     Raises:
-        ValueError: it is neither.
+        ValueError: the text has neither form.
     """
     network, colon, port = text.strip().rpartition(":")
     network = network.removeprefix("[").replace("]", "", 1)
@@ -110,7 +110,7 @@ def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
     It asks the host's user database, which may be on the network: call it in a thread.
 
     Raises:
-        Refused: `not-allowed`, where the host's owner has not allowed root, or the configured user does not exist.
+        Refused: `not-allowed`, if the host's owner has not allowed root, or the configured user does not exist.
     """
     if root and not settings.root:
         raise _not_allowed("this host does not allow programs to run as root", "set `root = true`")

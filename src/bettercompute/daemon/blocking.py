@@ -16,8 +16,8 @@ from typing import Any, Final, TypeVar
 
 from bettercompute.errors import Unavailable
 
-# The limit of concurrent calls: as many as the commands that one lane (command queue) runs at once. On a healthy host,
-# commands never need more threads than this.
+# The limit of concurrent calls. It equals the number of commands that one lane (command queue) runs at once. On a
+# healthy host, commands never need more threads than this.
 THREADS_MAX: Final = 8
 HANGS: Final = "host-hangs"
 

@@ -107,13 +107,13 @@ class DaemonConfig:
     tpm_certificate: Path | None = None
     """The certificate of the endorsement key. None: the TPM holds it."""
     drivers: Mapping[str, Path] = field(default_factory=dict, hash=False)
-    """The socket of each driver, by name."""
+    """The socket of each driver, by the driver's name."""
     cloud_metadata_url: str = ""
     """Empty: the metadata service of the cloud."""
 
 
 def load(path: Path) -> DaemonConfig:
-    """Return the configuration of a TOML file; the defaults where the default file does not exist.
+    """Read the configuration from a TOML file. If `path` is the default and does not exist, return the defaults.
 
     Raises `Refused` naming the file, the key, the value, what is allowed and the cure.
     """
@@ -229,7 +229,7 @@ _BOOLEANS: Mapping[str, bool] = {"true": True, "false": False}  # quoted boolean
 
 
 class _Reader:
-    """Takes the keys out of the file and checks each one. The keys that remain are unknown."""
+    """Removes each known key from the parsed values and checks it. The keys that remain are unknown."""
 
     def __init__(self, path: Path, values: dict[str, Any]) -> None:
         self._path = path

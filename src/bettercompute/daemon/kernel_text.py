@@ -42,7 +42,7 @@ class MountPoint:
 
 
 def mount_points(mountinfo: Iterable[bytes]) -> Iterator[MountPoint]:
-    """Yield the mounts of /proc/PID/mountinfo, given by its lines; a later one hides an earlier one on the same path.
+    """Parse the lines of /proc/PID/mountinfo. A later mount hides an earlier one on the same path.
 
     The kernel separates fields by one space and escapes blanks within a field in octal. A field may be empty.
     """

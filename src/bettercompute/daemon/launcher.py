@@ -1,8 +1,8 @@
 """Which `bcd` runs: the installed one, or a release that an upgrade has put in its place.
 
 Every `bcd` command begins here. `releases/switch.json` in the state folder names a release, and the installed `bcd`
-executes that in its own place. The process id stays, so systemd sees no restart. A new release is on trial. If it exits
-three times, or does not get a stable session in time, the previous version runs again.
+replaces itself with that release by `exec`. The process id stays, so systemd sees no restart. A new release is on
+trial. If it exits three times, or does not get a stable session in time, the previous version runs again.
 
 This module needs only the standard library. The installed `bcd` may be years older than the release that wrote
 `switch.json`, so fields may be added to that file, but never changed or removed.
@@ -48,11 +48,11 @@ class Launch:
     version: str
     """The version of the installed `bcd`."""
     build: str
-    """Differs after each installation."""
+    """Identifies the installed `bcd`. It changes with each installation."""
     release: str = ""
     """The folder of the release that this process runs. Empty: it is the installed `bcd`."""
     folder: str = ""
-    """The folder of releases."""
+    """The folder that holds all releases."""
     trial: bool = False
     """This process began as a release on trial."""
 
@@ -65,7 +65,7 @@ class Trial:
     version: str
     timeout_ms: int
     ends_at_ms: int
-    """On the host's clock."""
+    """When the trial times out, on the host's clock."""
     starts: int = 0
     failure: str = ""
     """Why the upgrade was rolled back."""
@@ -183,7 +183,7 @@ def _execute(folder: Path, launched: Launch, arguments: Sequence[str], *, left_m
 
 
 def _read_handover() -> Launch | None:
-    """Return what the installed `bcd` handed to this process when it executed this release in its place."""
+    """Return the `Launch` that the installed `bcd` passed in the environment when it executed this release."""
     try:
         content = json.loads(environment().get(_HANDOVER_VARIABLE, "null"))
         if content is None or content["pid"] != os.getpid():  # a child process merely inherited it

@@ -39,12 +39,12 @@ class LogsSettings:
     """What `logs.collect` may do on this node: the `[logs]` table."""
 
     folders: tuple[str, ...] = ()
-    """Absolute paths below which files may be read; none: only the system's journal."""
+    """Absolute paths below which files may be read. If empty, only the system's journal may be read."""
     size_max_bytes: int = SIZE_DEFAULT_BYTES
     allow_http: bool = False
     """Whether an upload may go over plain HTTP."""
     allow_networks: tuple[str, ...] = ()
-    """Networks that may be uploaded to although they are loopback, link-local or a cloud's metadata service."""
+    """Networks that uploads may go to even if they are loopback, link-local or a cloud's metadata service."""
     ca_file: Path | None = None
     """The CA bundle that verifies the upload server, instead of the host's CAs."""
 
@@ -67,8 +67,8 @@ class LogSpool:
     """Whether the last line had no newline."""
 
     def __post_init__(self) -> None:
-        # Unlike a GzipFile, it need not be closed when the collection fails. Its header has no name and no timestamp,
-        # so the same lines give the same upload.
+        # Unlike a GzipFile, this compressor need not be closed when the collection fails. Its header has no name and no
+        # timestamp, so the same lines give the same upload.
         self._compressor = zlib.compressobj(zlib.Z_BEST_COMPRESSION, wbits=_GZIP_WBITS) if self.compress else None
 
     def add(self, source: BinaryIO) -> None:
@@ -170,11 +170,11 @@ class LastLines:
 
 
 def open_together(folders: Sequence[str], paths: Sequence[str]) -> list[BinaryIO | Unreadable]:
-    """Open a consistent set of files: a rotation between two of them would hide a file, or show one twice."""
+    """Open a consistent set of files: a log rotation between two opens would hide a file, or show one twice."""
     opened = [_try_open(folders, path) for path in paths]
     for _ in range(ROTATIONS_MAX):
         reopened = [_try_open(folders, path) for path in paths]
-        unchanged = [_identity(file) for file in opened] == [_identity(file) for file in reopened]
+        unchanged = [_device_and_inode(file) for file in opened] == [_device_and_inode(file) for file in reopened]
         close_all(reopened if unchanged else opened)
         if unchanged:
             break
@@ -196,7 +196,7 @@ def was_truncated(file: BinaryIO) -> bool:
 
 def same_file(one: BinaryIO, other: BinaryIO) -> bool:
     """Return whether two open files are the same one, whatever their names are."""
-    return _identity(one) == _identity(other)
+    return _device_and_inode(one) == _device_and_inode(other)
 
 
 def _try_open(folders: Sequence[str], path: str) -> BinaryIO | Unreadable:
@@ -206,7 +206,7 @@ def _try_open(folders: Sequence[str], path: str) -> BinaryIO | Unreadable:
         return error
 
 
-def _identity(file: BinaryIO | Unreadable) -> tuple[int, int] | None:
+def _device_and_inode(file: BinaryIO | Unreadable) -> tuple[int, int] | None:
     if isinstance(file, Unreadable):
         return None
     status = os.fstat(file.fileno())

@@ -85,7 +85,7 @@ async def join_here(request: JoinRequest) -> Rejoined:
             )
             request = replace(request, rejoin=True)
         elif existing is not None:
-            if isinstance(existing.key, TpmKey):  # a new board or a cleared TPM has lost the identity
+            if isinstance(existing.key, TpmKey):  # the key is lost if the board was replaced or the TPM cleared
                 await asyncio.to_thread(existing.key.check)
             return JoinedBefore(**asdict(rejoined(existing)))
     try:

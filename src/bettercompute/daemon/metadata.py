@@ -63,7 +63,7 @@ class MetadataService:
         instance_at: Callable[[str], str | None],
         token: Callable[[str, str], Awaitable[WorkloadToken]],
     ) -> None:
-        """`instance_at` returns the instance with an address; `token` takes an instance and an audience."""
+        """`instance_at` maps an address to an instance id. `token` fetches a token for an instance and audience."""
         self._instance_at = instance_at
         self._token = token
         self._server: asyncio.Server | None = None

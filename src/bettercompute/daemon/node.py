@@ -1,7 +1,7 @@
 """A running node: every part of the daemon that lives between the opening of a journal and its closing.
 
-The order of `start` matters. Programs that an earlier process left running end first. Then the session recovers the
-commands of that process, and only then is a gateway dialed. `close` ends programs before the stream, and the caller
+The order of `start` matters. First it ends the programs that an earlier process left running. Then the session recovers
+the commands of that process, and only then is a gateway dialed. `close` ends programs before the stream, and the caller
 closes the journal last. See docs/architecture.md, "Layers".
 
 `units/` and `drivers/` are imported only on nodes that use them.
@@ -95,7 +95,7 @@ class CurrentConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeParts:
-    """The dependencies of a node, which outlive it."""
+    """The dependencies of a `NodeRuntime`. They outlive it."""
 
     world: World
     config: CurrentConfig
@@ -231,7 +231,7 @@ class NodeRuntime:
             self._tasks.append(asyncio.create_task(self._end_upgrade(releases, upgrade.command_id), name="upgrade"))
 
     async def failed(self) -> None:
-        """Wait until a task ends that must not end, and raise its error."""
+        """Wait until a background task ends, which only a failure should cause, and raise its error."""
         done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             task.result()
@@ -462,7 +462,7 @@ class NodeRuntime:
                 result=encode_result(KINDS[UPGRADE_KIND], result),
             )
         )
-        await asyncio.Event().wait()  # the end of a task would end the node
+        await asyncio.Event().wait()  # never return: the node stops when any of its tasks ends
 
     # Callbacks for the node's parts.
 
@@ -536,7 +536,7 @@ class NodeRuntime:
 
     async def _unit_secret(self, ref: str, unit: str) -> bytes:
         if not self.spec.desired.signed:
-            # A gateway could have forged this spec to have the secret sent to its own address.
+            # A gateway could have forged an unsigned spec, so that the unit sends the secret to the gateway.
             raise HandlerFailed("secret-not-bound", "secrets require a signed spec: set `pki.command_signing`")
         return await self.secrets.fetch_for_unit(ref, unit=unit)
 

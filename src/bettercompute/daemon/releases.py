@@ -153,7 +153,7 @@ class Releases:
         self.switched.set()
 
     async def complete_trial(self, *, holds: Callable[[], bool], why_not: Callable[[], str], for_s: float) -> None:
-        """Keep the release once `holds` has reported a live session for `for_s`. Without one, record `why_not`."""
+        """Keep the release once `holds` (a live session) stays true for `for_s`. While false, record `why_not`."""
         since_ms, last_reason = None, ""
         while True:
             await asyncio.sleep(_POLL_S)
@@ -168,7 +168,7 @@ class Releases:
                     launcher.note_error(self.started, f"no session: {why}")
 
     def _commit(self) -> bool:
-        """End the trial. Return whether that is on disk."""
+        """End the trial. Return whether the change was written to disk."""
         switch = launcher.read_switch(self.folder)
         if switch is None:
             return False
@@ -228,7 +228,7 @@ def read_manifest(release_dir: Path) -> Manifest:
 
 
 def unpack(release_dir: Path, *, stopped: Callable[[], bool]) -> None:
-    """Unpack the archive in `release_dir` durably, and remove it. `stopped` is checked between files."""
+    """Unpack the archive in `release_dir` durably, then delete the archive. `stopped` is checked between files."""
     archive = release_dir / ARCHIVE_FILE
     # Python before 3.11.4 has no filter. That is acceptable: the archive is signed by a key that this host pins.
     data_filter = getattr(tarfile, "data_filter", None)

@@ -1,1 +1,1 @@
-"""Running commands: lanes, handlers, child processes and calls that may hang."""
+"""Running commands: the executor, progress reports and child processes."""

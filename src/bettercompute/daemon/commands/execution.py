@@ -40,7 +40,7 @@ class ExecutorParts:
     secret: Callable[[str, messages.CommandBody], Awaitable[bytes]]
     """Resolves a secret reference that is part of a signed command."""
     busy: Callable[[], bool] = lambda: False
-    """Whether the session has so many inputs to process that progress should wait."""
+    """Returns whether the session has so many queued inputs that progress reports should wait."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -141,7 +141,7 @@ class CommandExecution:
         return self._finished(CommandState.FAILED, result=result, reason=reason, message=message)
 
     def failed_unsigned(self, reason: str, message: str) -> HandlerFinished:
-        """Return the report of a failure when signing is what failed."""
+        """Return the report of a failure without a signature, for use when signing has failed."""
         return HandlerFinished(
             command_id=self.command_id, state=CommandState.FAILED, reason=reason, message=message[:MAX_SENTENCE_CHARS]
         )

@@ -52,7 +52,7 @@ class Executor:
         execution.task = asyncio.create_task(self._execute(execution), name=f"command-{command_id}")
 
     def stop(self, command_id: str, reason: str) -> None:
-        """Ask a command to stop between two actions. Its outcome is reported as usual."""
+        """Ask a command to stop before its next action. Its outcome is reported as usual."""
         execution = self._running.get(command_id)
         if execution is None or execution.cancelled.is_set():  # the gateway repeats a cancel until the command ends
             return

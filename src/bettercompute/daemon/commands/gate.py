@@ -1,11 +1,12 @@
 """The gate: a wrapper that starts each program of a command or tunnel once the journal has recorded it.
 
-`programs.py` starts this file with `python -I -S`. It waits on a socket for its launch order, which is sent once the
-journal has its process id. Then it switches to the user, enters the directory and executes the program. If that works,
-the socket closes without an answer; otherwise the answer is the step that failed, its errno and its path.
+`programs.py` starts this file with `python -I -S`. The gate waits on a socket for its launch order, which bcd sends
+once the journal has the gate's process id. Then the gate switches to the user, enters the directory and executes the
+program. If that works, the socket closes without an answer; otherwise the answer is the step that failed, its errno and
+its path.
 
-It is a separate program because `preexec_fn` is unsafe in a process with threads, and uvloop's subprocesses cannot do
-these steps. It costs about 20 ms of CPU, and no memory once the program runs.
+The gate is a separate program because `preexec_fn` is unsafe in a process with threads, and uvloop's subprocesses
+cannot do these steps. It costs about 20 ms of CPU, and no memory once the program runs.
 """
 
 import errno

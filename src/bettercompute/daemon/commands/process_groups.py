@@ -1,11 +1,12 @@
 """The process groups of a program: finding the live ones, and ending all of them.
 
-A program is the leader of a POSIX session. Whatever it starts stays in that session, also the background jobs of a
-shell, which have process groups of their own. Only a process that calls `setsid` leaves it, as tmux and daemons do.
+A program is the leader of a POSIX session. Its descendants stay in that session, even a shell's background jobs, which
+have their own process groups. Only a process that calls `setsid` leaves it, as tmux and daemons do.
 
-There is no polling. /proc is read once for the members of a session, and their pidfds report when they end. Then /proc
-is read again, for processes that they may have started meanwhile. A group is signalled only when one of its members was
-just seen alive, because the kernel may give its id to another group afterwards. See docs/delivery.md, "On the node".
+/proc is read once to list the members of a session, and their pidfds report when they end, so no polling is needed.
+Then /proc is read again, for processes that they may have started meanwhile. A group is signalled only when one of its
+members was just seen alive, because the kernel may give its id to another group afterwards.
+See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def session_is_alive(session_id: int) -> bool:
 
 
 def session_started_at(session_id: int, ticks: int) -> bool:
-    """Return whether this is the session whose leader, which may have ended, started at `ticks`."""
+    """Return whether this id still names the session whose leader started at `ticks`. The leader may have ended."""
     leader_ticks = start_ticks(session_id)
     # Once the leader has ended, the kernel does not reuse its id while a group or session with this id exists.
     return leader_ticks == ticks if leader_ticks is not None else session_is_alive(session_id)
@@ -64,8 +65,8 @@ async def end_session(
 ) -> None:
     """End all members of the session: with `signals`, and with KILL after `grace_s`.
 
-    Waits for a member that hangs in the kernel. The caller has checked that the session id was not reused: the leader
-    has not been reaped, or its start time matches the journal's record.
+    If a member hangs in the kernel, this waits without a limit. The caller has checked that the session id was not
+    reused: the leader has not been reaped, or its start time matches the journal's record.
     """
     members = await asyncio.to_thread(_live_members, session_id)
     # A stopped job handles a signal only after SIGCONT.
@@ -85,8 +86,8 @@ async def end_session(
 async def reap_orphans() -> None:
     """Reap the children that no other code of this process waits for, until cancelled.
 
-    Needed when bcd is pid 1 of a container: the kernel makes it the parent of every orphan, which keeps its process
-    id until it is reaped.
+    Needed when bcd is pid 1 of a container: the kernel makes bcd the parent of every orphan, and an orphan that has
+    exited keeps its process id until it is reaped.
     """
     loop, child_ended = asyncio.get_running_loop(), asyncio.Event()
     loop.add_signal_handler(signal.SIGCHLD, child_ended.set)

@@ -1,7 +1,7 @@
 """Programs that commands and tunnels run. Each is in the journal, and none outlives its command, tunnel or the daemon.
 
 A program waits behind the *gate* (`gate.py`) until its process id and start time are durable in the journal. If the
-daemon dies before that, the gate ends. If it dies later, the next process finds the program by that record
+daemon dies before that, the gate ends. If it dies later, the next daemon finds the program by that record
 (`ProcessMark`) and ends it before it runs any command. See docs/delivery.md, "On the node".
 
 A handler calls `context.run_program`. A tunnel starts its program itself:
@@ -68,7 +68,7 @@ _READ_BYTES: Final = 64 * 1024
 # How much of a script's `#!` line Linux reads.
 _FIRST_LINE_BYTES: Final = 256
 
-# How long the children of an ended program may still write its output, as the filter of `exec > >(tee log)` does.
+# How long a program's children may keep writing output after it has ended, as `tee` does in `exec > >(tee log)`.
 LINGER_S: Final = 2.0
 _LINGER_POLL_S: Final = 0.05
 
@@ -102,7 +102,7 @@ class Program:
     user: HostUser | None = None
     """None: the daemon's own, with the daemon's umask."""
     directory: str = ""
-    """Empty: the user's home, or / where it cannot be entered."""
+    """Empty: the user's home, or / if the home cannot be entered."""
     login: bool = False
     """Whether it is a shell that reads the user's profile."""
     terminal: TerminalSize | None = None
@@ -171,7 +171,7 @@ class _Stream:
         self._wake()
 
     def close(self) -> None:
-        """Close it."""
+        """Close the descriptor, and wake a task that waits for it."""
         self.program_ended()
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -231,7 +231,7 @@ class ProgramOutput(_Stream):
             await self._wait(loop.add_reader, loop.remove_reader)
 
     def _read_available(self) -> tuple[bool, bytes]:
-        """Return whether the stream has ended, and its bytes. A terminal gives only 4 KiB at a time."""
+        """Return whether the stream has ended, and all available bytes. A terminal gives only 4 KiB per read."""
         pieces: list[bytes] = []
         room = _READ_BYTES
         while room > 0 and self._descriptor >= 0:
@@ -350,7 +350,7 @@ class RunningProgram:
         self._end_task.result()
 
     async def close(self) -> None:
-        """End it, and close its streams."""
+        """End the program, and close its streams."""
         try:
             await self.end()
         finally:
@@ -497,7 +497,7 @@ class Programs:
     """Makes a journal write durable."""
     cancelled: asyncio.Event
     interruptible: bool
-    """Whether a cancel ends a running program; else it stops the command only between its actions."""
+    """Whether a cancel ends a running program. If not, a cancel only keeps the next program from starting."""
     on_output: Callable[[bytes], None] = lambda _: None
     """Receives the output of a `live` program while it runs, in the order in which it was printed."""
     grace_s: float = TERM_GRACE_S
@@ -604,7 +604,7 @@ async def stop_leftover_programs(
     alive = tuple(
         mark for mark in marks if mark.boot_id == space and session_started_at(mark.process_group, mark.start_ticks)
     )
-    # HUP, too: among them may be interactive shells, which ignore TERM.
+    # Send HUP too: some of these programs may be interactive shells, which ignore TERM.
     signals = (*HANG_UP.signals, *TERMINATE.signals)
     await asyncio.gather(*(end_session(mark.process_group, signals=signals, grace_s=grace_s) for mark in alive))
     return alive

@@ -1,1 +1,1 @@
-"""Drivers: programs beside bcd that answer on a Unix socket. Imported only if one is configured."""
+"""Drivers: separate programs that bcd calls over a Unix socket. Imported only if one is configured."""

@@ -36,7 +36,7 @@ _REASON = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class DriverConnection:
-    """A connection with the description received on it. After a restart a driver may describe itself differently."""
+    """A connection, and the description that the driver sent on it. A restarted driver may send a different one."""
 
     transport: Connection
     description: messages.driver.DescribeResponse
@@ -155,7 +155,7 @@ async def _describe(name: str, transport: Connection) -> messages.driver.Describ
 
 
 def _trusted_path(name: str, socket: Path) -> Path:
-    """Return the socket's real path, unless another user could have made it or could replace it."""
+    """Return the socket's real path. Fail if another user could have made the socket or could replace it."""
     real = Path(os.path.realpath(socket))
     for path in (real, *real.parents, socket, *socket.parents):
         status = path.lstat()

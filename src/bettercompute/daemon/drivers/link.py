@@ -1,4 +1,4 @@
-"""One configured driver across its restarts: dials it, watches its health, and runs commands in it."""
+"""One configured driver across its restarts: dials it, watches its health, and invokes its methods."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class DriverLink:
         return await connection.invoke(method, context, input_json=input_json)
 
     async def _ensure_connection(self) -> DriverConnection:
-        """Return the connection, or dial now: a command does not wait for the next turn of `watch`."""
+        """Return the connection, or dial now: a command does not wait for `watch` to redial."""
         async with self._dial_lock:
             if self._connection is None or self._connection.transport.end is not None:
                 self._connection = await connect(self._name, self.socket, world=self._world)

@@ -89,9 +89,9 @@ class ProgramRunner(Protocol):
     ) -> ProgramOutcome:
         """Run to the end; the first `limit_bytes` of each output stream are kept, or the last with `keep_last`.
 
-        With `live`, output is also streamed as the command's live output, unbounded by `limit_bytes`. Without `user` it
-        runs as the daemon's user. An empty `directory` is the user's home. `inherited` are file descriptors that it
-        inherits under the same numbers. `secrets` become `***` in all captured output.
+        With `live`, output is also streamed as the command's live output, unbounded by `limit_bytes`. Without `user`
+        the program runs as the daemon's user. An empty `directory` is the user's home. `inherited` are file descriptors
+        that it inherits under the same numbers. `secrets` become `***` in all captured output.
         """
         ...
 
@@ -189,8 +189,8 @@ class HandlerContext(Protocol):
     async def secret(self, ref: str) -> bytes:
         """Return the value of a secret that the payload refers to, in a field whose name ends in `_ref`.
 
-        Raises `HandlerFailed` if the control plane gives none. Pass it to `run_program` as one of its `secrets`, and
-        write it nowhere else.
+        Raises `HandlerFailed` if the control plane does not provide it. Pass the value to `run_program` as one of its
+        `secrets`, and write it nowhere else.
         """
         ...
 
@@ -208,7 +208,7 @@ class HandlerContext(Protocol):
 
 
 class Handler(Protocol):
-    """Runs the commands of one kind. One instance runs all of them, even at the same time."""
+    """Runs the commands of one kind. One instance runs all of them, possibly several at once."""
 
     @property
     def kind(self) -> str:
@@ -266,7 +266,7 @@ def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:
 
 
 def handler_modules() -> Iterator[tuple[str, Any]]:
-    """Import the module of each handler, and return it with its name."""
+    """Import each handler's module, and yield its name and the module."""
     for module_info in pkgutil.iter_modules(__path__):
         if not module_info.name.startswith("_"):  # private modules hold shared code, not handlers
             yield module_info.name, importlib.import_module(f"{__name__}.{module_info.name}")

@@ -43,7 +43,7 @@ async def read(
 ) -> list[messages.Unreadable]:
     """Write the requested lines into `raw`: the first `limit_bytes` + 1 bytes, or the last ones if `end` is "tail".
 
-    Return what journalctl left out, such as a damaged file of the journal.
+    Return the problems that journalctl reported, such as a damaged journal file that it skipped.
     """
     # The file has no name; the program opens it through our descriptor.
     name = f"/proc/{os.getpid()}/fd/{raw.fileno()}"

@@ -1,4 +1,4 @@
-"""`logs.collect` without an upload address: the last log lines, and new ones, become the command's live output."""
+"""`logs.collect` without an upload address: the last log lines (with `follow`, new ones too) are its live output."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from bettercompute.daemon.log_sources import LINE_MAX_BYTES, LastLines
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_OUTPUT_BYTES
 
-# The most journal lines to read. No more can fit into a command's output, since each starts with a timestamp and a host
-# name.
+# The most journal lines to read. No more can fit into a command's output, since each line starts with a timestamp and a
+# host name.
 JOURNAL_LINES_MAX = 4_096
 FOLLOW_EVERY_S = 0.5
 

@@ -1,4 +1,4 @@
-"""NVML for handlers: opened for one read, with its errors as `HandlerFailed`."""
+"""NVML for handlers. It is opened for each read, and its errors become `HandlerFailed`."""
 
 from __future__ import annotations
 

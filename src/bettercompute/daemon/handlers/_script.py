@@ -126,7 +126,7 @@ async def _variables(payload: messages.ScriptPayload, context: HandlerContext) -
 
 @contextlib.contextmanager
 def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None]:
-    """Provide the script as an unnamed file that the user owns, so that it leaves no trace. None without a script.
+    """Yield the descriptor of a user-owned file with the script, or None. The file has no name, to leave no trace.
 
     The file is passed to its interpreter, not executed, so a `noexec` mount works. It is not run from a memfd,
     because security tools treat that as an attack.
@@ -135,7 +135,7 @@ def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None
         yield None
         return
     clean = text.removeprefix("\ufeff")
-    # A script with Windows line ends would fail on its first line. If that line has no CR, later ones are intended.
+    # A script with Windows line ends would fail on its first line. If that line has no CR, later CRs are kept.
     if clean.partition("\n")[0].endswith("\r"):
         clean = clean.replace("\r\n", "\n")
     try:
@@ -150,7 +150,7 @@ def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None
 
 
 def _interpreter_argv(text: str, descriptor: int) -> list[str]:
-    """Return the interpreter that the first line names, as the kernel reads it: with at most one argument."""
+    """Return the argv that runs the script. As in the kernel, a `#!` line has at most one argument."""
     first_line = text.removeprefix("\ufeff").partition("\n")[0].strip()
     words = first_line.removeprefix("#!").split(maxsplit=1) if first_line.startswith("#!") else []
     return [*(words or [_SHELL]), f"/dev/fd/{descriptor}"]

@@ -55,7 +55,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """A checked address: where to connect, and the request for it."""
+    """A checked upload URL: the IP addresses to connect to, and the parts of the request."""
 
     scheme: str
     host: str

@@ -1,8 +1,8 @@
 """`daemon.upgrade`: fetch a release from the gateway, check it, and let it take the place of this process.
 
-A refused release leaves the running `bcd` and the disk as they were. The command does not end here: the new version
-ends it after staying connected for `trial_s`, or the previous version reports the rollback. See docs/daemon.md,
-"Upgrades".
+A refused release leaves the running `bcd` and the disk as they were. This process does not finish the command: the new
+version finishes it after staying connected for `trial_s`, or the previous version reports the rollback. See
+docs/daemon.md, "Upgrades".
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class DaemonUpgrade:
         payload, releases, started_at = context.payload, self._releases, asyncio.get_running_loop().time()
         assert isinstance(payload, messages.DaemonUpgradePayload), "the kind table names the payload"
         self._check_allowed(context, payload)
-        # This applies even if the requested version is running, because it may be about to be replaced.
+        # Refuse even if the requested version is already running, because the other upgrade may replace it.
         if (releases is not None and releases.on_trial) or self._busy.locked():
             raise HandlerFailed("conflict", "another upgrade of this node is in progress: wait for it to finish")
         if payload.target_version == __version__:
@@ -87,7 +87,7 @@ class DaemonUpgrade:
                 await self._switch(context, payload, releases, until=started_at + context.timeout_ms / 1000 - MARGIN_S)
             except ReleaseRefused as refusal:
                 raise HandlerFailed(refusal.reason, refusal.message) from None
-            # The daemon ends now, and this task with it.
+            # The daemon shuts down now, which cancels this task.
             return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # it is never set
 
     def _check_allowed(self, context: HandlerContext, payload: messages.DaemonUpgradePayload) -> None:

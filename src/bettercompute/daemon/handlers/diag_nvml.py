@@ -1,4 +1,4 @@
-"""`diag.nvml`: the current state of GPUs. Values that a GPU model lacks are absent; failed reads give their reason."""
+"""`diag.nvml`: the current state of GPUs. Values that a GPU model lacks are absent; a failed read has a reason."""
 
 from __future__ import annotations
 

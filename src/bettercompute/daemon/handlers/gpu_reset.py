@@ -1,8 +1,8 @@
 """`gpu.reset`: reset GPUs with nvidia-smi, and check with NVML that they respond again.
 
 Nothing is reset unless every named GPU exists and, without `force`, is unused. NVLink-connected GPUs are reset in one
-call, because many machines refuse to reset only one of them. NVML is closed before each reset, because the daemon would
-otherwise use the GPU itself. A cancel takes effect between two calls.
+call, because many machines refuse to reset only one of them. NVML is closed before each reset, because the daemon
+itself would otherwise keep the GPU in use. A cancel takes effect between two calls.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class ResetGroup:
     named: list[str]
     """The GPUs to reset."""
     peers: list[str]
-    """The others, which the command does not name."""
+    """The other GPUs of the group, which the command does not name."""
 
 
 class GpuReset:
@@ -54,20 +54,20 @@ class GpuReset:
         self._load = load
 
     async def run(self, context: HandlerContext) -> bytes:
-        """Reset; returns the serialized `GpuResetResult` when every GPU was reset and answers."""
+        """Reset the GPUs. Return the serialized `GpuResetResult` if every one was reset and responds again."""
         payload = context.payload
         assert isinstance(payload, messages.GpuResetPayload), "the kind table names the payload"
         uuids = list(dict.fromkeys(payload.gpu_uuids))
         if not 0 < len(uuids) <= MAX_GPUS:
             raise HandlerFailed("invalid-payload", f"name from 1 to {MAX_GPUS} GPUs in gpu_uuids")
         result = messages.GpuResetResult()
-        for linked in await run_nvml(partial(self._plan_resets, uuids, force=payload.force)):
+        for group in await run_nvml(partial(self._plan_resets, uuids, force=payload.force)):
             if context.cancelled.is_set():
                 raise HandlerCancelled
-            await context.progress(f"resetting {', '.join(linked.named)}", 100 * len(result.gpus) // len(uuids))
-            was_reset, message = await self._reset(context, linked)
+            await context.progress(f"resetting {', '.join(group.named)}", 100 * len(result.gpus) // len(uuids))
+            was_reset, message = await self._reset(context, group)
             result.gpus.extend(
-                messages.GpuResetOutcome(uuid=uuid, reset=was_reset, message=message) for uuid in linked.named
+                messages.GpuResetOutcome(uuid=uuid, reset=was_reset, message=message) for uuid in group.named
             )
         failed = {
             gpu.message: [other.uuid for other in result.gpus if other.message == gpu.message]
@@ -89,13 +89,13 @@ class GpuReset:
                     raise HandlerFailed(
                         "gpu-in-use", f"{uuid} is used by process {describe_processes(pids)}: stop it first"
                     )
-            return group_by_nvlink(_link_ends(nvml), uuids)
+            return group_by_nvlink(_nvlink_addresses(nvml), uuids)
 
-    async def _reset(self, context: HandlerContext, linked: ResetGroup) -> tuple[bool, str]:
+    async def _reset(self, context: HandlerContext, group: ResetGroup) -> tuple[bool, str]:
         """Return whether the GPUs were reset and answer again, and the message of nvidia-smi."""
         try:
             outcome = await context.run_program(
-                ["nvidia-smi", "--gpu-reset", f"--id={','.join(linked.named)}"],
+                ["nvidia-smi", "--gpu-reset", f"--id={','.join(group.named)}"],
                 environment=_ENVIRONMENT,
                 timeout_ms=RESET_TIMEOUT_MS,
                 limit_bytes=_OUTPUT_BYTES,
@@ -109,25 +109,25 @@ class GpuReset:
         message = output[-MESSAGE_MAX_CHARS:]
         try:
             if outcome.exit_code:
-                why = await run_nvml(partial(self._likely_blockers, linked))
+                why = await run_nvml(partial(self._likely_blockers, group))
                 return False, "; ".join([message or f"exit code {outcome.exit_code}", *why])
-            await run_nvml(partial(self._plan_resets, linked.named, force=True))
+            await run_nvml(partial(self._plan_resets, group.named, force=True))
         except HandlerFailed as error:
             return False, f"{message}; it does not answer after the reset: {error.message}"
         return True, message
 
-    def _likely_blockers(self, linked: ResetGroup) -> list[str]:
+    def _likely_blockers(self, group: ResetGroup) -> list[str]:
         """Return the likely causes of a failed reset: the driver resets no GPU that a process has open."""
         causes = []
         with open_nvml(self._load) as nvml:
-            for uuid in linked.named:
+            for uuid in group.named:
                 handle = handle_of(nvml, uuid)
                 pids = set(processes_of(nvml, handle).memory_bytes) | _pids_with_device_open(nvml, handle)
                 if pids:
                     causes.append(f"{uuid} is used by process {describe_processes(pids)}: stop it first")
-        if linked.peers:
+        if group.peers:
             causes.append(
-                f"NVLink connects it to {', '.join(linked.peers)}: include them if they must be reset together"
+                f"NVLink connects it to {', '.join(group.peers)}: include them if they must be reset together"
             )
         return causes
 
@@ -150,7 +150,7 @@ def group_by_nvlink(ends: Mapping[str, frozenset[str]], named: Sequence[str]) ->
     return groups
 
 
-def _link_ends(nvml: Any) -> dict[str, frozenset[str]]:
+def _nvlink_addresses(nvml: Any) -> dict[str, frozenset[str]]:
     """Map each GPU's UUID to its own PCI address and those of its NVLink peers (GPUs or switches)."""
     found = {}
     for index in range(min(nvml.nvmlDeviceGetCount(), MAX_GPUS)):

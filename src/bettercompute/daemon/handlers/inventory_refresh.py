@@ -1,7 +1,7 @@
 """`inventory.refresh`: collect the sections again, send those that changed, and return the hash of each.
 
-A cancel takes effect between two sections. A section that cannot be collected says why in its content, so the command
-fails only for a section that does not exist.
+A cancel takes effect between two sections. If a collector fails, its section records the reason and the command still
+succeeds. The command fails only if the node has no such section, or if too many earlier calls hang.
 """
 
 from __future__ import annotations

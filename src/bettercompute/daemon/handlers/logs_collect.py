@@ -166,7 +166,7 @@ async def _read_in_thread(context: HandlerContext, log_spool: LogSpool | LastLin
 
 
 async def _chunks_with_progress(context: HandlerContext, spool: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:
-    """Yield the content of the spool, and report the progress."""
+    """Yield the content of the temporary file, and report the progress."""
     sent = 0
     for piece in log_sources.pieces(spool):
         yield piece
@@ -175,7 +175,7 @@ async def _chunks_with_progress(context: HandlerContext, spool: BinaryIO, size_b
 
 
 async def _unless_cancelled(context: HandlerContext, sending: Coroutine[None, None, int]) -> int:
-    """Upload, and stop at a cancel even while the server does not read."""
+    """Await the upload. A cancel stops it, even if the server has stopped reading."""
     upload_task = asyncio.ensure_future(sending)
     cancelled = asyncio.ensure_future(context.cancelled.wait())
     try:

@@ -1,7 +1,8 @@
 """`node.reboot`: ask the host to reboot, and wait for the shutdown.
 
 The daemon that starts after the reboot completes the command: it sees that the boot id differs from the one in the
-journal. This process only waits after the request. A host that still runs at the command's timeout did not reboot.
+journal. After the request, this process only waits. If it is still running at the command's timeout, the reboot has
+failed.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The node's identity: joining, renewing, rejoining, and the folder that keeps it."""
+"""The node's identity: joining, keys in a TPM, and the files on disk. Renewal is in `daemon.renewal`."""

@@ -31,7 +31,7 @@ _ENCODED = re.compile(rb"[\w+/=.-]+")
 
 
 async def fetch_document(url: str, *, csr_der: bytes) -> Document:
-    """Return the document for a certificate request. An empty `url` is the cloud's own service.
+    """Fetch the identity document for a certificate request. An empty `url` means the cloud's own service.
 
     Raises `Unavailable` if no service answers, and `Refused` if it gives no document.
     """
@@ -74,7 +74,7 @@ async def _request_document(client: httpx.AsyncClient, csr_der: bytes) -> Docume
 
 
 async def _text(response: httpx.Response, *, cure: str) -> str:
-    """Return the encoded text of an answer, without its line breaks."""
+    """Return the base64 text of a response, without line breaks."""
 
     def refusal(what: str) -> Refused:
         return refuse(Reason.ATTESTATION, f"the metadata service answers {response.url.path} with {what}: {cure}")

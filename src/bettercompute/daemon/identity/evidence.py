@@ -88,7 +88,7 @@ class SealedEvidence:
     """For `discovery`: the assertion that the site agent has signed."""
 
     def show(self, request: messages.JoinRequest) -> None:
-        """Seal the secret for this request, beside the assertion."""
+        """Add the assertion, and the secret sealed for this request."""
         request.attestor, request.evidence = self.attestor, self.assertion
         request.sealed_token = self._seal(request)
 
@@ -116,7 +116,7 @@ class SealedEvidence:
 class TpmEvidence:
     """The TPM's attestation of the key that it generated.
 
-    The join token has no secret. It is still sealed and sent, to show which of the control plane's keys it pins.
+    The join token has no secret. A sealed proof is still sent, to show which control-plane key the token pins.
     """
 
     token: JoinToken

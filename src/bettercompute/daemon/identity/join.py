@@ -37,8 +37,8 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.world import Clock, World
 
-# How long a join is retried: long enough for ten thousand machines that join at once, short enough for a provisioning
-# tool.
+# How long a join is retried: long enough for ten thousand machines that join at once, and short enough for a
+# provisioning tool to wait.
 GIVE_UP_AFTER_MS = 10 * 60 * 1000
 
 ATTESTORS = (join_token.JOIN_TOKEN, evidence.PROVISIONED, evidence.DISCOVERY, evidence.TPM, evidence.CLOUD)

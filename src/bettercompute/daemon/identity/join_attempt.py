@@ -47,7 +47,7 @@ log = structlog.get_logger("bcd.join")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
-    """The gateways that relay to JoinService, and the keys that identify both."""
+    """The gateways that relay to JoinService, and the pinned keys of the gateways and of JoinService."""
 
     gateway_urls: tuple[str, ...]
     serving_ca_pins: tuple[str, ...]

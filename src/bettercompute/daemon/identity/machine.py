@@ -93,7 +93,7 @@ def copied_identity_error(node_id: str, differs: str) -> Refused:
 def volatile_state_warning(config: DaemonConfig, *, role: str) -> str:
     """Return a warning if the state folder is in memory and the configuration does not say that this is intended."""
     kind = file_system_of(config.state_dir, Path("/proc/self/mountinfo"))
-    # A machine that runs from a ramdisk keeps nothing across reboots anyway.
+    # A ramdisk node keeps nothing across reboots anyway.
     if kind not in MEMORY_FILE_SYSTEMS or config.volatile_state or role == ROLE_RAMDISK:
         return ""
     return (

@@ -1,4 +1,4 @@
-"""The server time in the last refusal. It timestamps the next proof when this host's clock is wrong."""
+"""The server time reported by the last refusal. It timestamps the next proof when this host's clock is wrong."""
 
 from __future__ import annotations
 

@@ -7,10 +7,9 @@ STATE_DIR/identity.d/pending-join/     the key and the request of a Join that ha
 STATE_DIR/identity.d/pending-renew/    the same for a Renew
 STATE_DIR/identity.d/pending-rejoin/   the same for a re-join with an expired certificate
 
-identity.json names the folder with all other files of an identity. The identity changes at the moment when
-identity.json is replaced by a rename, so a crash leaves either the old identity or the new one. A request and its key
-are on disk before the request is sent, so that after a lost answer the same request can be sent again. See
-docs/daemon.md, "The state folder".
+identity.json names the folder that holds the identity's other files. One rename of identity.json changes the identity,
+so a crash leaves either the old identity or the new one. A request and its key are on disk before the request is sent,
+so that after a lost answer the same request can be sent again. See docs/daemon.md, "The state folder".
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 _FOLDER = "identity.d"
 _CURRENT = "current"
 _REQUEST_FILE = "node.csr"
-_PURPOSE_FILE = "purpose"
+_LABEL_FILE = "purpose"
 
 
 class RequestPurpose(Enum):
@@ -163,7 +162,7 @@ class IdentityStore:
                 self._relink_and_prune(identity.record.certificate_serial)
 
     def pending(self, purpose: RequestPurpose, *, label: str, in_tpm: bool = False) -> PendingRequest:
-        """Return the pending request for `label` (a join token's hash or a serial), or store a new one.
+        """Return the pending request for `label` (a join token's hash or a certificate's serial), or store a new one.
 
         A request for another label is deleted, because its key may belong to another node by now. With `in_tpm`, the
         TPM makes the key.
@@ -177,7 +176,7 @@ class IdentityStore:
             csr_der = certificates.make_csr(key)
             durable_files.make_folders(self._disk, self._folder)
             durable_files.remove_folder_with_files(self._disk, folder)
-            files = {KEY_FILE: keyfiles.key_to_pem(key), _REQUEST_FILE: csr_der, _PURPOSE_FILE: label.encode()}
+            files = {KEY_FILE: keyfiles.key_to_pem(key), _REQUEST_FILE: csr_der, _LABEL_FILE: label.encode()}
             durable_files.place_folder(self._disk, folder, files)
             return PendingRequest(key=key, csr_der=csr_der)
 
@@ -246,7 +245,7 @@ class IdentityStore:
             return record
 
     def adopt(self, machine: Machine) -> IdentityRecord:
-        """Store this machine's ids as those of the identity."""
+        """Bind the identity to this machine, by storing this machine's ids in it."""
         with self._lock:
             current = self._load_required().record
             adopted = replace(current, machine_id=machine.machine_id, dmi_uuid=machine.dmi_uuid)
@@ -319,9 +318,9 @@ class IdentityStore:
             durable_files.replace_file(self._disk, self.state_dir / IDENTITY_FILE, identity_file.encode(record))
 
     def _read_pending(self, folder: Path, *, label: str) -> PendingRequest | None:
-        files = [self._disk.read(folder / name) for name in (KEY_FILE, _REQUEST_FILE, _PURPOSE_FILE)]
-        key_pem, csr_der, purpose = files
-        if key_pem is None or csr_der is None or purpose != label.encode():
+        files = [self._disk.read(folder / name) for name in (KEY_FILE, _REQUEST_FILE, _LABEL_FILE)]
+        key_pem, csr_der, stored_label = files
+        if key_pem is None or csr_der is None or stored_label != label.encode():
             return None
         try:
             key = read_key(key_pem, name=str(folder / KEY_FILE), tpm=self.tpm)

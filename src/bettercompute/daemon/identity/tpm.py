@@ -1,8 +1,8 @@
 """Keys in this machine's TPM: make them, sign with them, and prove that the TPM has them.
 
-It speaks the few commands of the TPM 2.0 Library Specification, part 3, that a node needs, directly to the kernel's
-device. The library tpm2-pytss is not used because it has no wheels: each node would need a compiler and the headers of
-tpm2-tss to install it.
+A node needs only a few commands (TPM 2.0 Library Specification, part 3), and this module sends them directly to the
+kernel's device. The library tpm2-pytss is not used because it has no wheels: each node would need a compiler and the
+headers of tpm2-tss to install it.
 
 The parent of each stored key is the storage key of the owner hierarchy. Storage key, endorsement key and attestation
 key are primary keys: the TPM derives them from its seeds when they are needed, so they are never stored on disk. See
@@ -78,7 +78,7 @@ _NO_PCRS = _uint32(0)
 _AES_128_CFB = _uint16(Algorithm.AES, 128, Algorithm.CFB)
 
 
-def _signing_key(attributes: Attribute) -> bytes:
+def _signing_key_template(attributes: Attribute) -> bytes:
     return (
         _uint16(Algorithm.ECC, Algorithm.SHA256)
         + _uint32(
@@ -91,9 +91,9 @@ def _signing_key(attributes: Attribute) -> bytes:
     )
 
 
-_NODE_KEY = _signing_key(Attribute(0))
-_ATTESTATION_KEY = _signing_key(Attribute.RESTRICTED)
-# The template that tpm2-openssl uses for the parent of a key file: with another one it could not load the node key.
+_NODE_KEY = _signing_key_template(Attribute(0))
+_ATTESTATION_KEY = _signing_key_template(Attribute.RESTRICTED)
+# The template that tpm2-openssl uses for a key's parent. With any other, tpm2-openssl could not load the node key.
 _STORAGE_KEY = (
     _uint16(Algorithm.ECC, Algorithm.SHA256)
     + _uint32(
@@ -109,8 +109,8 @@ _STORAGE_KEY = (
     + with_size_prefix(b"")
     + with_size_prefix(b"")
 )
-# Template L-1 of the TCG EK Credential Profile, for which the manufacturer made the certificate. Its policy is
-# PolicySecret of the endorsement hierarchy.
+# Template L-1 of the TCG EK Credential Profile. The manufacturer's certificate is for the key of this template. Its
+# policy is PolicySecret of the endorsement hierarchy.
 _ENDORSEMENT_KEY = (
     _uint16(Algorithm.RSA, Algorithm.SHA256)
     + _uint32(BOUND_TO_TPM | Attribute.ADMIN_WITH_POLICY | Attribute.RESTRICTED | Attribute.DECRYPT)
@@ -294,7 +294,7 @@ class _Commands:
         returns_handle: bool = False,
     ) -> tuple[int, Reader]:
         auth_sessions = [_PASSWORD] * len(handles) if sessions is None else sessions
-        # Each: the session's handle, no nonce, no attributes, no HMAC.
+        # For each session: its handle, no nonce, no attributes, no HMAC.
         authorization = b"".join(
             _uint32(session) + with_size_prefix(b"") + b"\0" + with_size_prefix(b"") for session in auth_sessions
         )

@@ -1,7 +1,7 @@
 """A node key held by the TPM, as a drop-in replacement for a key in memory.
 
-It signs wherever `cryptography` takes a private key. Its file has the form `TSS2 PRIVATE KEY` (ASN.1 Specification for
-TPM 2.0 Key Files), which tpm2-openssl reads for TLS. The file works only with the TPM that made it.
+It can sign wherever `cryptography` accepts a private key. Its file has the form `TSS2 PRIVATE KEY` (ASN.1 Specification
+for TPM 2.0 Key Files), which tpm2-openssl reads for TLS. The file works only with the TPM that made it.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def _handshake(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
 
 
 def _self_signed(key: ec.EllipticCurvePrivateKey) -> bytes:
-    # The names of both ends must differ, or OpenSSL would mistake the other end's certificate for this one's issuer.
+    # The two ends need different names, or OpenSSL would mistake the other end's certificate for this one's issuer.
     name = x509.Name.from_rfc4514_string(f"CN={certificates.spki_sha256(key.public_key())}")
     now = datetime.now(UTC)
     builder = x509.CertificateBuilder(

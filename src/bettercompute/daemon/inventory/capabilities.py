@@ -30,7 +30,7 @@ class RebootSettings:
 def capabilities(
     sections: Mapping[str, CanonicalSection], reboot: RebootSettings, *, by_websocket: bool = False
 ) -> list[str]:
-    """Return the names for `Hello.capabilities`, sorted. Instance runtimes add their own.
+    """Return the names for `Hello.capabilities`, sorted.
 
     A node that connects by WebSocket offers no tunnels: each needs its own call, and a WebSocket carries only one.
     """

@@ -1,8 +1,8 @@
 """Runs the collectors of all sections, each in a thread of its own with a deadline.
 
-A collector that raises an error, hangs or finds too much gives a section that contains only the reason. A read that
-hangs in the kernel (a dying disk, a GPU that fell off the bus) cannot be ended. Its thread goes on, and until it ends
-the section reports a timeout, without starting another thread.
+If a collector raises an error or hangs, its section contains only the reason. A section that is too large is truncated.
+A read that hangs in the kernel (a dying disk, a GPU that fell off the bus) cannot be ended. Its thread keeps running.
+Until that thread ends, the section reports a timeout and no new thread is started.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def collect_all(
 def collect_without_programs(
     root: HostRoot, *, facts: FactSettings, state_dir: Path, budget: Budget | None = None
 ) -> dict[str, CanonicalSection]:
-    """Return all sections for use outside a command: collected now, but with the stored result of the fact programs.
+    """Collect all sections outside a command. Fact programs do not run: `facts` is their last stored result.
 
     Blocks: call it in a thread.
     """

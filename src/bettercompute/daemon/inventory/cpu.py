@@ -71,7 +71,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
 
 
 @dataclass(slots=True)
-class _Processors:
+class _CpuInfo:
     """Data from cpuinfo: the processor count, and the fields of the first processor and of the requested ones."""
 
     count: int = 0
@@ -79,9 +79,9 @@ class _Processors:
     by_number: dict[int, dict[str, str]] = field(default_factory=dict)
 
 
-def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _Processors:
+def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _CpuInfo:
     """Read cpuinfo paragraph by paragraph: with a thousand processors it has more than a megabyte."""
-    processors = _Processors()
+    processors = _CpuInfo()
     for has_text, paragraph in itertools.groupby(cpuinfo, key=bool):
         if not has_text:
             continue
@@ -106,7 +106,7 @@ def _read_cpu_list(findings: Findings, path: str) -> list[int]:
 
 
 def _socket_and_core(findings: Findings, number: int) -> tuple[int, str]:
-    """Return a processor's socket and its core, identified by the processors that share the core.
+    """Return a processor's socket and core. A core is identified by the list of processors that share it.
 
     The kernel numbers cores per die on some machines and per cluster on others. A processor without a topology, as in
     some virtual machines, counts as its own core in socket 0.
@@ -125,7 +125,7 @@ def _socket(
     socket: int,
     members: list[int],
     locations: dict[int, tuple[int, str]],
-    processors: _Processors,
+    processors: _CpuInfo,
 ) -> messages.CpuSocket:
     # A container may see its processors under other numbers in cpuinfo than in sysfs.
     keys = processors.by_number.get(members[0]) or processors.first

@@ -67,7 +67,7 @@ def collect(root: HostRoot) -> messages.DisksInventory:
 
 
 def _links(findings: Findings, folder: str) -> dict[str, str]:
-    """Return the first udev symlink to each kernel name."""
+    """Map each kernel device name to the first udev symlink that points to it."""
     found: dict[str, str] = {}
     for link in findings.entries(folder, expected=False):
         found.setdefault(findings.root.link_name(f"{folder}/{link}"), link)
@@ -83,7 +83,7 @@ def _device_path(findings: Findings, name: str, names: list[str]) -> str:
     path_pattern = re.compile(rf"nvme{namespace[1]}c\d+n{namespace[2]}")
     paths = [f"{BLOCK}/{other}" for other in names if path_pattern.fullmatch(other)]
     device = f"{BLOCK}/{name}/device"
-    # A kernel that does not list the paths still links the subsystem's controllers.
+    # Some kernels do not list the paths. They still have symlinks to the subsystem's controllers.
     controllers = [f"{device}/{entry}" for entry in findings.entries(device) if _NVME_CONTROLLER.fullmatch(entry)]
     sysfs_paths = sorted(findings.root.device_path(candidate) for candidate in paths or controllers)
     return sysfs_paths[0] if sysfs_paths else sysfs_path
@@ -122,7 +122,7 @@ def _scsi_vendor(text: str) -> str:
 
 
 def _serial(findings: Findings, name: str) -> str:
-    """Return the serial number: NVMe and virtio write a file, SCSI a page of vital product data (80h)."""
+    """Return the serial number: NVMe and virtio have a file for it; SCSI has page 80h of vital product data."""
     for path in (f"{BLOCK}/{name}/device/serial", f"{BLOCK}/{name}/serial"):
         if text := findings.optional(path):
             return text
@@ -179,8 +179,8 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
     root: MountPoint | None = None
     for mount in mount_points(findings.byte_lines(MOUNTINFO)):
         if mount.path == "/":
-            root = mount  # the last one hides those before
-        elif _is_whole(mount) and not _GUEST_MOUNTS.search(mount.path):
+            root = mount  # a later mount hides earlier ones
+        elif _is_whole_file_system(mount) and not _GUEST_MOUNTS.search(mount.path):
             key = (mount.source, mount.top)
             if key not in mounts or mount.path < mounts[key].path:
                 mounts[key] = mount
@@ -191,7 +191,7 @@ def _mounts(findings: Findings) -> list[messages.Mount]:
     return [entry for mount in mounts.values() if (entry := _mount(findings, mount)) is not None]
 
 
-def _is_whole(mount: MountPoint) -> bool:
+def _is_whole_file_system(mount: MountPoint) -> bool:
     """Return whether a mount shows a whole file system of a disk, or a whole subvolume or dataset of one."""
     if mount.kind == "zfs":
         return mount.top == "/" and "@" not in mount.source  # snapshots are mounted only while in use

@@ -1,8 +1,8 @@
 """The `facts` section: facts from the operator's own files and programs (docs/inventory.md, "Your own facts").
 
 Fact programs run as the daemon's user. A file or a folder that another user can write is therefore refused. Static
-files are read here; `inventory.refresh` runs the programs through the executor. The number of files, bytes and facts
-and the time are limited.
+files are read here; `inventory.refresh` runs the programs through the executor. There are limits on run time and on the
+number of files, bytes and facts.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def load_facts(state_dir: Path) -> CanonicalSection | None:
 
 
 def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
-    """Return the folder's files that only their owner can have written, and why the others are refused."""
+    """Return the files that only root or the daemon's user can write, and why each other file is refused."""
     gaps: dict[str, str] = {}
     files: list[_FactFile] = []
     try:
@@ -146,7 +146,7 @@ def _trusted_files(folder: Path) -> tuple[list[_FactFile], dict[str, str]]:
 
 
 def _refuse_foreign_writers(path: Path, *, shown: str, is_expected_type: Callable[[int], bool]) -> int:
-    """Return the mode of a file or folder of the wanted type that only root or the daemon's user may write."""
+    """Return the path's mode. Refuse the wrong file type, and a writer other than root or the daemon's user."""
     try:
         status = path.lstat()
     except OSError as error:
@@ -162,7 +162,7 @@ def _refuse_foreign_writers(path: Path, *, shown: str, is_expected_type: Callabl
 
 
 def _parse_facts(content: bytes, name: str) -> Mapping[str, str]:
-    """Return the facts of one file: a JSON object, or lines `name=value` among blank ones and comments."""
+    """Return the facts of one file: a JSON object, or `name=value` lines. Blank lines and comments are skipped."""
     try:
         text = text_files.decode(content)
         lines = [line.strip(kernel_text.BLANKS) for line in kernel_text.lines(text)]

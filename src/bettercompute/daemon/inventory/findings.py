@@ -127,7 +127,7 @@ class Findings:
     def entries(self, path: str, *, expected: bool = True) -> list[str]:
         """Return the sorted names in a folder. If it cannot be read, record a gap and return none.
 
-        A name that is not UTF-8 is reported as unreadable, and so are names above the limit.
+        Names that are not UTF-8, and names after the first `MAX_FOLDER_ENTRIES`, are left out and recorded as gaps.
         """
         try:
             names = self.root.entries(path)
@@ -173,7 +173,7 @@ class Findings:
 
 
 def as_text(name: str) -> str:
-    """Return a file's name as text: a byte that is not UTF-8 is U+FFFD."""
+    """Return a file's name as text. Bytes that are not UTF-8 become U+FFFD."""
     return os.fsencode(name).decode(errors="replace")
 
 
@@ -190,7 +190,7 @@ def listed_numbers(text: str) -> list[int]:
 
 
 def key_values(text: str | Iterable[str], *, separator: str) -> dict[str, str]:
-    """Return the first value of each key, of a text or lines such as `MemTotal: 42 kB` or `DEVTYPE=disk`."""
+    """Parse lines such as `MemTotal: 42 kB` or `DEVTYPE=disk`. If a key is repeated, its first value wins."""
     found: dict[str, str] = {}
     for line in kernel_text.lines(text) if isinstance(text, str) else text:
         key, middle, value = line.partition(separator)

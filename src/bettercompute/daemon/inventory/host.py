@@ -1,7 +1,7 @@
 """The machine that collectors read: files below one folder, with size limits and a reason for each failure.
 
-The live machine is the folder `/` with NVML and the kernel's address table. A test uses a recorded folder and recorded
-answers.
+For the live machine the folder is `/`, and NVML and the kernel answer the system calls. A test uses a recorded folder
+and recorded answers.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ class HostRoot:
             return ""
 
     def link_name(self, path: str) -> str:
-        """Return the last part of a link's target: how sysfs names a driver or a group. Empty if it is no link."""
+        """Return the last part of a symlink's target, such as a driver's name in sysfs. Empty for other files."""
         return self.link_target(path).rpartition("/")[2]
 
     def device_path(self, path: str) -> str:

@@ -20,7 +20,7 @@ _NO_LIMIT_BYTES = 1 << 62
 
 
 def collect(root: HostRoot) -> messages.MemoryInventory:
-    """Return the memory section. Only root may read the SMBIOS table of DIMMs; others report it as unreadable."""
+    """Return the memory section. The SMBIOS table of DIMMs is reported as unreadable unless bcd is root."""
     findings = Findings(root)
     meminfo = key_values(findings.expected("proc/meminfo"), separator=":")
     section = messages.MemoryInventory(
@@ -101,7 +101,7 @@ def _modules(findings: Findings) -> list[messages.MemoryModule]:
 
 
 def _module(slot: MemorySlot, *, ambiguous: bool) -> messages.MemoryModule:
-    """Return a slot, named with its bank where a vendor calls several slots `DIMM 0`."""
+    """Return the module in a slot. If several slots share a name such as `DIMM 0`, the bank is added to it."""
     module = messages.MemoryModule(locator=f"{slot.bank} {slot.locator}" if ambiguous else slot.locator)
     if slot.size_bytes > 0:
         module.size_bytes = slot.size_bytes

@@ -145,7 +145,7 @@ def _ipv4_default_route(route: list[str]) -> messages.DefaultRoute | None:
     """Parse one line as a default route. Return None for other destinations and for the header."""
     if route[1] != "00000000" or route[7] != "00000000" or not _usable(int(route[3], 16)):
         return None
-    # The kernel prints the four bytes as a number of its own byte order, which is little-endian where we run.
+    # The kernel prints the address as a number in host byte order, which is little-endian on our platforms.
     gateway = ipaddress.IPv4Address(bytes.fromhex(route[2])[::-1])
     hop = "" if gateway.is_unspecified else str(gateway)
     return messages.DefaultRoute(family=4, gateway=hop, interface=route[0], metric=int(route[6]))

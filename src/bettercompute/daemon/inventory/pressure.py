@@ -1,7 +1,8 @@
 """CPU, memory and I/O pressure on the host: `HostPressure` of a status report.
 
 Pressure is the kernel's average over 10 seconds (PSI, `some`). Steal is the time that the hypervisor gave to other
-guests. The kernel has no average of it, so it is a share of all processor time since the last reading.
+guests. The kernel keeps no average of steal, so it is computed here as a share of all processor time since the last
+reading.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class _Ticks:
 
 
 class PressureMeter:
-    """Reads the host's pressure, each time from the same root."""
+    """Reads the host's pressure. It keeps the last CPU counters, to compute steal."""
 
     def __init__(self, root: HostRoot) -> None:
         self._root = root

@@ -1,6 +1,6 @@
 """The memory modules that firmware lists: structures of type 17 in the SMBIOS table (DSP0134, 7.18).
 
-Firmware tables may be malformed. The number of slots is limited, and reading ends at a broken one.
+Firmware tables may be malformed. The number of slots is limited, and a broken structure raises `BrokenTable`.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def _size_bytes(formatted: bytes) -> int:
 
 
 def _speed_mts(formatted: bytes) -> int:
-    """Return the configured speed in megatransfers per second, the rated one when there is none."""
+    """Return the configured speed, or else the rated speed, in megatransfers per second."""
     for offset, extended_offset in ((0x20, 0x58), (0x15, 0x54)):
         if len(formatted) < offset + 2:
             continue

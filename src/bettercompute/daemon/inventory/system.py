@@ -25,7 +25,7 @@ _CONTAINER_MARKERS = (
     ("var/run/secrets/kubernetes.io", "kubernetes"),
     ("proc/vz", "openvz"),
 )
-# Markers in the kernel release of the Windows Subsystem for Linux, and in the environment of LXC's first process.
+# The Windows Subsystem for Linux marks its kernel release; LXC marks the environment of its first process.
 _WSL_RELEASE = "microsoft"
 _LXC_VARIABLE = "container="
 _HYPERVISORS_BY_DMI = (
@@ -46,7 +46,7 @@ _TPM_VERSIONS = {1: "1.2", 2: "2.0"}
 
 
 def collect(root: HostRoot) -> messages.SystemInventory:
-    """Return the machine's identity. Only root can read serial numbers; other users report them as unreadable."""
+    """Return the machine's identity. Serial numbers are reported as unreadable unless bcd is root."""
     findings = Findings(root)
     section = messages.SystemInventory(
         hostname=findings.expected("proc/sys/kernel/hostname"),

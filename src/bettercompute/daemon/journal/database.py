@@ -146,7 +146,7 @@ class JournalDatabase:
             raise
 
     def room_bytes(self) -> int:
-        """Return how many more bytes can be accepted before new entries are refused; 0 if that cannot be read."""
+        """Return how many more bytes fit before new entries are refused; 0 if the database cannot be read."""
         try:
             pages = self._pragma("page_count") - self._pragma("freelist_count")
         except sqlite3.Error:

@@ -1,6 +1,6 @@
 """Classify SQLite and disk errors as journal damage, transient faults, or faults that a person must correct.
 
-A journal is set aside (renamed and replaced) only if it is damaged, because that loses its unsent results and events.
+Setting a journal aside (renaming and replacing it) loses its unsent results and events, so only damage leads to that.
 Every other error, even an unexpected one, is reported with its cure. See docs/daemon.md, "After a crash".
 """
 

@@ -1,9 +1,9 @@
 """The journal's files beside its database: the seal, the ballast (reserved space), and damaged journals.
 
-One flipped bit in the write-ahead log can cut off the last commits. To SQLite that looks like a crash before them: both
-lead to an older, valid state. The *seal* shows the difference. It is a counter of commits, fsynced after each commit
-and before the caller is answered. A database behind its seal has lost commits. See docs/delivery.md, "On the node";
-docs/daemon.md, "The state folder".
+One flipped bit in the write-ahead log can cut off the last commits. To SQLite that looks like a crash before those
+commits: both lead to an older, valid state. The *seal* shows the difference. It is a counter of commits, fsynced after
+each commit and before the caller is answered. A database with fewer commits than its seal has lost some.
+See docs/delivery.md, "On the node"; docs/daemon.md, "The state folder".
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ def occupied_bytes(path: Path) -> int:
 
 
 def keep_aside(database: Path, *, stamp: str) -> list[Path]:
-    """Keep the journal's files as `<name>.damaged-<stamp>`, and no more than the newest few sets; return the new names.
+    """Keep the journal's files as `<name>.damaged-<stamp>`, and return these paths. Older such files are pruned.
 
     Call this before SQLite closes the database. Closing then writes only to the file under the old name, and cannot
     remove the preserved WAL, which has a new name.
@@ -190,7 +190,7 @@ def _copy(path: Path, target: Path) -> None:
 
 
 def companion_files(database: Path) -> tuple[Path, ...]:
-    """Return the files that together are one journal."""
+    """Return the files that make up one journal."""
     return (
         database,
         database.with_name(database.name + "-wal"),

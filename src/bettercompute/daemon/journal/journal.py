@@ -41,9 +41,9 @@ GROUP_MAX_WRITES = 1_024
 GROUP_MAX_BYTES = 4 * 1024 * 1024
 # How often a journal without room checks again.
 RECOVERY_INTERVAL_S = 1.0
-# The room that must be free before new entries are accepted again, so that the condition does not flap.
+# The room that must be free before new entries are accepted again, so that the "full" condition does not flap.
 _HYSTERESIS_BYTES = 1024 * 1024
-# With less free space on the disk no new command is accepted, because its result would need room.
+# With less free disk space than this, no new command is accepted, because its result would need room.
 DISK_ROOM_MIN_BYTES = 1024 * 1024
 
 T = TypeVar("T")
@@ -86,7 +86,7 @@ class Journal:
         self._loop = asyncio.get_running_loop()
         self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
         self._waiting_for_room: list[_Submission] = []
-        self._with_ballast = False  # False on a disk that never had room for it
+        self._uses_ballast = False  # stays False if the disk had no room for the ballast at the start
         self._accepting = True
         self._may_wait = True
         self._recover_at_ms = 0
@@ -151,7 +151,7 @@ class Journal:
         return occupied_bytes(self._database.path)
 
     def stop_waiting(self) -> None:
-        """Refuse from now on the writes that would wait for room, so that the daemon can stop."""
+        """From now on, refuse a write instead of letting it wait for room, so that the daemon can stop."""
         self._may_wait = False
 
     async def close(self) -> None:
@@ -217,7 +217,7 @@ class Journal:
                 new_birth=lambda: self._world.ids.random_bytes(16),
                 stamp=str(self._world.clock.now_ms()),
             )
-            self._with_ballast = self._ballast.take()
+            self._uses_ballast = self._ballast.take()
             reserve(companion_files(self._database.path)[1], self._database.limits.wal_bytes)
         except Exception as error:  # noqa: BLE001 - `open` raises it
             self._settle(self._opened, error=error)
@@ -253,7 +253,7 @@ class Journal:
             waiting, self._waiting_for_room = self._waiting_for_room, []
             self._refuse(waiting)
         for read in reads:
-            self._answer(read)
+            self._run_read(read)
 
     def _gather(self, *, block: bool) -> tuple[list[_Submission], list[_Read], bool]:
         submissions: list[_Submission] = []
@@ -330,7 +330,7 @@ class Journal:
         except (JournalFullError, JournalDamagedError):
             return
         room_bytes = min(self._database.room_bytes(), self._ballast.room_bytes() - DISK_ROOM_MIN_BYTES)
-        if room_bytes >= _HYSTERESIS_BYTES and (not self._with_ballast or self._ballast.held() or self._ballast.take()):
+        if room_bytes >= _HYSTERESIS_BYTES and (not self._uses_ballast or self._ballast.held() or self._ballast.take()):
             self._accepting = True
             self._report(JournalHealth())
 
@@ -359,7 +359,7 @@ class Journal:
             self._settle(submission.future, error=JournalDamagedError(self.damage))
         self._loop.call_soon_threadsafe(self.damaged.set)
 
-    def _answer(self, read: _Read) -> None:
+    def _run_read(self, read: _Read) -> None:
         try:
             self._settle(read.future, read.action())
         except Exception as error:  # noqa: BLE001 - the caller gets it

@@ -22,7 +22,7 @@ log = structlog.get_logger("bcd.journal")
 async def ensure_owner(journal: Journal, *, name: str, new_journal_id: Callable[[], str]) -> None:
     """Store `name`, a SPIFFE id, as the journal's owner. If the owner has changed, assign a new journal id.
 
-    A new id numbers the events from 1 again. Otherwise those acked under the old name would seem lost under the new.
+    A new id numbers the events from 1 again. Otherwise the events acked under the old name would look like a gap.
     The old name's desired state is dropped. Commands and events are kept, because they happened on this machine.
     """
     contents = journal.contents

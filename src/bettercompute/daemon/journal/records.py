@@ -23,7 +23,7 @@ Value: TypeAlias = int | str | bytes
 
 @dataclass(frozen=True, slots=True)
 class ProcessMark:
-    """A process group that a command's handler started: id and start time, so that a reused id is never signalled."""
+    """The process group of a command's or tunnel's program. Its start time keeps a reused id from being signalled."""
 
     command_id: str
     process_group: int
@@ -72,7 +72,7 @@ class JournalLimits:
 
     max_bytes: int = JOURNAL_BYTES_MAX
     reserve_bytes: int = 32 * 1024 * 1024
-    """Reserved for writes that must succeed: the results of all running commands (10 of 1 MiB), and the WAL."""
+    """Reserved for writes that must succeed: the results of all running commands (10 at 1 MiB each), and the WAL."""
     ballast_bytes: int = 16 * 1024 * 1024
     """The size of a filler file that is given up to make room when the disk is full."""
     wal_bytes: int = 4 * 1024 * 1024
@@ -143,9 +143,10 @@ class JournalContents:
 
 # The tables with their columns in order. The first column is the key. A row of `commands` is a `JournalEntry`; its
 # delivered `Command` is dropped when it is done. A change of the tables needs a new `FORMAT`, and a new `FORMAT` must
-# change a table or column name, or an older bcd could not tell the new number from corruption.
+# change a table or column name. Otherwise an older bcd could not tell the new format number from corruption.
 FORMAT = 1
-# One release reads a format before the next one writes it. Otherwise a failed upgrade could not be rolled back.
+# A release may write a new format only if the release before it can read that format. Otherwise a failed upgrade could
+# not be rolled back.
 READABLE_FORMATS = frozenset({FORMAT})
 TABLES: dict[str, tuple[str, ...]] = {
     "commands": (
@@ -241,7 +242,7 @@ class AppendEvents:
 
 @dataclass(frozen=True, slots=True)
 class RenewJournal:
-    """Change the journal's id and keep its entries, as when the control plane has seen later events under that id.
+    """Give the journal a new id and keep its entries, for example if the control plane has seen later events.
 
     The events are numbered from 1 again and marked recovered.
     """
@@ -251,7 +252,7 @@ class RenewJournal:
 
 @dataclass(frozen=True, slots=True)
 class PutDocument:
-    """A named blob that outlives a restart: the trust bundle, the desired state, inventory hashes. Empty deletes it."""
+    """Store a named blob, such as the desired state or the used tickets. An empty `body` deletes it."""
 
     name: str
     body: bytes

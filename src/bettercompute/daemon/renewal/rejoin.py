@@ -1,8 +1,9 @@
 """Joining again with an expired certificate: a Join with the attestor `x509pop`, without an operator.
 
 The new key and its request are on disk before they are sent. After a crash or a lost answer the daemon sends the same
-request again and gets the same certificate. Each attempt makes a new proof. Its timestamp is the server's time, from a
-refusal or the session, or the host's clock if that is ahead of the last stored server time. Pinned keys and gateway
+request again and gets the same certificate. Each attempt makes a new proof. Its timestamp is the server's time, as
+learned from a refusal or the session. The host's clock serves if it is ahead of the last stored server time. Pinned
+keys and gateway
 URLs come from the expired identity. See docs/joining.md, "Renewal and return".
 """
 

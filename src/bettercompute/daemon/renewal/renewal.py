@@ -83,7 +83,7 @@ class CertificateRenewal:
         self._replaced = asyncio.Event()
 
     def expired(self, serial: str) -> None:
-        """Join again with this certificate, if it is the current one, because a gateway says that it has expired."""
+        """Note that a gateway reported this certificate as expired. If it is the current one, the node joins again."""
         self._expired_serial = serial
         self._wakeup.set()
 
@@ -146,7 +146,7 @@ class CertificateRenewal:
             await self._pause(wait_ms)
 
     def _delay_after_failure(self, error: BetterComputeError, identity: LoadedIdentity, *, expired: bool) -> int:
-        """Return the wait after a failed attempt, and report if only a new token helps."""
+        """Return the wait after a failed attempt. Call `needs_rejoin` if only a new token helps."""
         self._reported_time.read(error)
         if (
             not isinstance(error, CallRefused)

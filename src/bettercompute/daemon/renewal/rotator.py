@@ -39,7 +39,7 @@ class IdentityParts:
 
 
 class IdentityRotator:
-    """The identity of one `Node`."""
+    """Holds the identity of a `NodeRuntime`, and keeps it valid."""
 
     def __init__(self, identity: LoadedIdentity, parts: IdentityParts) -> None:
         self.present = identity

@@ -15,7 +15,7 @@ from bettercompute.protocol import messages
 
 
 class DaemonSection:
-    """The current values; None or empty where the host's configuration applies."""
+    """The values that the spec sets. For a value that is None or empty, the host's configuration applies."""
 
     def __init__(self, *, configured_log: Callable[[], LogSettings]) -> None:
         self.inventory_interval_s: float | None = None

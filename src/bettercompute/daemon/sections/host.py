@@ -1,4 +1,4 @@
-"""The `host` section: huge pages, written to the kernel and read back. The rest is in `daemon/units/`.
+"""The `host` section: huge pages, written to the kernel and read back. Its other fields are in `daemon/units/`.
 
 The kernel reserves only free, contiguous memory, so it often reserves fewer pages than requested. That is reported, and
 each reconciliation tries again. See docs/desired-state.md, "Sections".

@@ -162,7 +162,7 @@ class GatewayLink:
         )
 
     async def _dial_with_tpm(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
-        """Dial with a key in the TPM. Each connection occupies a key slot, and a TPM may have room for only two."""
+        """Dial with a key in the TPM. Each connection occupies a key slot, and a TPM may fit only two connections."""
         from bettercompute.daemon.identity import tpm, tpm_tls
 
         self.leave()
@@ -205,7 +205,7 @@ class GatewayLink:
         if not self._untried:
             self._untried = sorted(urls, key=lambda _: self._world.dice.uniform(0, 1))
             if len(urls) > 1 and self._untried[-1] == self.url:
-                # Do not try the last URL again first: its gateway may be the one that does not answer.
+                # Do not start the new round with the URL just used: its gateway may be the one that does not answer.
                 self._untried.insert(0, self._untried.pop())
         if not self._untried:
             raise Unavailable("no gateway to dial: set gateway_url in the configuration", reason="no-gateway")

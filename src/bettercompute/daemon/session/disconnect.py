@@ -1,4 +1,4 @@
-"""What the end of a stream means for this node's identity, and its text in the log and in `bcd status`.
+"""What the end of a stream means for this node's identity, and how the log and `bcd status` describe it.
 
 See docs/daemon.md, "When it is not connected".
 """

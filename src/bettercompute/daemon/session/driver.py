@@ -46,7 +46,7 @@ QUEUED_INPUTS_MAX = 256
 # With more inputs than this, running commands do not report progress: one report may have 64 KiB.
 BUSY_INPUTS = 32
 
-# The event that counts the events which found no room in the journal. It is written once there is room again.
+# This event reports how many events were dropped while the journal was full. It is written once there is room.
 EVENTS_DROPPED = "journal.events-dropped"
 
 # What seq, flags and framing add to each event of a batch, at most.
@@ -57,7 +57,7 @@ class SessionEffects(Protocol):
     """The effects outside the journal: the stream, handlers, inventory, trust, desired state, conditions, dialing."""
 
     async def run(self, effect: DaemonEffect) -> None:
-        """Run one effect that is neither a journal write nor about events or results."""
+        """Run one effect. The driver itself writes the journal and sends stored events and results."""
         ...
 
     def send(self, frame: messages.AgentFrame) -> None:
@@ -83,7 +83,7 @@ class Driver:
         self.on_step: Callable[[DaemonInput], None] = lambda _: None
         """Called after each step, with its input."""
         self.dropped_events = 0
-        """Events that found no room in the journal."""
+        """The number of events that were dropped because the journal was full."""
         self._dropped_reported = 0
         self._world = world
         self._journal = journal

@@ -1,4 +1,4 @@
-"""Trust bundles and desired state, which a gateway only relays: verified here, stored, and reported to the session."""
+"""Verify and store trust bundles and desired state, which a gateway only relays, and report them to the session."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class RelayedState:
             # No fault of the gateway: this node may have obtained the same bundle after it sent Hello.
             self._driver.submit(RelayRefused(Relayed.TRUST_BUNDLE, "not-newer"))
             return
-        # Only a new connection reads the identity from disk. A new stream on this one would still use the old bundle.
+        # Reload now: a new stream on the current connection does not read the identity, and would use the old bundle.
         await self._reload_identity()
         version, change = accepted.trust.version, accepted.change
         log.info("a newer trust bundle is in force", version=version, approver_set=change.value)

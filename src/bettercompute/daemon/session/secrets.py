@@ -1,4 +1,4 @@
-"""Fetch from the control plane the secrets that a signed command or spec refers to.
+"""Fetch secrets from the control plane, for the references in a signed command or spec.
 
 The request goes over the session and is signed by the node. The answer is signed, and encrypted to an ephemeral key, so
 the gateway in between can neither read nor replace it. See docs/secrets.md, "How a secret reaches a node".

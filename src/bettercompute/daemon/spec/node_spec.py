@@ -80,7 +80,7 @@ class NodeSpec:
         )
 
     async def report_regularly(self, report: Callable[[], None]) -> None:
-        """Report the status at the interval in the spec. Without one it is reported only when it changes."""
+        """Report the status at the interval in the spec. Without an interval, only changes are reported."""
 
         async def act() -> None:
             report()

@@ -20,7 +20,7 @@ class Intervals:
         self._changed = asyncio.Event()
 
     def changed(self) -> None:
-        """Read all intervals again. The wait for an unchanged one goes on."""
+        """Make each task read its interval again. A task whose interval is unchanged keeps its deadline."""
         self._changed.set()
         self._changed = asyncio.Event()
 

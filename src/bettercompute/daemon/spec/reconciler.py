@@ -31,7 +31,7 @@ from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
 from bettercompute.session.node.inputs import SpecHeld
 
 # How often the sections are reconciled without a new generation, because the host may have been changed by hand. If
-# nothing has changed, that reads a few files.
+# nothing has changed, a reconciliation only reads a few files.
 RECONCILE_S: Final = 60.0
 
 log = structlog.get_logger("bcd.desired")
@@ -76,14 +76,14 @@ class DesiredState:
         self._sections = sections
         self._body = messages.DesiredStateBody.FromString(kept)
         self.signed = hashlib.sha256(kept).digest() == signed_sha256
-        """Whether the control plane has signed all of the stored spec. It may date from before signing was enabled."""
+        """Whether the control plane has signed all of the stored spec. A spec may predate the start of signing."""
         self._due = asyncio.Event()
         names = {"node_id": self._body.node_id, "trust_domain": self._body.trust_domain}
         if recipient_mismatch(owner.node_id, owner.trust_domain, **names) is not None:
             # It is for the name that this machine had before it joined again.
             self._body = messages.DesiredStateBody()
         if 0 < self._body.generation < owner.floor_generation:
-            # The journal is older than the identity, and a newer generation has replaced this one.
+            # The journal is outdated: identity.json shows that a newer generation was applied.
             self.refused = (SpecVerdict.GENERATION_BEHIND, self._body.generation)
             self._body = messages.DesiredStateBody()
         if self._body.generation:
@@ -112,7 +112,7 @@ class DesiredState:
     ) -> messages.SpecRequest | None:
         """Verify a desired state and store it; `run` reconciles it. Return a request to the gateway if one is needed.
 
-        With `roots` it must be signed under one of them that is valid at `now_ms`.
+        If `roots` is given, the signature must chain to a root that is valid at `now_ms`.
         """
         try:
             body = messages.DesiredStateBody.FromString(desired.body)

@@ -1,8 +1,8 @@
 """The node's conditions (named problems, such as `JournalFull`) and its status report, sent on each change.
 
-There is no report on a timer, so that an idle fleet does not write to the database of its control plane. The report
-also contains the host's pressure (PSI and CPU steal), and a large change in that triggers one. See docs/daemon.md,
-"Conditions".
+Unless the spec sets an interval, no report is sent on a timer, so that an idle fleet does not write to the database of
+its control plane. The report also contains the host's pressure (PSI and CPU steal), and a large change in that triggers
+one. See docs/daemon.md, "Conditions".
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Conditions:
         self._active: dict[str, _ActiveCondition] = {}
 
     def set(self, name: str, *, holds: bool, reason: str = "", message: str = "") -> None:
-        """Raise or clear a condition. A new reason or message keeps its start time."""
+        """Raise or clear a condition. Changing its reason or message does not change its start time."""
         condition = self._active.get(name)
         if not holds:
             if condition is None:

@@ -49,7 +49,7 @@ async def tunnel_exec(
 ) -> messages.TunnelClosed:
     """Run a program until it has ended and all of its output is sent. Without `argv` it is the user's login shell."""
     allowed = set(allowed_environment) or EXEC_ENVIRONMENT
-    # Clients send `EXEC_ENVIRONMENT` unasked, so those variables are dropped if not allowed. Any other is refused.
+    # Clients always send `EXEC_ENVIRONMENT`, so those variables are dropped if not allowed. Others cause a refusal.
     for name in sorted(request.environment.keys() - allowed - set(EXEC_ENVIRONMENT)):
         raise refuse_tunnel(
             TunnelReason.NOT_ALLOWED,

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 async def run_with_background(work: Coroutine[None, None, T], endless: Coroutine[None, None, None]) -> T:
-    """Return the result of `work`. `endless` runs beside it, and its error ends both."""
+    """Return the result of `work`. `endless` runs concurrently; if it raises, `work` is cancelled."""
     main, background = asyncio.ensure_future(work), asyncio.ensure_future(endless)
     try:
         await asyncio.wait({main, background}, return_when=asyncio.FIRST_COMPLETED)

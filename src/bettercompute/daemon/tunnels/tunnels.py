@@ -37,7 +37,7 @@ from bettercompute.world import World
 
 log = structlog.get_logger("bcd.tunnels")
 
-# How long the other end may take to read the rest of a tunnel that bcd aborts. A normal end has no time limit.
+# How long the other end may take to read the remaining data after bcd aborts a tunnel. A normal end has no time limit.
 CLOSE_TIMEOUT_S: Final = 2.0
 
 OpenRequest: TypeAlias = Callable[[TunnelStream, Ticket], Coroutine[None, None, messages.TunnelClosed]]
@@ -219,7 +219,7 @@ class _Tunnel:
             await asyncio.gather(work, lost, return_exceptions=True)
 
     async def _close(self, stream: TunnelStream, last_frame: messages.TunnelClosed) -> None:
-        """Give a slow client any time to read the rest, but only `CLOSE_TIMEOUT_S` once `end` has been called."""
+        """Send the last frame and wait for the client to read it. After `end`, wait at most `CLOSE_TIMEOUT_S`."""
         closing = asyncio.create_task(stream.close(last_frame))
         waiters: set[asyncio.Future[Any]] = {closing, self._ended}
         try:

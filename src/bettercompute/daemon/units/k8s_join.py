@@ -27,7 +27,7 @@ from bettercompute.text.quoting import printable
 KUBELET_CONFIG: Final = Path("etc/kubernetes/kubelet.conf")
 CLUSTER_CA: Final = Path("etc/kubernetes/pki/ca.crt")
 PROGRAM_FOLDERS: Final = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin", "opt/bin")
-# A hash of the token that was refused last, and of its cluster. It prevents retries, even after a restart.
+# A hash of the last refused token and its cluster. That token is not tried again, even after a restart.
 REFUSED_DOCUMENT: Final = "k8s-refused-token"
 
 # kubeadm itself waits 5 minutes for the cluster and 5 for the kubelet's certificate.
@@ -39,7 +39,7 @@ V1BETA4_SINCE: Final = (1, 31)
 _TOKEN = re.compile(r"[a-z0-9]{6}\.[a-z0-9]{16}")
 _VERSION = re.compile(rb"v(\d+)\.(\d+)")
 # kubeadm has no exit code for a token that is unknown, has expired, has a wrong secret, or may not authenticate.
-_REFUSED = re.compile(
+_TOKEN_REFUSED = re.compile(
     rb"could not find a JWS signature|is invalid for this cluster|failed to verify JWS signature|: Unauthorized"
 )
 
@@ -73,7 +73,7 @@ class KubernetesJoin:
         raise SectionFailed("token-refused", f"{settings.api_server} has refused the token: {cure}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
-        """Wait longer after each failure: an attempt asks the control plane for the token."""
+        """Wait longer after each failure, because each attempt asks the control plane for the token."""
         del host
         return min(PAUSE_S_MIN * max(failures, 1), PAUSE_S_MAX)
 
@@ -103,7 +103,7 @@ class KubernetesJoin:
         outcome = await self._run(kubeadm, "join", "--config", "/dev/fd/0", stdin=config, secrets=(secret,))
         if await asyncio.to_thread(self._is_member, settings):
             return True
-        if _REFUSED.search(outcome.stderr):
+        if _TOKEN_REFUSED.search(outcome.stderr):
             return False
         ending = "took too long" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
         stderr = printable(outcome.stderr.decode(errors="replace")) or f"it has not written /{KUBELET_CONFIG}"

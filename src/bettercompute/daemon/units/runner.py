@@ -22,7 +22,7 @@ log = structlog.get_logger("bcd.host")
 
 
 class UnitRunner:
-    """Runs the unit of the module with this name. Calls `on_change` when `problem` has changed."""
+    """Runs the `UNIT` of the module `units.<name>`. Calls `on_change` when `problem` has changed."""
 
     def __init__(self, name: str, parts: UnitParts, *, on_change: Callable[[], None]) -> None:
         self.problem: SectionFailed | None = None

@@ -39,7 +39,7 @@ class Telemetry:
         self._parts = parts
         self._headers: Mapping[str, str] = {}
         self._headers_for: messages.HostTelemetry | None = None
-        """The settings for which `_headers` is cached, so that exports continue without the control plane."""
+        """The settings that `_headers` was fetched for. The cache keeps exports going without the control plane."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
