@@ -11,6 +11,7 @@ This module needs only the standard library. The installed `bcd` may be years ol
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -199,7 +200,7 @@ def _releases_folder(arguments: Sequence[str]) -> Path | None:
     Only `state_dir` is read: a newer release may have keys that this version does not know.
     """
     config = default_config()
-    for word, following in zip(arguments, [*arguments[1:], ""], strict=True):
+    for word, following in itertools.pairwise([*arguments, ""]):
         name, equals, value = word.partition("=")
         if len(name) > len("--") and "--config".startswith(name):
             config = Path(value if equals else following)

@@ -63,6 +63,12 @@ def test_wrong_usage_is_exit_code_2(arguments: list[str], capsys: pytest.Capture
     assert capsys.readouterr().err.startswith("error: bcd")
 
 
+def test_bcd_without_arguments_says_what_is_missing() -> None:
+    program = "from bettercompute.cli import bcd; bcd.main()"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=60)
+    assert (done.returncode, done.stderr[:10]) == (2, "error: bcd")
+
+
 def test_help_and_status_import_nothing_heavy(config_file: Path) -> None:
     program = (
         "import sys; from bettercompute.cli import bcd\n"
