@@ -201,6 +201,18 @@ async def test_a_spec_from_before_the_first_command_root_opens_nothing(tmp_path)
         assert (await (await bench.open(SshRequest(instance="i-1"))).rest())[2].reason == "not-allowed"
 
 
+async def test_a_refusal_names_the_limit_of_the_spec(bench):
+    await bench.publish(tunnels_max=1)
+    async with listening(echo) as port:
+        request = TcpRequest(host="127.0.0.1", port=port)
+        first = await bench.open(request)
+        closed = (await (await bench.open(request)).rest())[2]
+        assert (closed.reason, "(1 at most)" in closed.message) == ("too-many", True)
+        await first.end_input()
+        await first.receive()
+        await first.rest()
+
+
 async def test_the_17th_tunnel_is_told_to_wait(bench):
     async with listening(echo) as port:
         request = TcpRequest(host="127.0.0.1", port=port)

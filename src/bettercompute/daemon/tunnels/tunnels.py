@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import structlog
@@ -144,19 +145,16 @@ class Tunnels:
         except BetterComputeError as error:
             self._record_refusal(ticket.tunnel_id, error.reason, error.message)
             return
-        tunnel.granted = not self._is_full()
+        limit = min(parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
+        tunnel.granted = sum(other.granted for other in self._tunnels.values()) < limit
         try:
             await tunnel.run(
                 TunnelStream(call, key),
-                parts.open_request if tunnel.granted else _refuse_over_limit,
+                parts.open_request if tunnel.granted else partial(_refuse_over_limit, limit),
                 gone=call.wait_closed(),
             )
         finally:
             call.cancel()
-
-    def _is_full(self) -> bool:
-        limit = self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX
-        return sum(tunnel.granted for tunnel in self._tunnels.values()) >= min(limit, TUNNELS_PER_NODE_MAX)
 
     def _session_time_ms(self) -> int:
         now_ms = self._parts.world.clock.monotonic_ms()
@@ -172,10 +170,10 @@ class _TicketRejected(Exception):
         self.message = message
 
 
-async def _refuse_over_limit(_: TunnelStream, __: Ticket) -> messages.TunnelClosed:
+async def _refuse_over_limit(limit: int, _: TunnelStream, __: Ticket) -> messages.TunnelClosed:
     raise refuse_tunnel(
         TunnelReason.TOO_MANY,
-        f"this node has reached its limit of open tunnels ({TUNNELS_PER_NODE_MAX} at most): close one, or wait",
+        f"this node has reached its limit of open tunnels ({limit} at most): close one, or wait",
     )
 
 
