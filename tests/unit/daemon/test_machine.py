@@ -97,6 +97,7 @@ def test_the_boot_is_named_by_the_kernel_or_a_configured_file(root: HostRoot) ->
         (Machine(machine_id="m1", dmi_uuid="u1"), False, False),
         (Machine(), False, False),
         (Machine(machine_id="m2", dmi_uuid="u1"), False, True),
+        (Machine(machine_id="m2"), False, True),
         (Machine(machine_id="m1", dmi_uuid="u2"), False, True),
         (Machine(machine_id="m2", dmi_uuid="u2"), True, True),
     ],
@@ -104,8 +105,8 @@ def test_the_boot_is_named_by_the_kernel_or_a_configured_file(root: HostRoot) ->
 def test_one_difference_warns(identity: LoadedIdentity, machine: Machine, adopt: bool, warns: bool) -> None:
     warning = check_machine(identity, machine, adopt=adopt)
     assert bool(warning) == warns
-    if warns:
-        assert f"machine id m1 became {machine.machine_id}, DMI uuid u1 became {machine.dmi_uuid}" in warning
+    assert ("machine id m1 became" in warning) == (machine.machine_id == "m2")
+    assert ("DMI uuid u1 became" in warning) == (machine.dmi_uuid == "u2")
 
 
 def test_both_refuse_with_the_two_cures(identity: LoadedIdentity) -> None:

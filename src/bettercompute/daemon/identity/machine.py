@@ -72,9 +72,11 @@ def check_machine(identity: LoadedIdentity, machine: Machine, *, adopt: bool) ->
     if change is MachineChange.NONE:
         return ""
     record = identity.record
-    differences = (
-        f"machine id {record.machine_id} became {machine.machine_id}, "
-        f"DMI uuid {record.dmi_uuid} became {machine.dmi_uuid}"
+    ids = (("machine id", record.machine_id, machine.machine_id), ("DMI uuid", record.dmi_uuid, machine.dmi_uuid))
+    differences = ", ".join(
+        f"{name} {stored} became {actual}"
+        for name, stored, actual in ids
+        if stored is not None and actual is not None and stored != actual
     )
     if change is MachineChange.BOTH and not adopt:
         raise copied_identity_error(identity.record.node_id, differences)
