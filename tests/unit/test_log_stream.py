@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import subprocess
 import sys
@@ -70,6 +71,22 @@ def test_a_reader_that_stalls_is_not_waited_for_and_hears_what_it_missed(monkeyp
         told, heard = os.read(reader, 10_000).splitlines()
         assert b'"lost": 3' in told
         assert heard == b"heard \\udce9"
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def test_a_line_that_is_cut_does_not_spoil_the_next(monkeypatch):
+    monkeypatch.setattr(logs_stream, "STALLED_MS", 1)
+    reader, writer = os.pipe()
+    try:
+        fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4_096)
+        stream = logs_stream.text_stream(writer)
+        stream.write("x" * 5_000 + "\n")
+        written = os.read(reader, 10_000)
+        stream.write("next\n")
+        cut, report, following = (written + os.read(reader, 10_000)).splitlines()
+        assert (cut, json.loads(report)["lost"], following) == (b"x" * 4_096, 1, b"next")
     finally:
         os.close(reader)
         os.close(writer)

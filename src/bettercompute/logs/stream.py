@@ -18,6 +18,7 @@ from typing import BinaryIO, TextIO, cast
 STALLED_MS = 1_000
 # A pipe or socket that is ready accepts this many bytes without blocking.
 _READY_BYTES = 4_096
+_LOST_REPORT = b'{"event": "log lines could not be written", "level": "warning", "lost": %d}\n'
 
 
 def standard_error() -> TextIO:
@@ -42,6 +43,7 @@ class _LossyWriter(io.RawIOBase):
         super().__init__()
         self._descriptor = descriptor
         self._lost_writes = 0
+        self._in_line = False
         status = os.fstat(descriptor)
         self._may_stall = not stat.S_ISREG(status.st_mode)
         self._poll = select.poll()
@@ -59,9 +61,9 @@ class _LossyWriter(io.RawIOBase):
     def write(self, data: bytes) -> int:  # type: ignore[override]  # only ever given bytes
         report = b""
         if self._lost_writes:
-            report = (
-                b'{"event": "log lines could not be written", "level": "warning", "lost": %d}\n' % self._lost_writes
-            )
+            # End a line that was written in part, so that the report is a JSON line of its own.
+            report = b"\n" if self._in_line else b""
+            report += _LOST_REPORT % self._lost_writes
         if self._try_write(report + data):
             self._lost_writes = 0
         else:
@@ -74,9 +76,9 @@ class _LossyWriter(io.RawIOBase):
             while unwritten:
                 if self._may_stall and not self._poll.poll(0 if self._lost_writes else STALLED_MS):
                     return False
-                unwritten = unwritten[
-                    os.write(self._descriptor, unwritten[:_READY_BYTES] if self._may_stall else unwritten) :
-                ]
+                count = os.write(self._descriptor, unwritten[:_READY_BYTES] if self._may_stall else unwritten)
+                self._in_line = unwritten[count - 1] != ord("\n")
+                unwritten = unwritten[count:]
         except OSError:
             return False
         return True
