@@ -1,5 +1,7 @@
 """No secret is in a sentence that is printed."""
 
+import time
+
 import pytest
 
 from bettercompute.text.redaction import redacted
@@ -37,3 +39,11 @@ def test_a_secret_is_taken_out(text: str) -> None:
 )
 def test_all_else_stays(text: str) -> None:
     assert redacted(text) == text
+
+
+@pytest.mark.parametrize("piece", ["://", "a-", "a_", "bearer ", " ", "bct1_"])
+def test_time_grows_with_the_length_only(piece):
+    text = piece * 100_000
+    began = time.process_time()
+    redacted(text)
+    assert time.process_time() - began < 5

@@ -16,6 +16,7 @@ from typing import Any, Final
 from bettercompute.protocol import messages
 from bettercompute.protocol.addresses import is_gateway_url
 from bettercompute.protocol.limits import KIB, MAX_NAME_CHARS, MIB
+from bettercompute.text.redaction import redacted
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 # Each report is a write to the database: 100,000 nodes with this interval make 10,000 writes a second. Use such a short
@@ -66,8 +67,9 @@ class Fault:
     """The rule that the value breaks, such as "must be at most 16"."""
 
     def sentence(self, shown: Callable[[object], str] = ascii) -> str:
-        """Return the fault as a sentence. `shown` escapes the value."""
-        return f"{self.path} is {shown(self.value)}: it {self.limit}"
+        """Return the fault as a sentence. `shown` escapes the value, whose passwords are left out."""
+        value = redacted(self.value) if isinstance(self.value, str) else self.value
+        return f"{self.path} is {shown(value)}: it {self.limit}"
 
 
 def faults(spec: messages.NodeSpec, section: str) -> list[Fault]:

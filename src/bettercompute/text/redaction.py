@@ -6,11 +6,10 @@ import re
 
 _TOKEN = re.compile(r"\b(bc[a-z]\d_)[\w-]{4,}", re.ASCII)
 _BEARER = re.compile(r"\b(bearer|authorization: basic)(\s+)(?!tokens?\b)[^\s'\",;]{8,}", re.IGNORECASE)
-# Up to the last @, because a password may contain an unescaped @ or a slash.
-_URL_CREDENTIALS = re.compile(r"(://)[^\s'\"]*@")
-# Parameters of a URL or of a PostgreSQL connection string.
+_URL_AFTER_SCHEME = re.compile(r"(?<=://)[^\s'\"]+")
+# Parameters of a URL or of a PostgreSQL connection string. The name may have a prefix, as in X-Amz-Signature.
 _SECRET_PARAMETER = re.compile(
-    r"\b((?:[\w-]*[_-])?(?:password|passwd|secret|token|signature|credential|api[_-]?key)=)(?:'[^']*'|[^&\s'\"]+)",
+    r"(?<![^\W_])((?:password|passwd|secret|token|signature|credential|api[_-]?key)=)(?:'[^']*'|[^&\s'\"]+)",
     re.IGNORECASE,
 )
 
@@ -19,5 +18,11 @@ def redacted(text: str) -> str:
     """Return `text` with `...` instead of each recognisable token, password and signature."""
     text = _TOKEN.sub(r"\1...", text)
     text = _BEARER.sub(r"\1\2...", text)
-    text = _URL_CREDENTIALS.sub(r"\1...@", text)
+    text = _URL_AFTER_SCHEME.sub(_without_credentials, text)
     return _SECRET_PARAMETER.sub(r"\1...", text)
+
+
+def _without_credentials(url: re.Match[str]) -> str:
+    # Up to the last @, because a password may contain an unescaped @ or a slash.
+    _, at, rest = url[0].rpartition("@")
+    return f"...@{rest}" if at else rest

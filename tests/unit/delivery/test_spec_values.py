@@ -80,3 +80,9 @@ def test_what_is_not_taken_is_named_with_its_path_value_and_limit(index):
 
 def test_other_sections_have_no_rules_yet():
     assert spec_values.faults(messages.NodeSpec(devices=messages.DevicesSection()), "devices") == []
+
+
+def test_a_refused_url_is_quoted_without_its_password():
+    host = messages.HostSection(telemetry={"otlp_endpoint": "https://otel:hunter2@collector.example.com"})
+    [fault] = spec_values.unit_faults(host, "telemetry")
+    assert "'https://...@collector.example.com': it must be a URL without a user" in fault.sentence()
