@@ -46,6 +46,8 @@ class Terminal:
         plain = not stream.isatty() and not any(environment().get(name) for name in _FORCE_TERMINAL_VARIABLES)
         if plain and all(isinstance(item, str) for item in shown):
             stream.write(" ".join(shown) + end)
+            # As rich does: the reader of a pipe or a file must see what a command prints before it waits.
+            stream.flush()
         else:
             self.rich.print(*shown, end=end, **options)
 

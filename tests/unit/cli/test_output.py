@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import sys
+
 import pytest
 
 from bettercompute.cli import output
@@ -41,3 +44,12 @@ def test_a_terminal_shows_text_literally(text, options, capsys, monkeypatch) -> 
     monkeypatch.setenv("FORCE_COLOR", "1")
     Terminal().print(text, **options)
     assert capsys.readouterr().out == f"{text}\n"
+
+
+def test_a_pipe_gets_each_line_at_once(monkeypatch):
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+    with os.fdopen(reader, "rb", buffering=0) as received, os.fdopen(writer, "w") as pipe:
+        monkeypatch.setattr(sys, "stdout", pipe)
+        output.print_facts({"api": "http://127.0.0.1:8420"})
+        assert received.read(100) == b"api  http://127.0.0.1:8420\n"
+        monkeypatch.undo()
