@@ -60,6 +60,10 @@ def run(options: argparse.Namespace) -> int:
         raise refuse(
             Reason.BAD_REQUEST, "cp cannot copy streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
         )
+    if named := next((place.node for place in (*sources, target) if "@" in place.node), None):
+        raise refuse(
+            Reason.BAD_REQUEST, f"cp takes no user, as in {named}: it acts as the ordinary user, or with --root"
+        )
     names = [copied_name(source.path) for source in sources]
     if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
         raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")

@@ -242,6 +242,8 @@ def _move_into_place(source: Path, final: Path) -> None:
         raise refuse(Reason.BAD_REQUEST, f"{final} is a directory here")
     if not source.is_symlink():
         if final.is_file() and not is_directory:
+            if not os.access(final, os.W_OK):
+                raise refuse(Reason.BAD_REQUEST, f"you may not write {final}: remove it, or choose another target")
             source.chmod(final.stat().st_mode & 0o777)
         elif final.exists():
             raise refuse(Reason.BAD_REQUEST, f"{final} is not a {'directory' if is_directory else 'file'}")

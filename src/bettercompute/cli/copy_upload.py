@@ -47,7 +47,8 @@ scratch=$(mktemp -d "${folder}.better-compute.XXXXXX" 2>&1) || {
   fail "user $(id -un) cannot write into $folder (${scratch##*: })$cure"
 }
 trap 'rm -rf -- "$scratch"' EXIT
-trap 'exit 1' HUP INT TERM
+# PIPE: once bcd is gone, the first message would end this shell before it has cleaned up.
+trap 'exit 1' HUP INT TERM PIPE
 
 tar -xf - -C "$scratch" || fail "the copy could not be stored; nothing has changed in $folder"
 [ -f "$scratch/sum" ] || fail "the copy is incomplete; nothing has changed in $folder"
@@ -70,9 +71,14 @@ place() {
   fi
   if [ -e "$2" ]; then
     [ -f "$2" ] || fail "$2 is not a regular file on the node"
+    [ -w "$2" ] || fail "user $(id -un) may not write $2$cure"
     if [ -f "$1" ] && [ ! -L "$1" ]; then
       kept=$(stat -c '%u:%g %a' -- "$2")
-      chown -- "${kept% *}" "$1" 2>/dev/null
+      # Only root can give a file away. Others keep the owner by writing into the file itself.
+      if ! chown -- "${kept% *}" "$1" 2>/dev/null; then
+        cat -- "$1" > "$2" || fail "$2 could not be written completely"
+        return
+      fi
       chmod -- "${kept#* }" "$1"
     fi
   fi

@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from bettercompute.cli import copy_upload
 from bettercompute.cli.copy import Place, parse_place
+from bettercompute.cli.copy_exchange import CopyProgress
 from tests.unit.cli.tunnel_api import PROGRAM, TunnelApi, tunnel_api
 
 BOUND_S = 60
@@ -209,3 +212,37 @@ def test_refusals(api: TunnelApi, here: Path, arguments: tuple[str, ...], code: 
     assert refused.returncode == code
     assert sentence in refused.stderr
     assert [path.name for path in here.iterdir()] == ["a"]
+
+
+def test_a_user_before_the_node_is_refused(api, here):
+    assert "cp takes no user, as in admin@web-7" in copy(api, here, "a", "admin@web-7:").stderr
+
+
+def test_a_copy_whose_daemon_is_killed_leaves_nothing(there):
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(["sh", "-c", copy_upload.SCRIPT, "cp", there, ""], **pipes) as script:
+        script.stderr.close()
+    assert script.returncode != 0
+    assert not list(there.iterdir())
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can prepare a file of another user")
+@pytest.mark.parametrize(("mode", "content", "says"), [(0o666, "new", ""), (0o644, "old", "may not write")])
+def test_the_file_of_another_user_stays_theirs(here, mode, content, says):
+    (here / "file").write_text("new")
+    copy_upload._pack([(here / "file", "file")], (here / "archive").open("wb"), CopyProgress("file"))
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # not below tmp_path, which only root may enter
+        os.chown(folder, 65534, 65534)
+        target = Path(folder, "file")
+        target.write_text("old")
+        target.chmod(mode)
+        ended = subprocess.run(
+            ["/bin/sh", "-c", copy_upload.SCRIPT, "cp", target, ""],
+            input=(here / "archive").read_bytes(),
+            capture_output=True,
+            cwd=folder,
+            user=65534,
+            check=False,
+        )
+        assert (ended.returncode, says in ended.stderr.decode()) == (1 if says else 0, True)
+        assert (tree(Path(folder)), target.owner()) == ({"file": (mode, content.encode())}, "root")
