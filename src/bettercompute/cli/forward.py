@@ -94,6 +94,8 @@ async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, a
             server = await asyncio.start_server(serve, address, forwarding.port, limit=DATA_BYTES_MAX)
         except OSError as error:
             raise _cannot_listen(error, address, forwarding) from None
+        except UnicodeError:  # a DNS label is empty or too long
+            raise refuse(Reason.BAD_REQUEST, f"--listen {address!a} is not an address: write {LOOPBACK}") from None
         servers.append(server)
         for sock in server.sockets:
             local_address = authority_of(*sock.getsockname()[:2])

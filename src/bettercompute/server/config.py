@@ -105,6 +105,15 @@ def _expand_home(path: str) -> str:
         raise ValueError("there is no such home folder: write ~/NAME, or an absolute path") from None
 
 
+def _host(text: str) -> str:
+    try:
+        text.encode("idna")  # as the resolver does
+    except UnicodeError:
+        raise ValueError("write an address or a host name, as in 127.0.0.1") from None
+    return text
+
+
+_Host = Annotated[str, AfterValidator(_host)]
 _Path = Annotated[str, AfterValidator(_expand_home)]
 
 
@@ -134,7 +143,7 @@ class DatabaseSection(_Section):
 class ApiSection(_Section):
     """The HTTP API for operators."""
 
-    host: str = "127.0.0.1"
+    host: _Host = "127.0.0.1"
     port: Port = 8420
 
 
@@ -142,7 +151,7 @@ class GatewaySection(_Section):
     """The endpoint for nodes."""
 
     name: Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")] = "gateway"
-    host: str = "0.0.0.0"  # noqa: S104 - nodes dial in from everywhere; mutual TLS guards the port
+    host: _Host = "0.0.0.0"  # noqa: S104 - nodes dial in from everywhere; mutual TLS guards the port
     port: Port = 8443
     advertise_url: str = ""
     internal_url: Annotated[str, AfterValidator(_internal_url)] = ""
@@ -154,7 +163,7 @@ class GatewaySection(_Section):
 class WebSocketSection(_Section):
     """The gateway's endpoint for nodes behind a proxy that terminates TLS. Empty `host`: off."""
 
-    host: str = ""
+    host: _Host = ""
     port: Port = 8445
     url: Annotated[str, AfterValidator(_websocket_url)] = ""
     certificate: _Path = ""
@@ -170,7 +179,7 @@ class WebSocketSection(_Section):
 class InternalSection(_Section):
     """The address of the join service for gateways on other hosts. Empty `host`: off."""
 
-    host: str = ""
+    host: _Host = ""
     port: Port = 8444
     gateway_names: Annotated[list[str], Field(max_length=1_000)] = []
 
@@ -238,7 +247,7 @@ class SecretsSection(_Section):
 class HealthSection(_Section):
     """`/healthz`, `/readyz` and `/metrics` for a process that has no API to serve them. Empty `host`: off."""
 
-    host: str = ""
+    host: _Host = ""
     port: Port = 8421
 
 

@@ -24,6 +24,7 @@ def test_the_example_is_complete_and_equals_the_defaults() -> None:
         ({"secrets": {"vault": {"address": "vault.test:8200"}}}, "begins with https://"),
         ({"secrets": {"vault": {"address": "https://vault.test", "role_id_file": "a"}}}, "name token_file, or both"),
         ({"identity": {"issuer": "https://api.test"}}, "an issuer needs audiences"),
+        ({"api": {"host": "127.0..1"}}, "api.host = '127.0..1': write an address or a host name"),
         ({"databse": {}}, "databse is not a known key; did you mean database?"),
         ({"gateway": {"port": 70_000}}, "gateway.port = 70000: input should be less than or equal to 65535"),
         ({"gateway": {"name": "Not Good"}}, "gateway.name = 'Not Good': it must use only lower-case"),
