@@ -73,7 +73,7 @@ async def test_a_node_that_is_away_holds_up_no_other(site):
     assert refreshes(site) == [0, 1, 1, 1, 1]
     waiting = await run(site, "rollouts", "nodes", rollout_id, "--state", "waiting")
     assert "n1\twaiting\taway: no session for" in waiting
-    assert "its turn comes when it connects, until 20" in waiting
+    assert "its turn comes if it connects before 20" in waiting
     site.nodes["n1"].start()
     assert "5 of 5 succeeded" in await run(site, "rollouts", "watch", rollout_id)
 

@@ -108,7 +108,10 @@ class LightCommand:
             parser.add_argument("words", nargs="*")
             options, unknown = parser.parse_known_intermixed_args(arguments)
         if unknown:
-            parser.error(parser.unknown(unknown[0]))
+            hint = (
+                f"; options for {self.name} itself go after NODE" if self.rest is TrailingArguments.EVERYTHING else ""
+            )
+            parser.error(parser.unknown(unknown[0]) + hint)
         missing = [argument.name for argument in self.arguments if argument.required][len(options.words) :]
         if missing and not options.help:
             if meant := self.suggest and self.suggest(options.words):

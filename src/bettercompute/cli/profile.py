@@ -60,6 +60,7 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     if not address:
         raise _refuse(
             f'no API address: give --api URL, set BETTER_COMPUTE_API, or write api = "..." into the profile file {path}'
+            "; on the server itself it is usually http://127.0.0.1:8420"
         )
     if token.startswith(tokens.JOIN_TOKEN):
         raise _refuse(f"BETTER_COMPUTE_TOKEN, or token in the profile file: {tokens.NOT_FOR_THE_API}")

@@ -15,7 +15,7 @@ from typing import Any, Final
 import structlog
 
 from bettercompute import telemetry
-from bettercompute.delivery.pending_reasons import WaitingFor
+from bettercompute.delivery.pending_reasons import WaitingFor, describe_missing_capability
 from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -245,9 +245,11 @@ class RolloutController:
     ) -> bool:
         """Fail the nodes that lack the capability that the command needs. Return whether there were any."""
         capability = KINDS[rollout.kind].capability
-        incapable = [node for node in nodes if capability is not None and capability not in node.capabilities]
+        if capability is None:
+            return False
+        incapable = [node for node in nodes if capability not in node.capabilities]
         reason = WaitingFor.CAPABILITY_MISSING
-        message = f"{rollout.kind} needs the capability {capability}, which the node does not advertise"
+        message = describe_missing_capability(rollout.kind, capability, node="the node")
         failed = [
             EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason=reason, message=message)
             for node in incapable

@@ -101,10 +101,10 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_NODE_UNLOCKED: lambda node, payload: f"{node} was unlocked{_by(payload)}",
     telemetry.EVENT_NODE_FORGOTTEN: lambda node, payload: f"{node} was forgotten{_by(payload)}{_because(payload)}",
     telemetry.EVENT_NODE_SPEC_OVERTAKEN: lambda node, payload: (
-        f"{node} had a newer spec than the database, which published generation {payload.get('generation', '?')}: "
+        f"{node} had a newer spec than the database, whose spec is now generation {payload.get('generation', '?')}: "
         "was the database restored?"
     ),
-    telemetry.EVENT_ROLLOUT_STARTED: lambda _, payload: f"{_rollout(payload)} is running{_by(payload)}",
+    telemetry.EVENT_ROLLOUT_STARTED: lambda _, payload: f"{_rollout(payload)} was started{_by(payload)}",
     telemetry.EVENT_ROLLOUT_HALTED: lambda _, payload: f"{_rollout(payload)} has halted: {payload.get('message', '?')}",
     telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} has ended: {payload.get('state', '?')}",
     telemetry.EVENT_COMMAND_FINISHED: _command_finished,

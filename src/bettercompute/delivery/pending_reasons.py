@@ -231,7 +231,15 @@ def _capability_missing(facts: WaitingFacts) -> str | None:
     kind = KINDS.get(facts.kind)
     if kind is None or kind.capability is None or kind.capability in facts.capabilities:
         return None
-    return f"{facts.kind} needs the capability {kind.capability}, which {facts.node_id} does not advertise"
+    return describe_missing_capability(facts.kind, kind.capability, node=facts.node_id)
+
+
+def describe_missing_capability(kind: str, capability: str, *, node: str) -> str:
+    """Return why a node is not sent a kind of command, and what to check."""
+    return (
+        f"{kind} needs the capability {capability}, which {node} does not advertise: "
+        "its bcd is too old, or its host cannot or may not do that"
+    )
 
 
 def _unsigned(facts: WaitingFacts) -> str | None:
@@ -248,7 +256,7 @@ def _no_credit(facts: WaitingFacts) -> str | None:
         [f"{item.command_id} ({item.kind}, {item.state.name.lower()})" for item in facts.holders]
         + [f"{item.command_id} ({item.kind}, abandoned but possibly still running)" for item in facts.abandoned]
     )
-    return f"all {granted} credits of the lane are taken: {holders or 'the node grants none'}"
+    return f"all {granted} places for such commands on the node are taken: {holders or 'the node grants none'}"
 
 
 def _held_back(facts: WaitingFacts) -> str | None:

@@ -23,7 +23,7 @@ class LibraryLogHandler(logging.Handler):
             message = str(record.msg)
         log.log(
             record.levelno,
-            "a library says",
+            "message from a library",
             library=record.name,
             said=message,
             **({"exc_info": record.exc_info} if record.exc_info and record.exc_info[0] else {}),

@@ -185,8 +185,8 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
         return None
     if now_ms < soak_ends_ms + CANARY_RETURN_MS:
         return WaitToStart(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
-    lost = _count_noun(progress.canaries_lost, "canary has", "canaries have")
-    return Halt("canary-lost", f"{lost} lost the session after the change")
+    lost = _count_noun(progress.canaries_lost, "canary", "canaries")
+    return Halt("canary-lost", f"{lost} disconnected after the change and did not come back")
 
 
 def _count_noun(count: int, singular: str, plural: str) -> str:

@@ -121,9 +121,8 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot
         case NodeWaitsFor.OTHER_WORKFLOW:
             return "another rollout is running on it"
         case NodeWaitsFor.AWAY:
-            return f"{_absence(rollout, node)}; its turn comes when it connects, until " + describe_moment(
-                rollout.not_after_ms
-            )
+            deadline = describe_moment(rollout.not_after_ms)
+            return f"{_absence(rollout, node)}; its turn comes if it connects before {deadline}"
 
 
 def _absence(rollout: RolloutSnapshot, node: NodeSnapshot) -> str:

@@ -109,6 +109,8 @@ def connecting(server: Mapping[str, Any]) -> Iterator[None]:
             yield
     except StatementFailed as failure:
         cure = _CONNECT_ERRORS.get(failure.sqlstate, "see the server's log")
+        if "Peer authentication" in str(failure.__cause__):
+            cure = f"run the command as the service's user (`runuser -u better-compute -- ...`), or {cure}"
         raise Unavailable(
             f"the database refused the connection: {failure.__cause__}: {cure}", reason=Reason.DATABASE
         ) from failure

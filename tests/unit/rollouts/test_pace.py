@@ -68,7 +68,7 @@ def test_the_others_follow_after_the_soak_time_if_the_canaries_are_still_there()
     lost = {**ended, "canaries_lost": 1}
     assert step(CANARY, now_ms=NOW_MS + 60_000, **lost).waits_for is WaitsFor.CANARIES
     assert step(CANARY, now_ms=NOW_MS + 60_000 + CANARY_RETURN_MS, **lost) == Halt(
-        "canary-lost", "1 canary has lost the session after the change"
+        "canary-lost", "1 canary disconnected after the change and did not come back"
     )
 
 

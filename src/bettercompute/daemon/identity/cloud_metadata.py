@@ -56,7 +56,7 @@ async def _fetch_once(url: str, csr_der: bytes) -> Document:
     except (httpx.HTTPError, TimeoutError) as error:
         raise Unavailable(
             f"the metadata service at {url} does not answer: try again on an AWS or Google Cloud instance, or join "
-            "with a token that has a secret",
+            "with an ordinary token",
             reason=Reason.ATTESTATION,
         ) from error
 
@@ -66,7 +66,7 @@ async def _request_document(client: httpx.AsyncClient, csr_der: bytes) -> Docume
     async with client.stream("GET", _GCP_IDENTITY, params=query, headers={_FLAVOR: _GOOGLE}) as response:
         if response.headers.get(_FLAVOR) == _GOOGLE:
             return Document(Cloud.GCP, await _text(response, cure="give the instance a service account"))
-    cure = "enable it if this is an AWS instance, or join with a token that has a secret"
+    cure = "enable it if this is an AWS instance, or join with an ordinary token"
     async with client.stream("PUT", _AWS_SESSION, headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"}) as response:
         session = await _text(response, cure=cure)
     async with client.stream("GET", _AWS_DOCUMENT, headers={"X-aws-ec2-metadata-token": session}) as response:
