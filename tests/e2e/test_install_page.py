@@ -19,7 +19,7 @@ UNSHARE = ("unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--kill-ch
 PYTHONS = ("/usr/bin/python3", "/usr/local/bin/python3")
 
 # What an earlier installation left, as the machine that runs this may have one of its own. Each test begins without.
-INSTALLED = "etc/better-compute etc/bcd opt/better-compute var/lib/better-compute var/lib/bcd"
+INSTALLED = "etc/better-compute etc/bcd opt/better-compute var/lib/better-compute var/lib/bcd var/lib/bcd-2"
 MACHINE = """
 set -eu
 mount -t tmpfs none {scratch}
@@ -68,7 +68,7 @@ subprocess.Popen(
 )
 manager.settimeout(120)
 # The page asks `bcd status` next, as a person does some seconds later.
-awaited = b"STATUS=connected" if name == "bcd" else b"READY=1"
+awaited = b"STATUS=connected" if name.startswith("bcd") else b"READY=1"
 try:
     while not manager.recv(4096).startswith(awaited):
         pass
@@ -97,7 +97,7 @@ def python_of_services() -> str:
 
 
 @pytest.mark.timeout(BOUND_S)
-def test_a_server_and_a_node_are_installed_as_the_page_says(tmp_path: Path) -> None:
+def test_a_server_and_two_nodes_are_installed_as_the_page_says(tmp_path: Path) -> None:
     python = python_of_services()
     # So that uv has the packages for this Python, too.
     install(Path(python), "--target", str(tmp_path / "packages"), "--require-hashes", "-r", "requirements.lock")
@@ -116,7 +116,7 @@ def test_a_server_and_a_node_are_installed_as_the_page_says(tmp_path: Path) -> N
         uv=UV,
     )
     done = subprocess.run(
-        [*UNSHARE, "sh", "-c", machine + commands(*pages.FROM_A_CHECKOUT)],
+        [*UNSHARE, "sh", "-c", machine + commands(*pages.FROM_A_CHECKOUT) + "better-compute nodes list\n"],
         capture_output=True,
         text=True,
         timeout=BOUND_S,
@@ -124,3 +124,4 @@ def test_a_server_and_a_node_are_installed_as_the_page_says(tmp_path: Path) -> N
     )
     assert done.returncode == 0, done.stderr[-6000:]
     assert re.search(r"^state +connected$", done.stdout, re.MULTILINE)
+    assert re.search(r"^second\s+connected", done.stdout, re.MULTILINE)
