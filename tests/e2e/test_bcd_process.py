@@ -241,3 +241,16 @@ def cpu_ticks(process_id: int) -> int:
 
 def resident_bytes(process_id: int) -> int:
     return int(Path(f"/proc/{process_id}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+async def test_commands_end_although_the_disk_of_the_log_is_full(bcd):
+    bcd.log.symlink_to("/dev/full")
+    try:
+        await bcd.start()
+    finally:
+        bcd.log.unlink()  # reading /dev/full never ends
+        bcd.log.touch()
+    session = await bcd.gateway.session()
+    session.welcome()
+    session.command("c1", payload=messages.InventoryRefreshPayload(sections=["facts"]))
+    assert (await session.update("c1", SUCCEEDED, FAILED)).state == SUCCEEDED

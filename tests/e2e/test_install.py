@@ -59,7 +59,7 @@ def test_the_pages_command_installs_a_newer_build_of_the_same_version(tmp_path: 
 def check_user_units(python: Path, home: Path) -> None:
     """Have both commands write units of an ordinary user, and `bcd` read the configuration that came with its own."""
     home.mkdir()
-    variables = {"HOME": str(home), "PATH": os.defpath}
+    variables = {"HOME": str(home), "PATH": os.defpath, "PYTHONDONTWRITEBYTECODE": "1"}
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         program = str(python.with_name(command[0]))
@@ -82,5 +82,7 @@ def check_user_units(python: Path, home: Path) -> None:
         assert f'ExecStart="{python}" -P -m bettercompute.cli.' in text
         assert f'"{home}/.config/{name}/config.toml"' in text
         assert f"EnvironmentFile=-{home}/.config/{name}/environment" in text
+    # Only `serve` needs this library, so only the installation of the units can have compiled it.
+    assert list(python.parents[1].glob("lib/*/site-packages/fastapi/__pycache__/*.pyc"))
     status = run("bcd", "status", "--config", str(home / ".config/bcd/config.toml"))
     assert str(home / ".local/state/bcd") in status.stderr + status.stdout

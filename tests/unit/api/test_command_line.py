@@ -429,3 +429,20 @@ async def test_names_are_taken_as_they_are_copied(bettercompute, two_nodes):
         preview = await bettercompute("run", " inventory.refresh", "--dry-run", *nodes_named)
         assert preview.stdout == "node\tstate\nn1\tjoined\nn2\tjoined\n"
     assert "name the nodes" in (await bettercompute("run", "inventory.refresh", "--node", " ")).stderr
+
+
+async def test_a_node_shows_which_machine_it_is(bettercompute, database, two_nodes):
+    sections = {
+        "system": messages.SystemInventory(hostname="rack7-u12"),
+        "network": messages.NetworkInventory(interfaces=[{"name": "eth0", "addresses": ["192.0.2.7/24"]}]),
+        "software": messages.SoftwareInventory(os_name="Debian GNU/Linux 12"),
+    }
+    rows = [
+        inventory.NewSection(
+            node_id="n1", section=name, sha256=bytes(32), body=section.SerializeToString(), collected_at_ms=None
+        )
+        for name, section in sections.items()
+    ]
+    await inventory.store_sections(database, rows)
+    shown = (await bettercompute("nodes", "show", "n1")).stdout
+    assert all(fact in shown for fact in ("rack7-u12", "192.0.2.7", "Debian GNU/Linux 12")), shown

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import json
 import os
 import sys
 
@@ -11,6 +13,7 @@ from bettercompute.cli import output
 from bettercompute.cli.nodes import print_refusals
 from bettercompute.cli.results import print_outcome
 from bettercompute.cli.terminal import Terminal
+from bettercompute.text.terminal import replace_unencodable_characters
 
 FORGED = "disk\nnode-9: succeeded\x1b[2J"
 
@@ -53,3 +56,17 @@ def test_a_pipe_gets_each_line_at_once(monkeypatch):
         output.print_facts({"api": "http://127.0.0.1:8420"})
         assert received.read(100) == b"api  http://127.0.0.1:8420\n"
         monkeypatch.undo()
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+def test_a_latin_1_terminal_gets_what_it_can_show_and_json_stays_whole(as_json, monkeypatch):
+    written = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written, encoding="latin-1", write_through=True))
+    facts = {"reason": "Prüfung 保守"}
+    replace_unencodable_characters()
+    if as_json:
+        output.print_json(facts)
+        assert json.loads(written.getvalue()) == facts
+    else:
+        output.print_facts(facts)
+        assert written.getvalue().decode("latin-1") == "reason  Prüfung ??\n"

@@ -135,3 +135,8 @@ def test_values_may_be_written_as_other_programs_write_them(tmp_path: Path) -> N
     path.write_text('[log]\nlevel = "DEBUG"\n[reboot]\nallowed = "False"\n[inventory]\nrefresh_s = 120.0\n')
     config = load(path)
     assert (config.log.level, config.reboot.allowed, config.inventory_refresh_s) == ("debug", False, 120)
+
+
+def test_empty_sections_mean_the_defaults(tmp_path):
+    (tmp_path / "config.toml").write_text("[log]\n[logs]\n[inventory]\n[access]\n")
+    assert load(tmp_path / "config.toml") == DaemonConfig()

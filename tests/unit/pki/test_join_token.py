@@ -199,3 +199,14 @@ def test_a_proof_may_be_for_one_challenge():
             join_token.open_proof(ENCRYPTION, compact, csr_der=CSR, role="node", now_ms=NOW_MS, challenge=other)
     with pytest.raises(Refused, match="sealed for another challenge"):
         join_token.open_proof(ENCRYPTION, seal(), csr_der=CSR, role="node", now_ms=NOW_MS, challenge=b"c1")
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\n  "])
+def test_a_token_that_was_copied_over_three_lines(line_end):
+    assert join_token.parse_token(line_end.join([TEXT[:80], TEXT[80:160], TEXT[160:]])) == TOKEN
+
+
+def test_an_api_token_is_named_and_not_shown():
+    with pytest.raises(Refused, match=r"this is an API token.*`better-compute token create`") as caught:
+        join_token.parse_token("bct1_" + "ab" * 24)
+    assert "abab" not in caught.value.message

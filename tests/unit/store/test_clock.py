@@ -6,11 +6,14 @@ import contextlib
 
 import pytest
 
+from bettercompute.controllers.retention import RetentionController
+from bettercompute.delivery.commands import CommandState
 from bettercompute.services.doctor.database import evaluate_clock
 from bettercompute.services.doctor.finding import Level
 from bettercompute.store import clock, doctor, leases
 from bettercompute.store.database import Database
 from bettercompute.system import system_world
+from tests.contract.gateway import seed
 
 DAY_MS = 86_400_000
 HOST = system_world().clock
@@ -119,3 +122,18 @@ def test_the_host_s_time_goes_on_as_its_clock_does():
     for step_ms in (-20_000, 20_000, 5_000):
         host.off_ms += step_ms
         assert abs(time.now_ms() - host.now_ms()) < 10_000
+
+
+async def test_a_server_40_days_ahead_deletes_nothing_that_is_kept_for_30(dsn, database):
+    await renewed(database, ago_ms=40 * DAY_MS + 5_000)
+    async with opened(dsn, AdjustedClock(-40 * DAY_MS)) as guarded:
+        await seed.add_node(guarded, "n1", serial=None)
+        await seed.add_command(guarded, "n1", "c1", state=CommandState.SUCCEEDED)
+        await guarded.query("UPDATE commands SET finished_at = compute_now()")
+        await guarded.query("INSERT INTO outbox (id, type, payload, position) VALUES ('e1', 'x', '{}', 1)")
+        rows = "SELECT id FROM commands UNION ALL SELECT id FROM outbox"
+        await RetentionController(guarded).reconcile()
+        assert len(await guarded.query(rows)) == 2
+    # A connection that follows the server's clock takes the same rows for old.
+    await RetentionController(database).reconcile()
+    assert len(await database.query(rows)) < 2
