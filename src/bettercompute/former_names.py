@@ -279,7 +279,7 @@ NAMES = {
     "pki.keyfiles.PRIVATE_FOLDER_MODE": "pki.durable_files.PRIVATE_FOLDER_MODE",
     "pki.keyfiles.remove_folder_with_files": "pki.durable_files.remove_folder_with_files",
     "pki.keyfiles.replace_link": "pki.durable_files.replace_link",
-    "pki.possession.Shown": "pki.possession.PossessionProof",
+    "pki.possession.Shown": "pki.possession.VerifiedChain",
     "pki.possession.check_dated": "pki.possession.check_clock_skew",
     "pki.possession.prove": "pki.possession.verify_proof",
     "pki.possession.shown": "pki.possession.verify_presented_chain",

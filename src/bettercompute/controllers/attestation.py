@@ -23,7 +23,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki import attestation as rules
 from bettercompute.pki import certificates, rotation
 from bettercompute.pki.attestation import Attestation, AttestationVerdict
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.pki.rotation import Purpose
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import attested_report_input, command_update_input
@@ -108,7 +108,7 @@ class AttestationController:
                 restored |= await self._store_certificate(certificate)
         return restored
 
-    async def _store_certificate(self, certificate: PossessionProof) -> bool:
+    async def _store_certificate(self, certificate: VerifiedChain) -> bool:
         async def work(transaction: Transaction) -> bool:
             node_id = certificate.identity.node_id
             if not await nodes.lock_session(transaction, node_id=node_id):

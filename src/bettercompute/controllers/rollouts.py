@@ -100,7 +100,7 @@ class RolloutController:
         if rollout.state != RolloutState.RUNNING:
             await self._end_stopped(transaction, rollout)
             return False
-        if rollout.leader_revoked:
+        if rollout.operator_token_revoked:
             message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked"
             await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
             return False

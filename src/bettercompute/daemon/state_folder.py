@@ -2,7 +2,7 @@
 
 See docs/daemon.md, "The state folder".
 
-Beside identity and journal it holds `facts.bin`, the operator's facts as last collected; `lock`, for one daemon per
+Beside identity and journal it holds `facts.bin`, a cache of the inventory section `facts`; `lock`, for one daemon per
 folder; and `bcd.sock` and `control.sock`, the sockets of `bcd status` and `bcd rejoin`.
 """
 

@@ -96,7 +96,10 @@ class SpecVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldSpec:
-    """The daemon's state when a desired state arrives. A generation is observed once read, applied once in effect."""
+    """The daemon's state when a desired state arrives.
+
+    The observed generation is the newest that the daemon has read. The applied generation is the one in effect.
+    """
 
     node_id: str
     trust_domain: str

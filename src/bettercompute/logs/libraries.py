@@ -1,4 +1,4 @@
-"""Forward the log records of libraries to our own log, so that its output is always JSON.
+"""Forward the log records of libraries to our own log, so that all lines have the same format.
 
 This includes asyncio's reports of failed tasks that nothing awaited. See docs/operations.md, "Is everything well?".
 """

@@ -1,4 +1,4 @@
-"""A standard error stream that never fails or blocks. It drops log lines that cannot be written.
+"""A standard error stream that never fails. It waits a second for a stalled reader, then drops log lines.
 
 The disk may be full, the reader of a pipe may have ended or stopped reading, a terminal may be paused, or standard
 error may be closed. Without this module, each of these would raise an error or block wherever the program logs.

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, possession, signatures
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import attested_report_input, command_update_input
 
@@ -129,7 +129,7 @@ def signer_certificate(
     roots: Sequence[x509.Certificate],
     trust_domain: str,
     now_ms: int,
-) -> PossessionProof | None:
+) -> VerifiedChain | None:
     """Return the certificate attached to a signature, if its key made that signature. None: the signature is invalid.
 
     The database may lack this certificate after a restore. The caller must check that the node is not revoked.

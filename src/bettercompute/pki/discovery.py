@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bettercompute.errors import Refused
 from bettercompute.pki import possession, signatures
 from bettercompute.pki.identity import ROLE_SITE, NodeIdentity
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import discovery_assertion_input
 from bettercompute.protocol.frames import decode_message
@@ -34,7 +34,7 @@ _MAC_ADDRESS = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}", re.ASCII)
 class VerifiedAssertion:
     """A verified assertion with its signer and its machine."""
 
-    shown: PossessionProof
+    shown: VerifiedChain
     """The site agent's certificate."""
     body: bytes
     """The serialized DiscoveryAssertion that was signed."""

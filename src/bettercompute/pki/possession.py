@@ -31,7 +31,7 @@ assert REPLAY_KEPT_MS >= 2 * PROOF_WINDOW_MS, "a proof must not be forgotten whi
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PossessionProof:
+class VerifiedChain:
     """A certificate of one of our node CAs, with its chain. Presenting it proves nothing without a signature."""
 
     identity: NodeIdentity
@@ -44,7 +44,7 @@ class PossessionProof:
 
 def verify_presented_chain(
     chain_der: Sequence[bytes], *, roots: Sequence[x509.Certificate], trust_domain: str, now_ms: int | None = None
-) -> PossessionProof:
+) -> VerifiedChain:
     """Verify a chain (leaf first, not empty) and return its content.
 
     Without `now_ms`, verify at the end of the leaf's validity period, so that an expired certificate passes.
@@ -57,7 +57,7 @@ def verify_presented_chain(
         raise refuse(Reason.BAD_CERTIFICATE, f"the certificate is for trust domain {identity.trust_domain}, not ours")
     public_key = leaf.public_key()
     assert isinstance(public_key, ec.EllipticCurvePublicKey), "verify_chain accepts only P-256"
-    return PossessionProof(
+    return VerifiedChain(
         identity=identity,
         chain_der=tuple(chain_der),
         public_key=public_key,
@@ -68,7 +68,7 @@ def verify_presented_chain(
 
 
 def check_new_key(
-    certificate: PossessionProof, key_attestation: bytes, *, csr_der: bytes, public_key: ec.EllipticCurvePublicKey
+    certificate: VerifiedChain, key_attestation: bytes, *, csr_der: bytes, public_key: ec.EllipticCurvePublicKey
 ) -> None:
     """If a certificate names a TPM's attestation key, check that this key certifies the next node key.
 
@@ -96,7 +96,7 @@ def check_clock_skew(client_time_ms: int, *, now_ms: int) -> None:
         )
 
 
-def verify_proof(certificate: PossessionProof, signing_input: bytes, proof: messages.Signature) -> str:
+def verify_proof(certificate: VerifiedChain, signing_input: bytes, proof: messages.Signature) -> str:
     """Verify a proof and return its id in hex. Refuse one that the certificate's key did not sign, with BAD_PROOF.
 
     The id is the digest of the signed content. The signature cannot be the id, because each ECDSA signature has a

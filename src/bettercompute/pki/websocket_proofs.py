@@ -22,7 +22,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki import certificates, jws, possession
 from bettercompute.pki.certificates import Use
 from bettercompute.pki.jwe import base64url, base64url_decode
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol.limits import KIB, MAX_NAME_CHARS, SHA256_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 
@@ -55,7 +55,7 @@ class ProvenNode:
     """A verified proof of a node."""
 
     claims: NodeClaims
-    certificate: PossessionProof
+    certificate: VerifiedChain
     expires_at_ms: int
 
 

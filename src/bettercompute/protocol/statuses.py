@@ -232,6 +232,6 @@ def encode_grpc_message(message: str) -> str:
 
 
 def decode_grpc_message(value: str) -> str:
-    """Decode a `grpc-message`. Never fails: invalid parts are kept unchanged."""
+    """Decode a `grpc-message`. Never fails: malformed escapes are kept, and invalid UTF-8 becomes U+FFFD."""
     raw = _PERCENT_ESCAPE.sub(lambda match: bytes([int(match[1], 16)]), value.encode("utf-8", "replace"))
     return raw.decode("utf-8", "replace")

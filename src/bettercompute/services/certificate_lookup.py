@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from bettercompute.pki.possession import REPLAY_KEPT_MS, PossessionProof
+from bettercompute.pki.possession import REPLAY_KEPT_MS, VerifiedChain
 from bettercompute.protocol.envelopes import SignaturePurpose
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import certificates as stored_certificates
@@ -28,7 +28,7 @@ class PresentedCertificate:
     certificate: StoredCertificate
 
 
-async def look_up(transaction: Transaction, presented: PossessionProof) -> PresentedCertificate:
+async def look_up(transaction: Transaction, presented: VerifiedChain) -> PresentedCertificate:
     """Return the node and its certificate, or refuse an unknown, quarantined or revoked node.
 
     Locks the node's session row, as connecting and revocation do.

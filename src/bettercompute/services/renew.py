@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bettercompute.pki import possession
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import SignaturePurpose, renew_pop_input
 from bettercompute.protocol.statuses import Reason, refuse
@@ -30,7 +30,7 @@ UNUSED_SERIALS_MAX = 2
 class ProvenRenewal:
     """A renewal request whose proof of possession is verified, but not yet marked as used."""
 
-    shown: PossessionProof
+    shown: VerifiedChain
     """The certificate that the node presented."""
     request: Request
     proof_sha256: str

@@ -79,7 +79,10 @@ class RotationService:
     async def prepare(
         self, *, purpose: Purpose, public_der: bytes, companion_der: bytes = b"", asked_by: str
     ) -> RotationResult:
-        """Trust a new key in addition to the current one."""
+        """Trust a new key in addition to the current one.
+
+        `companion_der` is the join encryption key that comes with a new join signing key.
+        """
         new = _parse_new_key(purpose, public_der, companion_der, now_ms=self._world.clock.now_ms())
 
         async def next_keys(_: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
@@ -244,7 +247,7 @@ async def _blocking_nodes(
     *,
     of_excepted: bool = False,
 ) -> NodesBehind:
-    """Return the nodes that block a step. They exclude `excepted`, or with `of_excepted` are limited to it."""
+    """Return the nodes that block a step. Nodes in `excepted` are left out; `of_excepted` returns only those."""
     node_filter: _NodeFilter = {"excepted": excepted, "of_excepted": of_excepted}
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)

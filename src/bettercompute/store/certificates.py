@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bettercompute.pki import certificates as pki_certificates
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import channels
 from bettercompute.store.database import Queries, Row, Transaction
@@ -79,7 +79,7 @@ async def insert(transaction: Transaction, certificate: NewCertificate, *, issue
 
 
 async def insert_missing(
-    transaction: Transaction, presented: PossessionProof, *, identity_generation: int
+    transaction: Transaction, presented: VerifiedChain, *, identity_generation: int
 ) -> StoredCertificate:
     """Insert a certificate that a restore removed from the database. Refuse one that was replaced earlier.
 

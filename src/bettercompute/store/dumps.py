@@ -65,7 +65,7 @@ class Facts:
     connected_processes: tuple[str, ...]
     """The first five connected processes of the control plane."""
     server: ServerInfo
-    """The primary among the hosts of the address."""
+    """The primary server. The DSN may list several hosts."""
 
 
 class Snapshot:

@@ -86,8 +86,8 @@ class StoredRollout(RolloutTerms):
     """The rollout's original deadline. Each resume extends `not_after_ms`, but not this."""
     leader: str
     """The operator who last started, paused or resumed the rollout."""
-    leader_revoked: bool
-    """The leader's API token was revoked."""
+    operator_token_revoked: bool
+    """The API token of `leader` was revoked."""
     revision: int
     """Rises with each change."""
     now_ms: int

@@ -4,7 +4,7 @@ Editors, Windows and shells add a byte-order mark, write UTF-16 and use differen
 the user, so this module accepts them. It does not guess at legacy encodings or at a word processor's quotes and
 spaces: it reports the line that contains them.
 
-Every function raises `ValueError` with a message that the caller prefixes with the name of the file or option. Errors
+Invalid content raises `ValueError` with a message that the caller prefixes with the name of the file or option. Errors
 do not quote text that may contain secrets.
 """
 

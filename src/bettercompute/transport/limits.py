@@ -1,4 +1,4 @@
-"""All limits of the transport, with their reasons. Sizes are in bytes and times in milliseconds.
+"""All limits of the transport, with their reasons. Each name gives its unit.
 
 Operators and tests can change the values in `TransportLimits`. The constants are the same in every installation.
 """
@@ -113,7 +113,7 @@ class TransportLimits:
     def __post_init__(self) -> None:
         """Check relations between the limits."""
         assert self.streams_max * STREAM_WINDOW_BYTES <= self.held_bytes_max, (
-            "small messages alone must never exceed the limit"
+            "the windows of all streams together must fit into held_bytes_max"
         )
         assert self.message_bytes_max + 5 <= self.held_bytes_max, "one complete message must fit"
 

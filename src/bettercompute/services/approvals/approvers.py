@@ -30,7 +30,9 @@ class ProposedSet:
     """Public keys (SubjectPublicKeyInfo in DER) with the approvers' names, which may be empty."""
     threshold: int
     tiers: Sequence[int]
+    """The DestructiveTier values whose commands need an approval."""
     unbatched_per_hour: int = 0
+    """How many destructive commands a node may run per hour without an approval."""
 
 
 async def propose(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from bettercompute.pki import possession
-from bettercompute.pki.possession import PossessionProof
+from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import SignaturePurpose, x509pop_input
 from bettercompute.protocol.frames import decode_message
@@ -39,7 +39,7 @@ _NEW_TOKEN = "join again with a new token"  # noqa: S105 - a hint, not a secret
 class X509PopClaim:
     """A verified proof. The database decides whether its certificate still allows a re-join."""
 
-    shown: PossessionProof
+    shown: VerifiedChain
     """The certificate that the node presented."""
     request: Request
     client_time_ms: int
