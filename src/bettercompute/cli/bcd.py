@@ -202,9 +202,16 @@ def join(options: argparse.Namespace) -> int:
             "`bcd rejoin` would give it a new identity"
         )
     else:
-        start = units.start_command("bcd", options.config) or "bcd node"
+        start = units.start_command("bcd", options.config) or f"bcd node{_config_option(options.config)}"
         _note(f"joined as {joined.node_id} (site {joined.site}, role {joined.role}); run `{start}` if it is not up")
     return 0
+
+
+def _config_option(path: Path | None) -> str:
+    """Return the option that a suggested command needs to find this configuration."""
+    if path in {None, DEFAULT_CONFIG, launcher.default_config()}:
+        return ""
+    return f" --config {shlex.quote(str(path))}"
 
 
 def install_unit(options: argparse.Namespace) -> int:
@@ -224,9 +231,8 @@ def install_unit(options: argparse.Namespace) -> int:
         except Refused as refused:  # the node must be able to run without these accounts
             _note(f"{refused.message}. Until then operators' programs run as `nobody`")
     units.compile_byte_code()
-    option = "" if paths.config == launcher.default_config() else f" --config {shlex.quote(str(paths.config))}"
     program = shlex.quote(str(units.program("bcd")))
-    setup = [] if "bcd" in existing else [f"{program} join{option}"]
+    setup = [] if "bcd" in existing else [f"{program} join{_config_option(paths.config)}"]
     _note("\n  ".join(["next:", *setup, *units.start_steps(paths, ["bcd"], existing=existing)]))
     return 0
 

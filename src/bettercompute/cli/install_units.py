@@ -50,7 +50,9 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool) -> None:
     program = f"{'' if per_user else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
     option = f"--config {shlex.quote(str(paths.config))}"
     setup = ["db migrate"] if _has_external_database(paths.config) else []
-    if not existing:
+    if existing:
+        output.note(f"if this is an upgrade, back up first: {program} db backup FILE {option}")
+    else:
         setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
     steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(paths, texts, existing=existing)
     output.note("\n  ".join(["next:", *steps]))

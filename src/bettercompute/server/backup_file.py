@@ -110,7 +110,8 @@ def new_file(path: Path) -> Iterator[IO[bytes]]:
     try:
         descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
     except OSError as error:
-        raise OSError(error.errno, error.strerror, str(path.parent)) from error
+        cause = f"{error.strerror}: name a folder that this user may write to"
+        raise OSError(error.errno, cause, str(path.absolute().parent)) from error
     try:
         with os.fdopen(descriptor, "wb") as file:
             yield file

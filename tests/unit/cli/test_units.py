@@ -92,6 +92,7 @@ def test_next_steps_of_a_new_server_and_of_an_upgrade(home):
     config.write_text('database.dsn = "postgresql://127.0.0.1:1/fleet"')
     second = CliRunner().invoke(app, ["install-units", "--user"]).stderr
     assert second.index("db migrate") < second.index("daemon-reload") < second.index("restart better-compute")
+    assert second.index("db backup") < second.index("db migrate")
     assert "pki init" not in second
 
 

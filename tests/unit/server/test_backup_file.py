@@ -8,6 +8,7 @@ import io
 import json
 import stat
 import tarfile
+from pathlib import Path
 
 import pytest
 
@@ -96,3 +97,10 @@ def test_the_manifest_says_what_each_part_is(made):
         manifest = json.load(archive.extractfile("manifest.json"))
     assert manifest["parts"]["empty"]["bytes"] == 0
     assert set(manifest["parts"]) == set(PARTS)
+
+
+def test_a_folder_that_cannot_be_written_is_named_in_full(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(OSError, match="name a folder that") as caught, backup_file.new_file(Path("none/fleet.backup")):
+        pass
+    assert caught.value.filename == str(tmp_path / "none")
