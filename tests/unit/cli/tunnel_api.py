@@ -290,6 +290,9 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 @contextmanager
 def tunnel_api() -> Iterator[TunnelApi]:
     """Serve until the block ends."""
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        # Under nohup, programs would inherit the ignored signal. They do not inherit a handler, such as bcd has.
+        signal.signal(signal.SIGHUP, lambda *_: None)
     api, ready, stop = TunnelApi(), threading.Event(), []
 
     async def live() -> None:

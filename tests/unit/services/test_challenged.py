@@ -193,7 +193,7 @@ async def test_a_challenge_is_for_one_request(plane, make):
     ("answer", "reason", "why"),
     [
         (b"\xff", Reason.INVALID_FRAME, "are not a valid SealedChallengeAnswer"),
-        (messages.SealedChallengeAnswer(challenge=b"x").SerializeToString(), Reason.BAD_PROOF, "it has 1 bytes"),
+        (messages.SealedChallengeAnswer(challenge=b"x").SerializeToString(), Reason.BAD_PROOF, "1 bytes, expected 57"),
         (
             messages.SealedChallengeAnswer(challenge=b"\1" * join_challenge.CHALLENGE_BYTES).SerializeToString(),
             Reason.BAD_PROOF,

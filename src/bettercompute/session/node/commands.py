@@ -269,8 +269,8 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
         message = f"this session accepts only {UPGRADE_KIND}" if state.upgrade_only else f"unknown kind {body.kind!r}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_UNSUPPORTED, message)
     if state.facts.role not in kind.roles:
-        role = messages.AgentRole.Name(state.facts.role).removeprefix("AGENT_ROLE_").lower()
-        message = f"{body.kind} is not allowed for role {role}"
+        role = messages.AgentRole.Name(messages.AgentRole.ValueType(state.facts.role))
+        message = f"{body.kind} is not allowed for role {role.removeprefix('AGENT_ROLE_').lower()}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_KIND_NOT_ALLOWED, message)
     if body.lane != kind.lane or body.lane not in state.lanes:
         message = f"{body.kind} belongs to lane {int(kind.lane)}, the body says {int(body.lane)}"
