@@ -18,7 +18,7 @@ PLACES = (
     ("docs/examples", "bcd.toml"),
     ("docs/examples", "better-compute.toml"),
 )
-SHARED = f"from bettercompute.cli import units; print(*(len(units.shared(name)) for _, name in {PLACES}))"
+SHARED = f"from bettercompute.cli import units; print(*(len(units.read_template(name)) for _, name in {PLACES}))"
 
 
 @pytest.mark.timeout(BOUND_S)
