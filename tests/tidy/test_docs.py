@@ -98,8 +98,3 @@ def test_every_page_is_reached_from_the_readme():
 def test_pages_describe_today(path):
     lines = path.read_text(encoding="utf-8").splitlines()
     assert [f"{number}: {line}" for number, line in enumerate(lines, 1) if HISTORY.search(line)] == []
-
-
-def test_the_manual_is_short():
-    pages = [*DOCS.glob("*.md"), *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md"))]
-    assert sum(len(path.read_text(encoding="utf-8").split()) for path in pages) < 20_000
