@@ -37,6 +37,7 @@ from bettercompute.cli.script_output import (
     stream_of,
     with_live_output,
 )
+from bettercompute.cli.unsent_input import UnsentInput, unsent_input
 from bettercompute.errors import BetterComputeError
 from bettercompute.text import files
 
@@ -378,6 +379,8 @@ def _payload(
         )
     if file == "-" and input_file == "-":
         output.fail("standard input is either the script or the program's input: name a file for one of them", code=2)
+    if input_file is None and file != "-":
+        _check_unsent_input(file)
     payload: dict[str, Any] = {"argv": list(words)}
     left_bytes = CONTENT_BYTES_MAX
     if file is not None:
@@ -390,6 +393,16 @@ def _payload(
     if variables:
         payload["variables"] = list(variables)
     return payload
+
+
+def _check_unsent_input(file: str | None) -> None:
+    """Refuse to run a program without the input that was meant for it: `tee FILE` would empty the file."""
+    unsent = unsent_input(script=file)
+    cure = "add `--input -` to send it, or `< /dev/null` to send nothing"
+    if unsent is UnsentInput.CERTAIN:
+        output.fail(f"standard input would not reach the program: {cure}", code=output.EXIT_USAGE)
+    if unsent is UnsentInput.POSSIBLE:
+        output.note(f"standard input does not reach the program: {cure}")
 
 
 def _variable(text: str) -> dict[str, str]:

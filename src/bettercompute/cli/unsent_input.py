@@ -1,0 +1,90 @@
+"""Notice standard input that was meant for a command which does not read it.
+
+`echo text | COMMAND` and `COMMAND < FILE` are meant for the command. Input that it only inherits is not: in a
+`while read` loop, under cron or in CI, it belongs to the caller. The two differ in whether the caller has the same one.
+"""
+
+from __future__ import annotations
+
+import array
+import fcntl
+import os
+import select
+import stat
+import sys
+import termios
+from contextlib import suppress
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final
+
+__all__ = ["UnsentInput", "unsent_input"]
+
+# These shells redirect their own input while a command runs. They keep the original at descriptor 10 or above.
+_REDIRECTING_SHELLS: Final = frozenset({"dash", "busybox"})
+_SAVED_DESCRIPTOR_MIN: Final = 10
+
+
+class UnsentInput(Enum):
+    """Whether standard input holds something that was meant for this command."""
+
+    NONE = auto()
+    POSSIBLE = auto()
+    CERTAIN = auto()
+
+
+def unsent_input(*, script: str | None = None) -> UnsentInput:
+    """Look at standard input without reading it or waiting for it. The command does read the file named `script`."""
+    try:
+        descriptor = sys.stdin.fileno()
+        ours = os.fstat(descriptor)
+    except (AttributeError, OSError, ValueError):  # closed
+        return UnsentInput.NONE
+    is_file, is_pipe = stat.S_ISREG(ours.st_mode), stat.S_ISFIFO(ours.st_mode)
+    if not (is_file or is_pipe or stat.S_ISSOCK(ours.st_mode)) or (script and _is(Path(script), ours)):
+        return UnsentInput.NONE
+    is_ready = bool(select.select([descriptor], [], [], 0)[0])
+    offset = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else 0
+    has_data = offset < ours.st_size if is_file else _waiting_bytes(descriptor) > 0
+    if not has_data and (is_ready or not is_pipe):
+        return UnsentInput.NONE
+    try:
+        caller = _caller()
+        descriptors = list((caller / "fd").iterdir())
+        shell = (caller / "exe").readlink().name
+    except OSError:  # the caller is another user's, or the system has no /proc
+        return UnsentInput.POSSIBLE if has_data else UnsentInput.NONE
+    if not has_data:
+        # A slow program earlier in a pipeline will still write. A caller that holds the pipe, as sshd and CI runners
+        # do, opens one for every command.
+        return UnsentInput.NONE if any(_is(path, ours) for path in descriptors) else UnsentInput.CERTAIN
+    if not _is(caller / "fd" / "0", ours):
+        return UnsentInput.CERTAIN
+    has_saved = any(int(path.name) >= _SAVED_DESCRIPTOR_MIN and not path.is_file() for path in descriptors)
+    if shell in _REDIRECTING_SHELLS and has_saved and offset == 0:
+        # A loop would have read from its file. A here-document is a pipe, which does not show that.
+        return UnsentInput.CERTAIN if is_file else UnsentInput.POSSIBLE
+    return UnsentInput.NONE
+
+
+def _waiting_bytes(descriptor: int) -> int:
+    count = array.array("i", [0])
+    with suppress(OSError):  # a listening socket
+        fcntl.ioctl(descriptor, termios.FIONREAD, count)
+    return count[0]
+
+
+def _caller() -> Path:
+    """Return the /proc folder of the nearest ancestor that is not a wrapper such as `sudo`, `timeout` or `uv run`."""
+    arguments = b"".join(b"\0" + os.fsencode(word) for word in sys.argv[1:]) + b"\0"
+    process = Path("/proc", str(os.getppid()))
+    while (process / "cmdline").read_bytes().endswith(arguments):
+        process = Path("/proc", (process / "stat").read_bytes().rpartition(b")")[2].split()[1].decode())
+    return process
+
+
+def _is(path: Path, file: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(path.stat(), file)
+    except (OSError, ValueError):
+        return False
