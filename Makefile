@@ -25,19 +25,19 @@ SCENARIO ?= all
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-$(VENV)/.uv: requirements-setup.lock
+$(VENV)/.uv: requirements/setup.lock
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is %d.%d: make PYTHON=python3.11" % sys.version_info[:2])'
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements-setup.lock
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/setup.lock
 	@touch $@
 
-$(VENV)/.runtime: $(VENV)/.uv requirements.lock pyproject.toml
-	$(UV) pip install --quiet --require-hashes -r requirements.lock
+$(VENV)/.runtime: $(VENV)/.uv requirements/runtime.lock pyproject.toml
+	$(UV) pip install --quiet --require-hashes -r requirements/runtime.lock
 	$(UV) pip install --quiet --no-deps --no-build-isolation --editable .
 	@touch $@
 
-$(VENV)/.dev: $(VENV)/.runtime requirements-dev.lock
-	$(UV) pip install --quiet --require-hashes -r requirements-dev.lock
+$(VENV)/.dev: $(VENV)/.runtime requirements/dev.lock
+	$(UV) pip install --quiet --require-hashes -r requirements/dev.lock
 	@touch $@
 
 # All else works without the browser's terminal, so it is tried once and may fail. `make terminal` tries again.
@@ -82,15 +82,15 @@ golden: $(VENV)/.dev  ## rewrite the expected output in tests/stories; read the 
 proto: $(VENV)/.dev  ## regenerate the code of proto/
 	$(BIN)/python -m proto.generate
 
-$(VENV)/.fuzz: $(VENV)/.dev requirements-fuzz.lock
-	$(UV) pip install --quiet --require-hashes -r requirements-fuzz.lock
+$(VENV)/.fuzz: $(VENV)/.dev requirements/fuzz.lock
+	$(UV) pip install --quiet --require-hashes -r requirements/fuzz.lock
 	@touch $@
 
 fuzz: $(VENV)/.fuzz  ## fuzz the parsers with atheris; SECONDS=60 each, TARGET= one of them
 	$(BIN)/python -m tests.fuzz.run $(if $(TARGET),$(TARGET) $(or $(SECONDS),60),)
 
-$(VENV)/mutation/.installed: $(VENV)/.dev requirements-mutation.lock
-	$(UV) pip install --quiet --target $(VENV)/mutation --require-hashes -r requirements-mutation.lock
+$(VENV)/mutation/.installed: $(VENV)/.dev requirements/mutation.lock
+	$(UV) pip install --quiet --target $(VENV)/mutation --require-hashes -r requirements/mutation.lock
 	@touch $@
 
 mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and commands one by one; a test must notice: docs/testing.md, "Mutation tests"
@@ -108,11 +108,11 @@ pictures: $(VENV)/.dev  ## the picture of the web console in docs/; needs chromi
 
 lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	@compile="$(BIN)/uv pip compile --quiet --universal --generate-hashes --no-emit-index-url --no-header --python-version 3.11"; \
-	$$compile requirements-setup.in -o requirements-setup.lock; \
-	$$compile pyproject.toml --group build -o requirements.lock; \
-	$$compile pyproject.toml --group dev -o requirements-dev.lock; \
-	$$compile requirements-fuzz.in -o requirements-fuzz.lock; \
-	$$compile requirements-mutation.in --constraint requirements-dev.lock -o requirements-mutation.lock
+	$$compile requirements/setup.in -o requirements/setup.lock; \
+	$$compile pyproject.toml --group build -o requirements/runtime.lock; \
+	$$compile pyproject.toml --group dev -o requirements/dev.lock; \
+	$$compile requirements/fuzz.in -o requirements/fuzz.lock; \
+	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 
 clean:  ## remove the environment and all caches
 	rm -rf $(VENV) src/bettercompute/console/web/terminal mutants .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

@@ -25,7 +25,7 @@ def install(python: Path, *what: str) -> None:
     pytest.skip(f"the packages cannot be had for {python}: {done.stderr.strip()[-400:]}")
 
 
-def make_environment(folder: Path, *, python: str, lock: str = "requirements.lock") -> Path:
+def make_environment(folder: Path, *, python: str, lock: str = "requirements/runtime.lock") -> Path:
     """Make an environment with the packages of a lock, and return its Python."""
     subprocess.run([python, "-m", "venv", "--without-pip", str(folder)], check=True, timeout=BOUND_S)
     install(folder / "bin/python", "--require-hashes", "-r", lock)

@@ -100,7 +100,7 @@ def python_of_services() -> str:
 def test_a_server_and_two_nodes_are_installed_as_the_page_says(tmp_path: Path) -> None:
     python = python_of_services()
     # So that uv has the packages for this Python, too.
-    install(Path(python), "--target", str(tmp_path / "packages"), "--require-hashes", "-r", "requirements.lock")
+    install(Path(python), "--target", str(tmp_path / "packages"), "--require-hashes", "-r", "requirements/runtime.lock")
     tools, scratch = tmp_path / "tools", tmp_path / "scratch"
     tools.mkdir()
     scratch.mkdir()

@@ -45,7 +45,7 @@ def test_the_product_runs_on_python(which, tmp_path: Path) -> None:
     if version == sys.version_info[:3]:
         pytest.skip(f"every other test runs on it: {'.'.join(map(str, version))}")
     python = make_environment(tmp_path / "environment", python=pythons()[version])
-    install(python, "--constraint", "requirements-dev.lock", "--no-verify-hashes", *TEST_PACKAGES)
+    install(python, "--constraint", "requirements/dev.lock", "--no-verify-hashes", *TEST_PACKAGES)
     install(python, "--no-deps", "--no-build-isolation", "--editable", ".")
     for command in (
         ["bettercompute.cli.better_compute", "dev", "--nodes", "1", "--once"],
