@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from fastapi import APIRouter, FastAPI, Response
+from fastapi import APIRouter, Depends, FastAPI, Response
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 import bettercompute
@@ -17,6 +17,7 @@ from bettercompute.api import (
     commands,
     events,
     fleet,
+    gate,
     gateways,
     kinds,
     node_locks,
@@ -73,6 +74,7 @@ def create_app(context: ApiContext) -> FastAPI:
         summary="The operators' API: nodes, commands, join tokens.",
         docs_url=None,
         redoc_url=None,
+        dependencies=[Depends(gate.check_request)],
     )
     app.state.context = context
     app.state.batches = batches.BatchBoard(context)

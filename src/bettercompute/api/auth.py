@@ -1,10 +1,9 @@
 """Authentication and authorization: bearer tokens with one of three roles and an optional label scope."""
 
-from __future__ import annotations
-
+# Annotations are evaluated here: FastAPI 0.115 cannot resolve postponed ones on a callable object such as `Access`.
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 
 from starlette.requests import HTTPConnection
 
@@ -24,6 +23,19 @@ class Role(IntEnum):
     VIEWER = 1
     OPERATOR = 2
     ADMIN = 3
+
+
+class LabelScope(Enum):
+    """How a route treats a token that is limited to nodes with certain labels."""
+
+    REFUSED = auto()
+    """The route is about the whole installation."""
+    BY_ID = auto()
+    """The route is about what its path names. The dependencies of `id_prefixes` refuse an id outside the scope."""
+    FILTERED = auto()
+    """The route lists or selects nodes, and narrows them with `label_scopes`."""
+    NO_NODES = auto()
+    """The route neither shows nor changes anything of a node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,24 +89,32 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
     )
 
 
-def require(role: Role, *, scoped: bool = False) -> Callable[[HTTPConnection], Awaitable[Principal]]:
-    """Return a dependency that provides the caller, as authenticated by the middleware. Refuses roles below `role`.
+def authenticated(request: HTTPConnection) -> Principal:
+    """Return the caller, as authenticated by the middleware."""
+    caller = getattr(request.state, "principal", None)
+    if not isinstance(caller, Principal):
+        raise Bug(f"{request.url.path} asks for a role, and no caller was authenticated for it")
+    return caller
 
-    Only a `scoped` route accepts a token with a label scope. It must enforce that scope through `label_scopes`.
-    """
 
-    async def principal(request: HTTPConnection) -> Principal:
-        caller = getattr(request.state, "principal", None)
-        if not isinstance(caller, Principal):
-            raise Bug(f"{request.url.path} asks for a role, and no caller was authenticated for it")
-        if caller.role < role:
-            needed = role.name.lower()
+@dataclass(frozen=True, slots=True)
+class Access:
+    """What a route needs of its caller. As a dependency it provides the caller. `gate` refuses a route without one."""
+
+    role: Role
+    scope: LabelScope
+
+    async def __call__(self, request: HTTPConnection) -> Principal:
+        """Return the caller. Refuses a lower role, and a token with a label scope on a route about the whole fleet."""
+        caller = authenticated(request)
+        if caller.role < self.role:
+            needed = self.role.name.lower()
             raise refuse(
                 Reason.ACCESS_DENIED,
                 f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator can create a "
                 f"token with `better-compute api-token create NAME --role {needed}`",
             )
-        if caller.labels is not None and not scoped:
+        if caller.labels is not None and self.scope is LabelScope.REFUSED:
             raise refuse(
                 Reason.ACCESS_DENIED,
                 f"the token of {caller.name} is for nodes with {caller.scope_text} only, but this request covers all "
@@ -102,4 +122,9 @@ def require(role: Role, *, scoped: bool = False) -> Callable[[HTTPConnection], A
             )
         return caller
 
-    return principal
+
+def require(
+    role: Role, scope: LabelScope = LabelScope.REFUSED, *, scoped: bool = False
+) -> Callable[[HTTPConnection], Awaitable[Principal]]:
+    """Return the dependency by which a route declares its access. `scoped` is short for `LabelScope.BY_ID`."""
+    return Access(role, LabelScope.BY_ID if scoped else scope)

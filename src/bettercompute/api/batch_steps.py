@@ -10,8 +10,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends
 from pydantic import BaseModel, Field
 
-from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.id_prefixes import BatchId
@@ -68,10 +67,9 @@ async def step(
     batch_id: BatchId,
     request: StepRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> StepAnswer:
     """Send the next commands of a stepwise run. A step may be repeated."""
-    await label_scopes.check_batch(context.database, caller, batch_id)
     await rollouts.refuse_rollout_batch(context.database, batch_id=batch_id)
     result = await runs.release_step(context, batch_id=batch_id, command_ids=request.commands, released_by=caller.name)
     return StepAnswer(batch_id=batch_id, state=result.state, released=result.released)
@@ -79,10 +77,9 @@ async def step(
 
 @router.post("/{batch_id}/stop")
 async def stop(
-    batch_id: BatchId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
+    batch_id: BatchId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
 ) -> StopAnswer:
     """Cancel the commands that were not released yet. Released commands continue."""
-    await label_scopes.check_batch(context.database, caller, batch_id)
     await rollouts.refuse_rollout_batch(context.database, batch_id=batch_id)
     return StopAnswer(
         batch_id=batch_id, cancelled=await runs.stop_run(context, batch_id=batch_id, stopped_by=caller.name)
@@ -94,10 +91,9 @@ async def cancel(
     batch_id: BatchId,
     request: CancelBatchRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> CancelBatchAnswer:
     """Cancel the commands of a batch, and its rollout. A batch that awaits approval is marked as refused."""
-    await label_scopes.check_batch(context.database, caller, batch_id)
     if request.only_unacked:
         cancelled, requested = await cancelling.cancel_batch(
             context, batch_id=batch_id, cancelled_by=caller.name, reason=request.reason, only_unacked=True

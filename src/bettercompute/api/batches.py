@@ -15,8 +15,7 @@ from typing import Annotated, Any, Final
 from fastapi import APIRouter, Depends, Query, Request
 from pydantic import BaseModel, StringConstraints
 
-from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Id
 from bettercompute.api.id_prefixes import BatchId
@@ -254,7 +253,7 @@ async def get_batch(
     batch_id: BatchId,
     request: Request,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     wait_ms: Annotated[int, Query(ge=0, le=WAIT_MS_MAX, description="Wait this long for a command to finish.")] = 0,
     since: Annotated[
         Annotated[Id, StringConstraints(max_length=CURSOR_CHARACTERS_MAX)] | None,
@@ -265,7 +264,6 @@ async def get_batch(
     ] = 0,
 ) -> Batch:
     """Return the status of a run. With `since`, wait until more commands have finished and return those."""
-    await label_scopes.check_batch(context.database, caller, batch_id)
     board: BatchBoard = request.app.state.batches
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
     while True:
@@ -283,14 +281,13 @@ async def get_batch(
 async def get_output(
     batch_id: BatchId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     command: Annotated[
         list[Annotated[Id, StringConstraints(pattern=_ID_AND_OFFSET, max_length=CURSOR_CHARACTERS_MAX)]],
         Query(max_length=FOLLOWED_MAX, description="COMMAND_ID:FROM_OFFSET; may be repeated."),
     ],
 ) -> BatchOutput:
     """Return the output of these commands from the given offsets. Continue from each `next_offset`."""
-    await label_scopes.check_batch(context.database, caller, batch_id)
     offsets = {name: int(offset) for name, _, offset in (item.rpartition(":") for item in command)}
     outputs = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
     for kind in {item.kind for item in outputs}:

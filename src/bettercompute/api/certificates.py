@@ -7,10 +7,9 @@ from typing import Annotated
 from fastapi import APIRouter, Depends
 from pydantic import BaseModel
 
-from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import NodeId
+from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.schemas import rfc3339
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import certificates, controller_runs, nodes
@@ -45,10 +44,11 @@ class CertificatesAnswer(BaseModel):
 
 @router.get("/{node_id}/certificates")
 async def list_certificates(
-    node_id: NodeId, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+    node_id: ScopedNodeId,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
 ) -> CertificatesAnswer:
     """List a node's certificates, the newest first."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     node = await nodes.get(context.database, node_id=node_id)
     if node is None:
         raise await no_node(context.database, [node_id])

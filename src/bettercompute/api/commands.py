@@ -8,10 +8,10 @@ from fastapi import APIRouter, Depends, Header, Query
 from pydantic import BaseModel, Field, StringConstraints
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Body, Id, JsonObject, LowerText, NodeId, Text
-from bettercompute.api.id_prefixes import CommandId, FilteredBatchId
+from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorText, command_state
 from bettercompute.api.schemas import CommandShape, OutputShape, command_shape, message_json, next_offset, output_shapes
 from bettercompute.delivery import selectors
@@ -117,7 +117,7 @@ class Preview(BaseModel):
 async def run(
     request: RunRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
     idempotency_key: Annotated[IdempotencyKey | None, Header()] = None,
 ) -> RunAnswer:
     """Enqueue a command for each node."""
@@ -127,7 +127,9 @@ async def run(
 
 @router.post("/commands/preview")
 async def preview(
-    request: RunRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
+    request: RunRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
 ) -> Preview:
     """Check a run and return its nodes, without making commands."""
     plan = await plan_run(context.database, await _enqueue_request(request, context, caller))
@@ -145,6 +147,7 @@ async def _enqueue_request(
     """Convert the request for the service layer, restricted to the caller's scope."""
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
     if request.batch_id is not None:
+        await label_scopes.check_batch(context.database, caller, request.batch_id)
         await rollouts.refuse_rollout_batch(context.database, batch_id=request.batch_id)
     return EnqueueRequest(
         kind=request.kind,
@@ -179,10 +182,10 @@ def _targets(request: RunRequest, caller: Principal) -> Targets:
 @router.get("/commands")
 async def list_commands(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
-    node_id: NodeId | None = None,
+    node_id: FilteredNodeId = None,
     kind: LowerText | None = None,
     state: Text | None = None,
     batch_id: FilteredBatchId = None,
@@ -193,11 +196,8 @@ async def list_commands(
         raise refuse(
             Reason.BAD_REQUEST, "a selector cannot be combined with node_id or batch_id: leave one of them out"
         )
-    await label_scopes.check_nodes(context.database, caller, () if node_id is None else (node_id,))
     if node_id is not None and await nodes.get(context.database, node_id=node_id) is None:
         raise await no_node(context.database, [node_id])
-    if batch_id is not None:
-        await label_scopes.check_batch(context.database, caller, batch_id)
     states = None if state is None else [command_state(name.strip()) for name in state.split(",")]
     if batch_id is not None:
         if not await commands.list_batch(context.database, batch_id=batch_id, page_size=1):
@@ -242,10 +242,11 @@ async def _selected_node_ids(context: ApiContext, selector: str | None, caller: 
 
 @router.get("/commands/{command_id}")
 async def get_command(
-    command_id: CommandId, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+    command_id: CommandId,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
 ) -> CommandShape:
     """Return one command with its result."""
-    await label_scopes.check_command(context.database, caller, command_id)
     command = await commands.get(context.database, command_id=command_id)
     if command is None:
         raise no_command(command_id)
@@ -261,14 +262,13 @@ async def get_command(
 async def get_output(
     command_id: CommandId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     from_offset: Annotated[int, Query(ge=0, le=MAX_BIGINT)] = 0,
 ) -> Output:
     """Return the next pieces of a command's output. About the last 64 KiB are kept.
 
     A node that restarts may run the command again. The output, and this response, then start at offset 0.
     """
-    await label_scopes.check_command(context.database, caller, command_id)
     command = await commands.get(context.database, command_id=command_id)
     if command is None:
         raise no_command(command_id)
@@ -285,9 +285,8 @@ async def cancel(
     command_id: CommandId,
     request: CancelRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> CancelAnswer:
     """Cancel a command. The request is stored until the node receives it. If a result arrives first, it stands."""
-    await label_scopes.check_command(context.database, caller, command_id)
     result = await cancelling.cancel(context, command_id=command_id, cancelled_by=caller.name, reason=request.reason)
     return CancelAnswer(id=command_id, outcome=result.outcome.value, state=result.state.name.lower())

@@ -22,9 +22,9 @@ from pydantic import AwareDatetime, BaseModel
 from starlette.types import Send
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import NodeId
+from bettercompute.api.id_prefixes import FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.problems import problem
 from bettercompute.api.schemas import rfc3339
@@ -94,18 +94,16 @@ class EventPage(BaseModel):
 @router.get("/events", response_model=EventPage, responses={200: {"content": {EVENT_STREAM: {}}}})
 async def list_events(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
     after: Position | None = None,
     since: Annotated[AwareDatetime | None, Query(description="Only events since this time.")] = None,
     newest_first: Annotated[bool, Query(description="Newest first; `after` then pages to older events.")] = False,
     limit: Limit = PAGE_ROWS,
-    node_id: NodeId | None = None,
+    node_id: FilteredNodeId = None,
     accept: Annotated[str, Header()] = "",
     last_event_id: Annotated[int | None, Header(ge=0, le=MAX_BIGINT)] = None,
 ) -> EventPage | Response:
     """List events after a position. As `text/event-stream`, keep streaming new events, by default from now."""
-    if node_id is not None:
-        await label_scopes.check_nodes(context.database, caller, [node_id])
     bounds = await outbox.bounds(context.database)
     event_filter = partial(_visible_events, context, caller, node_id)
     first = 0

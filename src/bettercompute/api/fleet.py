@@ -18,7 +18,7 @@ from pydantic import BaseModel, StringConstraints
 
 import bettercompute
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext
 from bettercompute.api.fields import Storable
 from bettercompute.store import nodes
@@ -153,7 +153,7 @@ def _encoded(
 @router.get("", response_model=FleetShape)
 async def get_fleet(
     request: Request,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
     since: Annotated[
         Annotated[str, StringConstraints(max_length=TAG_CHARACTERS_MAX), Storable],
         Query(description="The previous response's `tag`. Returns only later changes."),

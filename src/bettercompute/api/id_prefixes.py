@@ -1,7 +1,7 @@
-"""Id prefixes in paths and queries: a unique prefix is accepted in place of a full id.
+"""Ids in paths and queries. One outside the caller's label scope is refused, and a unique prefix is expanded.
 
-Ids start with their creation time, so the ids of one run share a prefix. A prefix is expanded before the route runs, so
-routes and their responses always use the full id.
+Both happen before the route runs, so a route cannot forget the scope, and always has the full id. Ids start with their
+creation time, so the ids of one run share a prefix.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ import re
 from typing import Annotated, Final
 
 from fastapi import Depends, Query
+from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import Principal, authenticated
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Id
+from bettercompute.api.fields import Id, NodeId
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import id_prefixes
@@ -29,15 +30,29 @@ _PREFIX = re.compile(rf"[0-9a-f][0-9a-f-]{{{CHARACTERS_MIN - 1},34}}", re.ASCII)
 _TOO_SHORT = re.compile(rf"[0-9a-f-]{{1,{CHARACTERS_MIN - 1}}}", re.ASCII)
 _FULL_ID = re.compile(r"[0-9a-f-]{36}", re.ASCII)
 
-_Caller = Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+
+async def _caller(request: HTTPConnection) -> Principal:
+    return authenticated(request)
+
+
+_Caller = Annotated[Principal, Depends(_caller)]
+
+
+async def _node(node_id: NodeId, context: Context, caller: _Caller) -> str:
+    await label_scopes.check_nodes(context.database, caller, [node_id])
+    return node_id
+
+
+async def _filtered_node(context: Context, caller: _Caller, node_id: NodeId | None = None) -> str | None:
+    return None if node_id is None else await _node(node_id, context, caller)
 
 
 async def _command(command_id: Id, context: Context, caller: _Caller) -> str:
-    return await _expand(context, caller, "commands", command_id)
+    return await _resolve(context, caller, "commands", command_id)
 
 
 async def _batch(batch_id: Id, context: Context, caller: _Caller) -> str:
-    return await _expand(context, caller, "batches", batch_id)
+    return await _resolve(context, caller, "batches", batch_id)
 
 
 async def _filtered_batch(
@@ -45,29 +60,44 @@ async def _filtered_batch(
     caller: _Caller,
     batch_id: Annotated[Id | None, Query(description="Only commands of this batch.")] = None,
 ) -> str | None:
-    return None if batch_id is None else await _expand(context, caller, "batches", batch_id)
+    return None if batch_id is None else await _batch(batch_id, context, caller)
 
 
 async def _rollout(rollout_id: Id, context: Context, caller: _Caller) -> str:
-    return await _expand(context, caller, "rollouts", rollout_id)
+    return await _resolve(context, caller, "rollouts", rollout_id)
 
 
-async def _token(token_id: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]) -> str:
-    return await _expand(context, caller, "tokens", token_id)
+async def _token(token_id: Id, context: Context, caller: _Caller) -> str:
+    return await _resolve(context, caller, "tokens", token_id)
 
 
-async def _tunnel(
-    tunnel_id: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
-) -> str:
-    return await _expand(context, caller, "tunnels", tunnel_id)
+async def _tunnel(tunnel_id: Id, context: Context, caller: _Caller) -> str:
+    return await _resolve(context, caller, "tunnels", tunnel_id)
 
 
+ScopedNodeId = Annotated[str, Depends(_node)]
+FilteredNodeId = Annotated[str | None, Depends(_filtered_node)]
 CommandId = Annotated[str, Depends(_command)]
 BatchId = Annotated[str, Depends(_batch)]
 FilteredBatchId = Annotated[str | None, Depends(_filtered_batch)]
 RolloutId = Annotated[str, Depends(_rollout)]
 TokenId = Annotated[str, Depends(_token)]
 TunnelId = Annotated[str, Depends(_tunnel)]
+
+# Join tokens belong to no node, and their routes refuse tokens with a label scope.
+_SCOPE_CHECKS: Final = {
+    "commands": label_scopes.check_command,
+    "batches": label_scopes.check_batch,
+    "rollouts": label_scopes.check_rollout,
+    "tunnels": label_scopes.check_tunnel,
+}
+
+
+async def _resolve(context: ApiContext, caller: Principal, id_kind: IdKind, text: str) -> str:
+    full_id = await _expand(context, caller, id_kind, text)
+    if caller.labels is not None:
+        await _SCOPE_CHECKS[id_kind](context.database, caller, full_id)
+    return full_id
 
 
 async def _expand(context: ApiContext, caller: Principal, id_kind: IdKind, text: str) -> str:
@@ -100,14 +130,7 @@ async def _may_see(context: ApiContext, caller: Principal, id_kind: IdKind, full
     if caller.labels is None:
         return True
     try:
-        if id_kind == "commands":
-            await label_scopes.check_command(context.database, caller, full_id)
-        elif id_kind == "batches":
-            await label_scopes.check_batch(context.database, caller, full_id)
-        elif id_kind == "rollouts":
-            await label_scopes.check_rollout(context.database, caller, full_id)
-        elif id_kind == "tunnels":
-            await label_scopes.check_tunnel(context.database, caller, full_id)
+        await _SCOPE_CHECKS[id_kind](context.database, caller, full_id)
     except Refused:
         return False
     return True

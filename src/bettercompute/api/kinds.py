@@ -8,7 +8,7 @@ from fastapi import APIRouter, Depends
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from pydantic import BaseModel
 
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.versions import UPGRADE_KIND
@@ -47,7 +47,7 @@ class KindShape(BaseModel):
 
 
 @router.get("")
-async def list_kinds(_: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]) -> list[KindShape]:
+async def list_kinds(_: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]) -> list[KindShape]:
     """List the kinds of command that can be run."""
     return [_shape(kind) for kind in KINDS.values() if kind.name != UPGRADE_KIND]
 

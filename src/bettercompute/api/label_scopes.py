@@ -1,8 +1,8 @@
 """Enforce label scopes: a scoped token reaches only the nodes that have its labels, and their commands.
 
-A scope never widens a role. Installation-wide routes refuse scoped tokens (`auth.require`). Routes about nodes opt in
-with `scoped` and call these checks, so a route that does not opt in fails closed. Scoped tokens cannot set labels
-either, so a caller cannot move a node into its own scope. See docs/access.md.
+A scope never widens a role. A route refuses scoped tokens unless it declares another `auth.LabelScope`. Ids in paths
+and queries are checked by `id_prefixes`; a route calls this module only for its lists and for ids in its body. Scoped
+tokens cannot set labels, so a caller cannot move a node into its own scope. See docs/access.md.
 """
 
 from __future__ import annotations
@@ -49,9 +49,8 @@ async def within(queries: Queries, caller: Principal, node_ids: Collection[str])
 
 
 async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> None:
-    """Refuse a batch that has a command for a node outside the caller's scope."""
-    if caller.labels is not None:
-        await check_nodes(queries, caller, await commands.nodes_of_batch(queries, batch_id=batch_id))
+    """Refuse a batch with a node outside the caller's scope. The batch of a rollout includes the nodes that wait."""
+    await check_rollout(queries, caller, batch_id)
 
 
 async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) -> None:

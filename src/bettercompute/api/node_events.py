@@ -12,10 +12,10 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel, StringConstraints
 
-from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import NodeId, Storable
+from bettercompute.api.fields import Storable
+from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
@@ -68,14 +68,13 @@ class NodeEventPage(BaseModel):
 
 @router.get("/{node_id}/events")
 async def list_node_events(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     before: Before = None,
     limit: Limit = PAGE_ROWS,
 ) -> NodeEventPage:
     """List the events that a node reported."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     position = node_events.NEWEST if before is None else _parse_cursor(before)
     if await nodes.get(context.database, node_id=node_id) is None:
         raise await no_node(context.database, [node_id])

@@ -11,10 +11,11 @@ from typing import Annotated
 from fastapi import APIRouter, Depends
 from pydantic import BaseModel, Field
 
-from bettercompute.api import hosts, label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api import hosts
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, NodeId, Text
+from bettercompute.api.fields import Body, Text
+from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.schemas import NodeShape, node_fields
 from bettercompute.services import nodes as services
 from bettercompute.store import controller_runs
@@ -56,13 +57,12 @@ class EndedAnswer(BaseModel):
 
 @router.post("/{node_id}/lock")
 async def lock(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     request: LockRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> NodeShape:
     """End the node's session and refuse new ones for a time, or until it is unlocked. Nothing is revoked."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     node = await services.lock(
         context, node_id=node_id, ttl_ms=request.ttl_ms, locked_by=caller.name, reason=request.reason
     )
@@ -71,35 +71,34 @@ async def lock(
 
 @router.delete("/{node_id}/lock")
 async def unlock(
-    node_id: NodeId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]
+    node_id: ScopedNodeId,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> NodeShape:
     """Let the node connect again. A node that is not locked stays as it is."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     return await _shape(context, await services.unlock(context, node_id=node_id, unlocked_by=caller.name))
 
 
 @router.post("/{node_id}/revoke")
 async def revoke(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     request: RevokeRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.ADMIN, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))],
 ) -> EndedAnswer:
     """Revoke the node's certificates, close its session and cancel its unsent commands. The machine may rejoin."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     ended = await services.revoke(context, node_id=node_id, revoked_by=caller.name, reason=request.reason)
     return EndedAnswer(node_id=node_id, **services.summary(ended))
 
 
 @router.delete("/{node_id}")
 async def forget(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.ADMIN, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))],
     reason: Why = "",
 ) -> EndedAnswer:
     """Remove a node that is gone, with its labels, spec and inventory. A node that has a session is refused."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     ended = await services.forget(context, node_id=node_id, forgotten_by=caller.name, reason=reason)
     return EndedAnswer(node_id=node_id, **services.summary(ended))
 

@@ -12,9 +12,10 @@ from fastapi import APIRouter, Depends
 from pydantic import BaseModel, Field
 
 from bettercompute.api import hosts, label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import AnyCase, Body, LowerText, NodeId, Storable, Text
+from bettercompute.api.fields import AnyCase, Body, LowerText, Storable, Text
+from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.schemas import Label, NodeDetail, NodeShape, labels_of, node_detail, node_fields
 from bettercompute.delivery import selectors
@@ -91,7 +92,7 @@ _node_filters.__signature__ = Signature(  # type: ignore[attr-defined] # `inspec
 @router.get("")
 async def list_nodes(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
     filters: Annotated[tuple[Requirement, ...], Depends(_node_filters)],
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
@@ -112,10 +113,11 @@ async def list_nodes(
 
 @router.get("/{node_id}")
 async def get_node(
-    node_id: NodeId, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+    node_id: ScopedNodeId,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
 ) -> NodeDetail:
     """Return one node with its conditions and inventory."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     node = await nodes.get(context.database, node_id=node_id)
     if node is None:
         raise await no_node(context.database, [node_id])
@@ -136,7 +138,7 @@ async def get_node(
 
 @router.patch("/{node_id}/labels")
 async def change_labels(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     request: LabelsRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
@@ -150,7 +152,7 @@ async def change_labels(
 
 @router.post("/{node_id}/provision")
 async def provision(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     request: ProvisionRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],

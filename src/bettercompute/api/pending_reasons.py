@@ -7,8 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends
 from pydantic import BaseModel, Field
 
-from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Body, Text
 from bettercompute.api.id_prefixes import CommandId
@@ -54,10 +53,11 @@ class AbandonAnswer(BaseModel):
 
 @router.get("/{command_id}/why")
 async def why(
-    command_id: CommandId, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+    command_id: CommandId,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
 ) -> WhyAnswer:
     """Return the reasons why a command waits."""
-    await label_scopes.check_command(context.database, caller, command_id)
     facts = await pending_reasons.facts(context.database, command_id=command_id)
     if facts is None:
         raise no_command(command_id)

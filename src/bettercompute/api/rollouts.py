@@ -8,7 +8,7 @@ from fastapi import APIRouter, Depends, Header, Query
 from pydantic import BaseModel, BeforeValidator, Field
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
@@ -149,7 +149,7 @@ class RolloutNode(BaseModel):
 async def begin(
     request: NewRollout,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
     idempotency_key: Annotated[IdempotencyKey | None, Header()] = None,
 ) -> RolloutShape:
     """Start a rollout. The control plane drives it from then on."""
@@ -206,7 +206,7 @@ def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
 @router.get("")
 async def list_rollouts(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[RolloutShape]:
@@ -226,14 +226,13 @@ async def list_rollouts(
 async def get_rollout(
     rollout_id: RolloutId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     wait_ms: Annotated[int, Query(ge=0, le=WAIT_MS_MAX, description="Wait this long for a change.")] = 0,
     since: Annotated[
         int | None, Query(ge=0, le=MAX_BIGINT, description="The last `revision` seen. Waits until it changes.")
     ] = None,
 ) -> RolloutShape:
     """Return the status of a rollout. With `since`, wait until it has changed."""
-    await label_scopes.check_rollout(context.database, caller, rollout_id)
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
     while since is not None and not await rollouts.has_changed(context.database, rollout_id=rollout_id, since=since):
         left_ms = deadline_ms - context.world.clock.monotonic_ms()
@@ -247,7 +246,7 @@ async def get_rollout(
 async def list_nodes(
     rollout_id: RolloutId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
     state: Text | None = None,
@@ -256,7 +255,6 @@ async def list_nodes(
     ] = 0,
 ) -> Page[RolloutNode]:
     """List the nodes of a rollout by id, with the reason why each waits."""
-    await label_scopes.check_rollout(context.database, caller, rollout_id)
     if state is not None and state.lower() not in set(WorkflowState):
         raise refuse(Reason.BAD_REQUEST, f"state {state!a}: one of {', '.join(WorkflowState)}")
     rollout = await services.find(context.database, rollout_id)
@@ -275,10 +273,9 @@ async def list_nodes(
 async def pause(
     rollout_id: RolloutId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> RolloutShape:
     """Start no more nodes until the rollout is resumed. Work in progress continues."""
-    await label_scopes.check_rollout(context.database, caller, rollout_id)
     await services.pause(context, rollout_id=rollout_id, asked_by=caller.name)
     return await _read(context, rollout_id)
 
@@ -288,10 +285,9 @@ async def resume(
     rollout_id: RolloutId,
     request: ResumeRollout,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> RolloutShape:
     """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits."""
-    await label_scopes.check_rollout(context.database, caller, rollout_id)
     await services.resume(
         context,
         rollout_id=rollout_id,
@@ -308,10 +304,9 @@ async def resume(
 async def cancel(
     rollout_id: RolloutId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> RolloutShape:
     """Stop the rollout permanently. Work in progress continues."""
-    await label_scopes.check_rollout(context.database, caller, rollout_id)
     await services.cancel(context, rollout_id=rollout_id, asked_by=caller.name)
     return await _read(context, rollout_id)
 

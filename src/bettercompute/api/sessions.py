@@ -11,7 +11,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends
 from pydantic import BaseModel
 
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Id
 from bettercompute.api.schemas import rfc3339
@@ -20,7 +20,7 @@ from bettercompute.store import api_sessions
 
 router = APIRouter(prefix="/v1", tags=["sessions"])
 
-Caller = Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))]
+Caller = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
 
 
 class MeShape(BaseModel):

@@ -12,10 +12,10 @@ from typing import Annotated, Any, Final
 from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel, Field
 
-from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, JsonObject, NodeId, Text
+from bettercompute.api.fields import Body, JsonObject, Text
+from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts, read_spec, spec_json
@@ -121,13 +121,13 @@ class SetAnswer(BaseModel):
 
 @router.get("")
 async def get_spec(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     generation: Annotated[int | None, Query(ge=1, le=GENERATION_MAX)] = None,
 ) -> SpecShape:
     """Return a node's current spec, or an older generation that is still kept."""
-    newest = await _newest(context, node_id, caller)
+    newest = await _newest(context, node_id)
     if generation is None or generation == newest.generations.generation:
         return _shape(newest)
     found = await specs.generation(context.database, node_id=node_id, number=generation)
@@ -142,14 +142,14 @@ async def get_spec(
 
 @router.get("/history")
 async def history(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     before: Annotated[int, Query(ge=1, le=GENERATION_MAX)] = GENERATION_MAX,
     limit: Limit = PAGE_ROWS,
 ) -> History:
     """List the generations that are kept, newest first."""
-    await _newest(context, node_id, caller)
+    await _newest(context, node_id)
     page = await specs.history(context.database, node_id=node_id, before=before, page_size=limit)
     return History(
         items=[
@@ -172,10 +172,10 @@ async def history(
 
 @router.put("")
 async def set_spec(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     request: SetRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> SetAnswer:
     """Set the whole spec of a node. The section `access` stays as it is unless it is named; null removes it."""
     spec = read_spec(request.spec)
@@ -191,10 +191,10 @@ async def set_spec(
 
 @router.patch("")
 async def change_spec(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     request: ChangeRequest,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> SetAnswer:
     """Set the named sections of a node's spec, or units such as `host.telemetry`. The others stay as they are."""
     parts = read_parts(request.sections)
@@ -209,7 +209,6 @@ async def _set(
     edit: Callable[[messages.NodeSpec], messages.NodeSpec],
     caller: Principal,
 ) -> SetAnswer:
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is not None:
         current = messages.DesiredStateBody.FromString(newest.body).full
@@ -233,8 +232,7 @@ async def _set(
     )
 
 
-async def _newest(context: ApiContext, node_id: str, caller: Principal) -> NewestSpec:
-    await label_scopes.check_nodes(context.database, caller, [node_id])
+async def _newest(context: ApiContext, node_id: str) -> NewestSpec:
     found = await specs.newest(context.database, node_id=node_id)
     if found is None:
         raise await no_node(context.database, [node_id])

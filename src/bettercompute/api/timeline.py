@@ -11,11 +11,11 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel, StringConstraints
 
-from bettercompute.api import label_scopes
 from bettercompute.api.audit import describe_entry, details_for
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import NodeId, Storable
+from bettercompute.api.fields import Storable
+from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.event_sentences import describe_event
@@ -73,9 +73,9 @@ class _PositionedEntry(NamedTuple):
 
 @router.get("/{node_id}/timeline")
 async def list_timeline(
-    node_id: NodeId,
+    node_id: ScopedNodeId,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, scoped=True))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     after: Annotated[
         Annotated[str, StringConstraints(max_length=MAX_NAME_CHARS + 140), Storable] | None,
         Query(description="The previous page's `next`."),
@@ -84,7 +84,6 @@ async def list_timeline(
 ) -> Page[TimelineEntry]:
     """List the events, commands and audit entries of a node, the newest first."""
     database = context.database
-    await label_scopes.check_nodes(database, caller, [node_id])
     cursor = _Cursor() if after is None else _parse(after)
     if await nodes.get(database, node_id=node_id) is None:
         raise await no_node(database, [node_id])

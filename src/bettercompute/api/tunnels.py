@@ -13,10 +13,9 @@ from pydantic import BaseModel
 from starlette.websockets import WebSocketDisconnect
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import NodeId
-from bettercompute.api.id_prefixes import TunnelId
+from bettercompute.api.id_prefixes import FilteredNodeId, ScopedNodeId, TunnelId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.problems import problem
 from bettercompute.api.schemas import rfc3339
@@ -40,9 +39,17 @@ REQUEST_S: Final = 30.0
 router = APIRouter(prefix="/v1", tags=["tunnels"])
 
 
-async def _caller_with_login(caller: Annotated[Principal, Depends(require(Role.OPERATOR, scoped=True))]) -> Principal:
+async def _caller_with_login(
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
+) -> Principal:
     check_login(caller, root=False)
     return caller
+
+
+async def _lister_with_login(
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
+) -> Principal:
+    return await _caller_with_login(caller)
 
 
 CallerWithLogin = Annotated[Principal, Depends(_caller_with_login)]
@@ -79,9 +86,8 @@ class TunnelShape(BaseModel):
 
 
 @router.websocket("/nodes/{node_id}/tunnel")
-async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, caller: CallerWithLogin) -> None:
+async def open_tunnel(websocket: WebSocket, node_id: ScopedNodeId, context: Context, caller: CallerWithLogin) -> None:
     """Open a tunnel. A refusal is a problem document before the WebSocket upgrade, and a `closed` frame after it."""
-    await label_scopes.check_nodes(context.database, caller, [node_id])
     service = _service(context)
     await service.check_node(node_id)
     if PROTOCOL not in websocket.scope["subprotocols"]:
@@ -103,7 +109,7 @@ async def open_tunnel(websocket: WebSocket, node_id: NodeId, context: Context, c
 
 
 @router.get("/nodes/{node_id}/tunnel", status_code=426, response_class=Response)
-async def explain_tunnel(node_id: NodeId, _: CallerWithLogin) -> JSONResponse:
+async def explain_tunnel(node_id: ScopedNodeId, _: CallerWithLogin) -> JSONResponse:
     """Open a tunnel into the node: a WebSocket with subprotocol `bc.tunnel.v1`. An ordinary GET is refused with 426."""
     return problem(
         HTTPStatus.UPGRADE_REQUIRED,
@@ -117,15 +123,13 @@ async def explain_tunnel(node_id: NodeId, _: CallerWithLogin) -> JSONResponse:
 @router.get("/tunnels")
 async def list_tunnels(
     context: Context,
-    caller: CallerWithLogin,
-    node_id: NodeId | None = None,
+    caller: Annotated[Principal, Depends(_lister_with_login)],
+    node_id: FilteredNodeId = None,
     open_only: Annotated[bool, Query(alias="open", description="Only those that have not ended.")] = False,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[TunnelShape]:
     """List tunnels, the newest first."""
-    if node_id is not None:
-        await label_scopes.check_nodes(context.database, caller, [node_id])
     page = await tunnels.list_page(
         context.database, before=after or tunnels.NEWEST, page_size=limit, node_id=node_id, open_only=open_only
     )
@@ -139,14 +143,12 @@ async def list_tunnels(
 @router.get("/tunnels/{tunnel_id}")
 async def get_tunnel(tunnel_id: TunnelId, context: Context, caller: CallerWithLogin) -> TunnelShape:
     """Return one tunnel."""
-    await label_scopes.check_tunnel(context.database, caller, tunnel_id)
     return await _read(context, tunnel_id)
 
 
 @router.delete("/tunnels/{tunnel_id}")
 async def end_tunnel(tunnel_id: TunnelId, context: Context, caller: CallerWithLogin) -> TunnelShape:
     """End a tunnel within 5 s, with everything that runs in it. One that has ended stays as it is."""
-    await label_scopes.check_tunnel(context.database, caller, tunnel_id)
     await ask_to_end(context, tunnel_id=tunnel_id, asked_by=caller.name)
     return await _read(context, tunnel_id)
 

@@ -1,0 +1,48 @@
+"""The checks that every request passes before its route: the route's declared access, and known query parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fastapi.dependencies.models import Dependant
+from starlette.requests import HTTPConnection
+
+from bettercompute.api.auth import Access
+from bettercompute.api.bounds import needs_principal
+from bettercompute.errors import Bug
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quoting import shown
+
+__all__ = ["check_request", "declared_access"]
+
+
+async def check_request(request: HTTPConnection) -> None:
+    """Refuse a caller without the access that the route declares, and a query parameter that the route does not know.
+
+    This runs before the route's other dependencies, so they tell nothing to a caller who is refused.
+    """
+    route = request.scope["route"]
+    if needs_principal(route.path):
+        declared = declared_access(route.dependant)
+        if not declared:
+            raise Bug(f"the route {route.path} declares no access: give it a parameter that depends on `auth.require`")
+        for access in declared:
+            await access(request)
+    if request.scope["query_string"]:
+        # A misspelled filter that is ignored selects everything, and a program that lists and then acts hits the fleet.
+        known = sorted({field.alias for part in _parts(route.dependant) for field in part.query_params})
+        for name in request.query_params:
+            if name not in known:
+                takes = f"takes {', '.join(known)}" if known else "takes none"
+                raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path} {takes}")
+
+
+def declared_access(dependant: Dependant) -> list[Access]:
+    """Return what a route requires of its caller, directly or through its dependencies."""
+    return [part.call for part in _parts(dependant) if isinstance(part.call, Access)]
+
+
+def _parts(dependant: Dependant) -> Iterator[Dependant]:
+    yield dependant
+    for dependency in dependant.dependencies:
+        yield from _parts(dependency)

@@ -1,0 +1,137 @@
+"""Every route of the OpenAPI document declares its access, keeps to a label scope, and knows its query parameters."""
+
+import re
+
+import httpx
+import pytest
+from fastapi.routing import iter_route_contexts
+
+from bettercompute.api.app import create_app
+from bettercompute.api.auth import LabelScope, Role
+from bettercompute.api.gate import declared_access
+from bettercompute.controllers.rollouts import RolloutController
+from bettercompute.store import tunnels
+from tests.unit.api.conftest import WORLD, warm_app
+
+# The routes that need no token.
+PUBLIC = {"/healthz", "/readyz", "/.well-known/openid-configuration", "/.well-known/jwks.json"}
+# A route that selects nodes by its body needs a valid one here.
+BODIES = {
+    "/v1/commands": {"kind": "inventory.refresh"},
+    "/v1/commands/preview": {"kind": "inventory.refresh"},
+    "/v1/rollouts": {"kind": "inventory.refresh"},
+}
+
+
+def operations(app):
+    """Yield method, path, the operation of the document, and the access that its route declares."""
+    routes = {
+        (method, route.path): route for route in iter_route_contexts(app.routes) for method in route.methods or ()
+    }
+    for path, methods in app.openapi()["paths"].items():
+        for method, operation in methods.items():
+            yield method.upper(), path, operation, declared_access(routes[method.upper(), path].dependant)
+
+
+def filled(path, ids):
+    return re.sub(r"\{(\w+)\}", lambda match: ids.get(match[1], "x"), path)
+
+
+@pytest.fixture
+async def foreign(clients, database, context, connected_nodes):
+    """The ids of what is outside the scope `team=a`. The rollout has begun with n1, which is inside."""
+    admin = clients["admin"]
+    await admin.patch("/v1/nodes/n1/labels", json={"set": {"team": "a"}})
+    request = {"kind": "inventory.refresh", "nodes": ["n1", "n2"], "canary": "team=a"}
+    rollout_id = (await admin.post("/v1/rollouts", json=request)).json()["rollout_id"]
+    await RolloutController(context).reconcile()
+    started = (await admin.get("/v1/commands", params={"batch_id": rollout_id})).json()["items"]
+    assert [command["node_id"] for command in started] == ["n1"]
+    run = (await admin.post("/v1/commands", json={"kind": "inventory.refresh", "nodes": ["n2"]})).json()
+    tunnel_id = WORLD.ids.uuid7()
+    await tunnels.insert(
+        database,
+        tunnels.NewTunnel(
+            tunnel_id=tunnel_id, node_id="n2", opened_by="a-admin", why="", op="exec", root=False, request={}
+        ),
+    )
+    await admin.post("/v1/nodes/n2/lock", json={})
+    return {
+        "node_id": "n2",
+        "command_id": run["commands"][0]["id"],
+        "batch_id": rollout_id,
+        "rollout_id": rollout_id,
+        "tunnel_id": tunnel_id,
+        "session_id": (await admin.post("/v1/sessions")).json()["session_id"],
+    }
+
+
+async def test_every_route_keeps_a_scoped_token_from_the_nodes_of_others(clients, context, database, foreign):
+    made = await clients["admin"].post(
+        "/v1/api-tokens", json={"name": "team-a", "role": "operator", "login": "root", "labels": {"team": "a"}}
+    )
+    client, headers = clients["nobody"], {"authorization": f"Bearer {made.json()['token']}"}
+    tried = set()
+    for method, path, operation, declared in operations(warm_app(context)):
+        route = f"{method} {path}"
+        if path in PUBLIC:
+            continue
+        assert len(declared) == 1, f"{route} must declare its access once, with `auth.require`"
+        [access] = declared
+        tried.add(access.scope)
+        named = {item["name"]: item["in"] for item in operation.get("parameters", []) if item["name"] in foreign}
+
+        async def ask(method=method, path=path, **arguments):
+            return await client.request(method, filled(path, foreign), headers=headers, **arguments)
+
+        if access.scope is LabelScope.REFUSED or access.role > Role.OPERATOR:
+            assert (await ask()).status_code == 403, route
+        elif access.scope is LabelScope.BY_ID:
+            answer = await ask()
+            assert (answer.status_code, "not for n2" in answer.text) == (403, True), route
+        elif access.scope is LabelScope.NO_NODES:
+            assert set(named) <= {"session_id"}, route
+            answer = await ask()
+            assert answer.status_code == 404 if named else foreign["session_id"] not in answer.text, route
+            assert '"n2"' not in answer.text, route
+        elif method == "GET":
+            for name in named:
+                assert (await ask(params={name: foreign[name]})).status_code == 403, f"{route}?{name}"
+            answer = await ask()
+            assert answer.status_code == 200, route
+            assert '"n2"' not in answer.text, route
+            assert foreign["command_id"] not in answer.text, route
+        else:
+            assert (await ask(json={**BODIES[path], "nodes": ["n1", "n2"]})).status_code == 403, route
+            assert (await ask(json={**BODIES[path], "all": True})).is_success, route
+    assert tried == set(LabelScope)
+    asked = await database.query(
+        "SELECT node_id FROM commands WHERE created_by = 'team-a' "
+        "UNION SELECT subject FROM workflows JOIN rollouts r USING (rollout_id) WHERE r.created_by = 'team-a'"
+    )
+    assert [row["node_id"] for row in asked] == ["n1"]
+    assert (await clients["admin"].get(f"/v1/rollouts/{foreign['rollout_id']}")).json()["state"] == "running"
+    listed = (await client.get("/v1/rollouts", headers=headers)).text
+    assert foreign["rollout_id"] not in listed
+
+
+async def test_every_route_refuses_a_query_parameter_that_it_does_not_know(clients, context):
+    for method, path, operation, _ in operations(warm_app(context)):
+        answer = await clients["admin"].request(method, filled(path, {}), params={"selecter": "rack=7"})
+        assert answer.status_code == 400, f"{method} {path}"
+        known = sorted(item["name"] for item in operation.get("parameters", []) if item["in"] == "query")
+        assert answer.json()["detail"].endswith(f"{path} takes {', '.join(known) or 'none'}")
+        assert "selecter" in answer.json()["detail"]
+
+
+async def test_a_route_that_declares_no_access_answers_nobody(clients, context):
+    app = create_app(context)
+
+    @app.get("/v1/forgetful")
+    async def forgetful() -> str:
+        return "the fleet"
+
+    transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)
+    async with httpx.AsyncClient(transport=transport, headers=clients["admin"].headers) as client:
+        answer = await client.get("http://api.test/v1/forgetful")
+    assert (answer.status_code, answer.json()["reason"]) == (500, "bug")
