@@ -157,6 +157,7 @@ _FORMATTERS: Final[Mapping[str, Callable[[Result], str]]] = {
     "node.reboot": _reboot,
     "gpu.reset": _reset,
     "daemon.upgrade": _upgrade,
+    "daemon.downgrade": _upgrade,
     "diag.nvml": _gpus,
     "script.run": _script,
     "script.root": _script,

@@ -70,6 +70,8 @@ class Releases:
         self.started = started
         self.config_path = config_path.absolute()  # `bcd check` runs in another folder
         self.folder = state_dir / RELEASES_FOLDER
+        self.switching = asyncio.Lock()
+        """Held by the command that prepares a switch."""
         self.switched = asyncio.Event()
         """Set when the daemon must end, so that the release in `switch.json` runs."""
         self._clock = clock

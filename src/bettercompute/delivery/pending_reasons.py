@@ -13,7 +13,7 @@ from enum import StrEnum
 from bettercompute.delivery.commands import IN_FLIGHT, TERMINAL, CommandState
 from bettercompute.delivery.lanes import DEFAULT_CREDITS, Lane
 from bettercompute.protocol.kinds import KINDS
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.text.quantities import describe_time_left
 
 
@@ -215,7 +215,7 @@ def _draining(facts: WaitingFacts) -> str | None:
 
 
 def _upgrade_only(facts: WaitingFacts) -> str | None:
-    if not facts.upgrade_only or facts.kind == UPGRADE_KIND:
+    if not facts.upgrade_only or facts.kind in RELEASE_KINDS:
         return None
     return f"the daemon of {facts.node_id} is too old: until it is upgraded it is sent {UPGRADE_KIND} only"
 

@@ -29,6 +29,9 @@ NVML = "nvml"
 REBOOT = "reboot"
 TUNNEL = "tunnel"
 SCRIPT = "script"
+DOWNGRADE = "downgrade"
+INSTALLED_PREFIX = "installed."
+"""Followed by a version: the daemon runs a release, and can return to this version, which was installed by hand."""
 TUNNEL_INSTANCE_DIAL = "tunnel.instance-dial"
 INSTANCE_NETWORK_POLICY = "instance.network-policy"
 INSTANCE_SSH_HOST_ONLY = "instance.ssh-host-only"
@@ -66,6 +69,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             ),
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
             Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
+            Capability(DOWNGRADE, "a daemon that requires approval for an older release", "`daemon.downgrade`"),
             Capability(
                 TUNNEL_INSTANCE_DIAL, "a node agent that runs an instance runtime", "instance ssh and tcp tunnels"
             ),

@@ -15,7 +15,7 @@ from types import MappingProxyType
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.frames import ProtocolError, decode_message, encode_message
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES, MAX_TIMEOUT_MS
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import DOWNGRADE_KIND, UPGRADE_KIND
 
 NODE = messages.AGENT_ROLE_NODE
 SITE = messages.AGENT_ROLE_SITE
@@ -163,6 +163,22 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 # A busy gateway may delay that session by 15 minutes.
                 timeout_ms=30 * MINUTE_MS,
                 proof=Proof.DAEMON_VERSION,
+            ),
+            # An older release lacks the checks that were added since, so it can undo the protection of any tier.
+            CommandKind(
+                name=DOWNGRADE_KIND,
+                lane=messages.LANE_BULK,
+                retry_safe=True,
+                self_terminating=True,
+                attested=False,
+                destructive=True,
+                roles=frozenset({NODE, SITE}),
+                payload=messages.DaemonUpgradePayload,
+                result=messages.DaemonUpgradeResult,
+                timeout_ms=30 * MINUTE_MS,
+                proof=Proof.DAEMON_VERSION,
+                destructive_tiers=EVERY_TIER,
+                capability=capabilities.DOWNGRADE,
             ),
             # Scripts have two kinds and one handler, because permissions, approvals and signing roots depend on the
             # kind. That way, none of them has to read the payload to see whether a script runs as root.

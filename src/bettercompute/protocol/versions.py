@@ -13,6 +13,9 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import STATUS_OF, Reason
 
 UPGRADE_KIND = "daemon.upgrade"
+DOWNGRADE_KIND = "daemon.downgrade"
+RELEASE_KINDS = frozenset({UPGRADE_KIND, DOWNGRADE_KIND})
+"""The kinds that replace `bcd`."""
 
 
 class InvalidConfig(Refused):
@@ -93,3 +96,11 @@ def release_order(version: str) -> tuple[object, ...]:
     # A development version comes before the version that it leads to.
     dev_order = (0, int(found["dev"])) if is_dev else (1, 0)
     return (*numbers, -1), _STAGES.index(stage), int(found["stage_number"] or 0), post, dev_order
+
+
+def is_older(version: str, *, than: str) -> bool:
+    """Return whether a version is older than another. A text that is not a version is neither older nor newer."""
+    try:
+        return release_order(version) < release_order(than)
+    except ValueError:
+        return False

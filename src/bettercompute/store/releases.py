@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from bettercompute.protocol.limits import KIB
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import RELEASE_KINDS
 from bettercompute.store.database import Queries, Transaction
 
 # Half an HTTP/2 flow-control window, so that a piece does not hold up session frames on the same connection for long.
@@ -76,6 +76,6 @@ async def piece(queries: Queries, *, sha256: bytes, number: int) -> Piece | None
 
 
 async def is_upgrading(queries: Queries, *, node_id: str) -> bool:
-    """Return whether an upgrade of this node is in flight."""
-    [row] = await queries.fetch("releases.is_upgrading", node_id=node_id, kind=UPGRADE_KIND)
+    """Return whether an upgrade or downgrade of this node is in flight."""
+    [row] = await queries.fetch("releases.is_upgrading", node_id=node_id, kinds=sorted(RELEASE_KINDS))
     return bool(row["upgrading"])

@@ -22,6 +22,7 @@ PUBLISHED = {
     "logs.collect": ("bulk", True, False, False, False, "node site ramdisk"),
     "node.reboot": ("control", True, True, False, True, "node site"),
     "gpu.reset": ("control", False, False, True, True, "node"),
+    "daemon.downgrade": ("bulk", True, True, False, True, "node site"),
     "driver.invoke": ("script", False, False, True, False, "node site"),
     "driver.invoke.destructive": ("script", False, False, True, True, "node site"),
     "script.run": ("script", False, False, True, False, "node site"),
@@ -44,13 +45,18 @@ def test_the_table_holds_the_published_kinds_and_the_upgrade():
 
 def test_self_terminating_kinds_have_their_proofs():
     proofs = {name: kind.proof for name, kind in KINDS.items() if kind.self_terminating}
-    assert proofs == {"node.reboot": Proof.BOOT_ID, "daemon.upgrade": Proof.DAEMON_VERSION}
+    assert proofs == {
+        "node.reboot": Proof.BOOT_ID,
+        "daemon.upgrade": Proof.DAEMON_VERSION,
+        "daemon.downgrade": Proof.DAEMON_VERSION,
+    }
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.name)
 def test_messages_are_named_after_the_kind(kind):
     # Both kinds of script have one message, because they differ only in their user.
-    words = "".join(word.capitalize() for word in kind.name.removesuffix(".run").removesuffix(".root").split(".")[:2])
+    name = kind.name.replace("downgrade", "upgrade")
+    words = "".join(word.capitalize() for word in name.removesuffix(".run").removesuffix(".root").split(".")[:2])
     assert (kind.payload.__name__, kind.result.__name__) == (f"{words}Payload", f"{words}Result")
     assert kind.capability is None or kind.capability in CAPABILITIES
 

@@ -32,7 +32,7 @@ from bettercompute.protocol.frames import decode_message, encode_message
 from bettercompute.protocol.kinds import KINDS, encode_result
 from bettercompute.protocol.limits import MAX_FRAME_BYTES
 from bettercompute.protocol.statuses import Status
-from bettercompute.protocol.versions import UPGRADE_KIND, release_order
+from bettercompute.protocol.versions import DOWNGRADE_KIND, UPGRADE_KIND, is_older, release_order
 from bettercompute.text.quantities import format_duration
 from bettercompute.transport.calls import Connection
 from bettercompute.transport.client import raise_for_status
@@ -51,16 +51,17 @@ T = TypeVar("T")
 
 
 class DaemonUpgrade:
-    """Upgrades this daemon."""
+    """Replaces this daemon by another version."""
 
     kind = UPGRADE_KIND
 
-    def __init__(self, dependencies: HandlerDependencies) -> None:
+    def __init__(self, dependencies: HandlerDependencies, *, kind: str = UPGRADE_KIND) -> None:
+        self.kind = kind
+        self._authority = dependencies.authority
         self._releases = dependencies.releases
         self._pinned_version = dependencies.pinned_version
         self._connection = dependencies.connection
         self._ids = dependencies.world.ids
-        self._busy = asyncio.Lock()
 
     async def run(self, context: HandlerContext) -> bytes:
         """Switch to the release. Returns only if this process already runs that version."""
@@ -68,7 +69,7 @@ class DaemonUpgrade:
         assert isinstance(payload, messages.DaemonUpgradePayload), "the kind table names the payload"
         self._check_allowed(context, payload)
         # Refuse even if the requested version is already running, because the other upgrade may replace it.
-        if (releases is not None and releases.on_trial) or self._busy.locked():
+        if releases is not None and (releases.on_trial or releases.switching.locked()):
             raise HandlerFailed("conflict", "another upgrade of this node is in progress: wait for it to finish")
         if payload.target_version == __version__:
             result = messages.DaemonUpgradeResult(previous_version=__version__, version=__version__)
@@ -82,7 +83,7 @@ class DaemonUpgrade:
                 f"a new version must hold its session for {format_duration(trial_ms)} ([update] trial_s), and the "
                 f"command's timeout is {format_duration(context.timeout_ms)}: give it a longer one",
             )
-        async with self._busy:
+        async with releases.switching:
             try:
                 await self._switch(context, payload, releases, until=started_at + context.timeout_ms / 1000 - MARGIN_S)
             except ReleaseRefused as refusal:
@@ -107,6 +108,14 @@ class DaemonUpgrade:
         pinned = self._pinned_version()
         if pinned not in ("", version):
             raise HandlerFailed("pinned", f"the spec pins this node to version {pinned} (daemon.pinned_version)")
+        approvers = self._authority().approvers
+        needs_approval = approvers.keys and not KINDS[DOWNGRADE_KIND].destructive_tiers.isdisjoint(approvers.tiers)
+        if needs_approval and self.kind != DOWNGRADE_KIND and is_older(version, than=__version__):
+            raise HandlerFailed(
+                "approval-required",
+                f"{version} is older than {__version__}, and approvers must sign a downgrade: run `better-compute "
+                f"rollouts upgrade {version}`, which asks them",
+            )
 
     async def _switch(
         self, context: HandlerContext, payload: messages.DaemonUpgradePayload, releases: Releases, *, until: float

@@ -15,7 +15,7 @@ from operator import attrgetter
 from bettercompute.delivery import lanes
 from bettercompute.delivery.commands import OutgoingCommand
 from bettercompute.protocol.kinds import KINDS
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import RELEASE_KINDS
 from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.gateway.effects import GatewayEffect, PokeDispatch, SendFrame
 from bettercompute.session.gateway.hello_records import HeldCommand
@@ -56,11 +56,11 @@ def kinds_allowed(state: GatewaySession) -> frozenset[str] | None:
     """Return the kinds that this session may be sent; None: all.
 
     These are the kinds that the certificate allows, minus those that need a capability which the daemon lacks. An
-    upgrade-only session gets the upgrade alone.
+    upgrade-only session gets only the kinds that replace the daemon.
     """
     allowed = state.allowed_kinds
     if state.upgrade_only:
-        upgrade = frozenset({UPGRADE_KIND})
+        upgrade = RELEASE_KINDS - state.lacking
         return upgrade if allowed is None else upgrade & allowed
     if not state.lacking:
         return allowed

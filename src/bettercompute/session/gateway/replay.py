@@ -11,7 +11,7 @@ from collections import Counter
 from operator import attrgetter
 
 from bettercompute.delivery.commands import CommandState, OutgoingCommand
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import RELEASE_KINDS
 from bettercompute.session import resume
 from bettercompute.session.gateway.hello_records import HeldCommand, HelloFacts, Replay
 from bettercompute.session.in_flight import CommandEnd, CommandInFlight
@@ -46,7 +46,7 @@ def replay(
     free_credits = Counter(facts.gateway.lane_credits)
     free_credits.subtract(running.values())
     for command in to_send:
-        restricted = (upgrade_only and command.kind != UPGRADE_KIND) or (
+        restricted = (upgrade_only and command.kind not in RELEASE_KINDS) or (
             facts.gateway.signed_only and not command.signature
         )
         if withheld or restricted or free_credits[command.lane] <= 0:

@@ -20,7 +20,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import DOWNGRADE_KIND, RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.session import busy, resume
 from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import authority, clock, refusals, updates
@@ -145,11 +145,16 @@ def _has_same_body(entry: JournalEntry, delivery: _Delivery) -> bool:
     The approval, the charge to the hourly allowance and the decision that it may run again belong to that body. A
     different body must not inherit them, even with a valid signature.
     """
-    if entry.kind != delivery.body.kind:
+    if entry.kind != _journaled_kind(delivery.body):
         return False
     if not entry.command:
         return True
     return decode_message(messages.Command, entry.command, limit=len(entry.command)).body == delivery.frame.body
+
+
+def _journaled_kind(body: messages.CommandBody) -> str:
+    """Return the kind for the journal. The older release finishes a downgrade, and may know only `daemon.upgrade`."""
+    return UPGRADE_KIND if body.kind == DOWNGRADE_KIND else body.kind
 
 
 def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None, *, now_ms: int) -> Outcome:
@@ -183,7 +188,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
         count_writes = (CountUnbatched(state.unbatched),)
     started = JournalEntry(
         command_id=body.command_id,
-        kind=body.kind,
+        kind=_journaled_kind(body),
         lane=body.lane,
         attempt=frame.attempt,
         state=CommandState.RUNNING,
@@ -265,7 +270,7 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
     if body.trust_domain and state.facts.trust_domain and body.trust_domain != state.facts.trust_domain:
         message = f"the command is for trust domain {body.trust_domain!r}, this is {state.facts.trust_domain!r}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_WRONG_NODE, message)
-    if kind is None or (state.upgrade_only and body.kind != UPGRADE_KIND):
+    if kind is None or (state.upgrade_only and body.kind not in RELEASE_KINDS):
         message = f"this session accepts only {UPGRADE_KIND}" if state.upgrade_only else f"unknown kind {body.kind!r}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_UNSUPPORTED, message)
     if state.facts.role not in kind.roles:

@@ -31,4 +31,5 @@ SELECT p.data, NOT EXISTS (SELECT FROM release_pieces n WHERE n.sha256 = p.sha25
 
 -- name: releases.is_upgrading
 -- other: read by a gateway
-SELECT EXISTS (SELECT FROM commands WHERE node_id = :node_id AND state IN (2, 3, 4) AND kind = :kind) AS upgrading;
+SELECT EXISTS (SELECT FROM commands WHERE node_id = :node_id AND state IN (2, 3, 4) AND kind = ANY (:kinds::text[]))
+       AS upgrading;

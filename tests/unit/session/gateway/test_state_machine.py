@@ -585,6 +585,7 @@ def test_demands_carry_the_fence_and_the_restrictions():
     wanted = demand(session())
     assert (wanted.node_id, wanted.session_id, wanted.epoch, wanted.boot_id) == (NODE_ID, "s-1", 1, "b")
     assert wanted.kinds == frozenset(KINDS) - {
+        "daemon.downgrade",
         "node.reboot",
         "script.run",
         "script.root",
