@@ -24,10 +24,22 @@ from bettercompute.protocol.kinds import KINDS
 from bettercompute.services import scripts
 from bettercompute.services.approvals import approve as service
 from bettercompute.store import approvers as stored
+from bettercompute.store import rollouts
 from bettercompute.store.approvers import ApprovalBatch, StoredSet
 from bettercompute.store.database import Queries
+from bettercompute.store.rollouts import StoredRollout
 
 router = APIRouter(prefix="/v1/approvals", tags=["approvers"])
+
+
+class PaceShape(BaseModel):
+    """The limits of a rollout that needs approval. The control plane enforces them, and nobody can raise them."""
+
+    max_concurrency: int
+    max_failures: int
+    canaries: int
+    soak_ms: int
+    window: str
 
 
 class ApprovalShape(BaseModel):
@@ -53,7 +65,11 @@ class ApprovalShape(BaseModel):
     decided_by: str | None
     why: str
     stepwise: bool
-    """The requester releases the approved commands a few at a time. Nodes do not enforce that pace."""
+    """The approved commands are released in steps: by a rollout, or else by the requester, without limits."""
+    pace: PaceShape | None = None
+    """Set for a rollout."""
+    expires_at: str | None = None
+    """While the batch is waiting: approvers must sign before this time."""
 
 
 class ScopeShape(BaseModel):
@@ -82,7 +98,11 @@ class RefuseRequest(Body):
 async def list_waiting(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> list[ApprovalShape]:
     """List the batches that wait for approval, the first to expire first."""
     current_set = await stored.current(context.database)
-    return [_shape(batch, current_set) for batch in await stored.waiting_batches(context.database)]
+    batches = await stored.waiting_batches(context.database)
+    found = await rollouts.get(context.database, rollout_ids=[batch.batch_id for batch in batches])
+    by_id = {rollout.rollout_id: rollout for rollout in found}
+    shapes = [_shape(batch, current_set, by_id.get(batch.batch_id)) for batch in batches]
+    return sorted(shapes, key=lambda shape: shape.expires_at or "")
 
 
 @router.get("/{batch_id}")
@@ -148,10 +168,11 @@ async def _read_approval(context: ApiContext, batch_id: str) -> ApprovalShape:
     batch = await stored.batch(queries, batch_id=batch_id)
     if batch is None:
         raise service.no_approval(batch_id)
-    return _shape(batch, await stored.current(queries))
+    found = await rollouts.get(queries, rollout_ids=[batch_id])
+    return _shape(batch, await stored.current(queries), found[0] if found else None)
 
 
-def _shape(batch: ApprovalBatch, current_set: StoredSet | None) -> ApprovalShape:
+def _shape(batch: ApprovalBatch, current_set: StoredSet | None, rollout: StoredRollout | None) -> ApprovalShape:
     names = {} if current_set is None else current_set.names
     kids = [messages.Signature.FromString(signature).kid for signature in batch.signatures]
     return ApprovalShape(
@@ -171,4 +192,16 @@ def _shape(batch: ApprovalBatch, current_set: StoredSet | None) -> ApprovalShape
         decided_by=batch.decided_by,
         why=batch.why,
         stepwise=batch.stepwise,
+        pace=None if rollout is None else _pace(rollout),
+        expires_at=rfc3339((rollout or batch).not_after_ms) if batch.state == stored.WAITING else None,
+    )
+
+
+def _pace(rollout: StoredRollout) -> PaceShape:
+    return PaceShape(
+        max_concurrency=rollout.at_once,
+        max_failures=rollout.failures_max,
+        canaries=rollout.canaries,
+        soak_ms=rollout.soak_ms,
+        window=rollout.hours,
     )

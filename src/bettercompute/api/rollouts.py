@@ -26,6 +26,7 @@ from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.waiting import NodeSnapshot, RolloutSnapshot, why_waits
 from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
+from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.rollouts import RolloutRequest
 from bettercompute.services.specs import with_sections
@@ -111,7 +112,13 @@ class RolloutShape(BaseModel):
     nodes: NodeCounts
     max_concurrency: int
     max_failures: int
+    failures_left: int | None = None
+    """How many more nodes may fail without halting it. Omitted in lists."""
+    pace_binding: bool = False
+    """It needs approval, so its limits can only be lowered, and resuming it forgives no failure."""
     canaries: int
+    canaries_left: bool | None = None
+    """Canaries have yet to finish, and one failure of theirs halts it. Omitted in lists."""
     soak_ms: int
     window: str
     timeout_ms: int
@@ -323,7 +330,14 @@ async def _read(context: ApiContext, rollout_id: str) -> RolloutShape:
     found = await services.find(context.database, rollout_id)
     counts = await rollouts.counts(context.database, rollout_ids=[rollout_id])
     away = await rollouts.count_away(context.database, rollout_id=rollout_id)
-    return await _shape(context, found, {**counts[rollout_id], "away": away})
+    shape = await _shape(context, found, {**counts[rollout_id], "away": away})
+    async with context.database.transaction() as transaction:
+        progress = await rollouts.progress(transaction, rollout_id=rollout_id)
+    shape.failures_left = found.failures_max - progress.failed
+    shape.canaries_left = bool(
+        progress.canaries_waiting + progress.canaries_running if found.canaries_chosen else found.canaries
+    )
+    return shape
 
 
 async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, int]) -> RolloutShape:
@@ -342,6 +356,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         nodes=NodeCounts(total=total, **counts),
         max_concurrency=rollout.at_once,
         max_failures=rollout.failures_max,
+        pace_binding=await approved_pace.is_binding(context.database, rollout),
         canaries=rollout.canaries,
         soak_ms=rollout.soak_ms,
         window=rollout.hours,

@@ -1,7 +1,7 @@
 """`better-compute approve BATCH`: review what a batch would do, and sign it.
 
-Everything shown is computed here, from the bytes that the nodes will get, so the API cannot show one thing and have
-another signed. See docs/approvals.md.
+Everything that is signed is computed here, from the bytes that the nodes will get, so the API cannot show one thing and
+have another signed. The pace is the control plane's word. See docs/approvals.md.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def _list(client: ApiClient, *, json: bool) -> None:
                 item["kind"],
                 item["scope_size"],
                 item["asked_by"],
-                item["not_after"],
+                item.get("expires_at") or item["not_after"],
                 output.cell(item["approved_by"]),
                 item["approvals_required"],
             )
@@ -159,10 +159,27 @@ def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) 
     output.note(f"  begins     {begins}until {_format_time(approval.not_after_ms)} at the latest")
     output.note(f"  may run    {format_age(review.timeout_ms)} on each node")
     signers = printable(", ".join(pending["approved_by"])) or "nobody yet"
-    if pending["stepwise"]:
-        output.note(f"  sent       in steps, paced by {printable(pending['asked_by'])}; nodes do not check the pace")
+    for name, text in _describe_pace(pending).items():
+        output.note(f"  {name:<9}  {printable(text)}")
     output.note(f"  approved   by {signers}; {pending['approvals_required']} required")
     output.note(f"  scope root {approval.scope_root.hex()}")
+
+
+def _describe_pace(pending: dict[str, Any]) -> dict[str, str]:
+    from bettercompute.text.quantities import format_duration
+
+    pace = pending.get("pace")
+    if pace is None:
+        in_steps = f"in steps, paced by {pending['asked_by']} without limits: possibly all at once, and after failures"
+        return {"sent": in_steps if pending["stepwise"] else "to all nodes at once"}
+    failures = pace["max_failures"]
+    soak = f", then a soak of {format_duration(pace['soak_ms'])}" if pace["soak_ms"] else ", without a soak"
+    return {
+        "sent": f"to {output.pluralize(pace['max_concurrency'], 'node')} at once; the control plane enforces the pace",
+        "halts": f"after more than {output.pluralize(failures, 'failure')}" if failures else "at the first failure",
+        "canaries": f"{pace['canaries']} first{soak}" if pace["canaries"] else "none",
+        "window": pace["window"] or "any time",
+    }
 
 
 def _payload(kind: str, payload: Any) -> dict[str, str]:

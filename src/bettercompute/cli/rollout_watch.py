@@ -175,6 +175,10 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
 def resume_hint(rollout: dict[str, Any]) -> str:
     """Return a hint on how to resume or cancel a stopped rollout."""
     rollout_id, nodes = rollout["rollout_id"], rollout["nodes"]
+    if rollout.get("pace_binding") and rollout["reason"] in {"failures", "canary-failed"}:
+        return (
+            f"the other nodes need a new run and a new approval; `better-compute rollouts cancel {rollout_id}` ends it"
+        )
     # After a failed canary, people must know that resuming is not a retry: it sends the change to all the others.
     others = (
         f" with the {output.pluralize(nodes['waiting'], 'other node')} (--retry-failed includes failed nodes)"

@@ -135,12 +135,19 @@ def pause(rollout: Rollout, api: Api = None, json: Json = False) -> None:
 def resume(
     rollout: Rollout,
     retry_failed: Annotated[bool, typer.Option("--retry-failed", help="Retry the nodes that have failed.")] = False,
-    max_concurrency: options.MaxConcurrency = None,
-    max_failures: options.MaxFailures = None,
+    max_concurrency: Annotated[
+        str | None, typer.Option(metavar="N|P%", help="At most this many nodes at once. Default: as before.")
+    ] = None,
+    max_failures: Annotated[
+        str | None, typer.Option(metavar="N|P%", help="Halt when more nodes than this have failed. Default: as before.")
+    ] = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits."""
+    """Resume a paused or halted rollout despite earlier failures. A running rollout only gets the new limits.
+
+    If it needs approval, its limits can only be lowered, and its failures keep counting.
+    """
     limits = {"max_concurrency": max_concurrency, "max_failures": max_failures}
     body = {"retry_failed": retry_failed} | {name: text for name, text in limits.items() if text is not None}
     _change(rollout, "resume", body, api=api, json=json)
@@ -310,9 +317,16 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
             when = "now"
         case _:
             when = f"when {_running_nodes(client, rollout_id)} has ended"
-    limit = rollout["max_failures"]
-    halts = f"halts at the {'next' if rollout['nodes']['failed'] and not limit else _ordinal(limit + 1)} failure"
-    return f"next node: {when}; {halts}" if rollout["nodes"]["waiting"] else "every node was started"
+    return f"next node: {when}; {_describe_halt(rollout)}" if rollout["nodes"]["waiting"] else "every node was started"
+
+
+def _describe_halt(rollout: dict[str, Any]) -> str:
+    """Say which failure halts the rollout, counting as the headline does: with those that were forgiven."""
+    failed, left = rollout["nodes"]["failed"], rollout.get("failures_left", rollout["max_failures"])
+    if left < 0:
+        return "halts now"
+    failure = f"at the {'next' if failed and not left else _ordinal(failed + left + 1)} failure"
+    return f"halts if a canary fails, or {failure}" if left and rollout.get("canaries_left") else f"halts {failure}"
 
 
 def _running_nodes(client: ApiClient, rollout_id: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Annotated, Any
 
 import typer
@@ -37,6 +38,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Status
 from bettercompute.system import system_world
+from bettercompute.text.quantities import format_duration
 
 PAYLOAD_BYTES_MAX = 1 << 20
 # The long-poll timeout, and the shorter one that keeps live output fresh.
@@ -257,7 +259,9 @@ def _if_rollouts_supported(request: Callable[[], dict[str, Any]]) -> dict[str, A
 
 def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: RunOptions) -> StartedRun | None:
     if rollout["approvals_required"]:
-        output.note(_approval_sentence(rollout | {"batch_id": rollout["rollout_id"]}, not_after=run_options.deadline))
+        left = datetime.fromisoformat(rollout["not_after"]) - datetime.fromisoformat(rollout["created_at"])
+        within = format_duration(round(left.total_seconds()) * 1000)
+        output.note(_approval_sentence(rollout | {"batch_id": rollout["rollout_id"]}, not_after=within))
     if not run_options.detach:
         state = Run(kind=rollout["kind"], batch_id=rollout["rollout_id"], size=rollout["nodes"]["total"])
         return StartedRun(client=client, body={}, state=state, rollout=rollout)

@@ -35,6 +35,7 @@ from bettercompute.rollouts.workflows import (
 )
 from bettercompute.services import releases, scripts
 from bettercompute.services.access import check_login
+from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands import payloads
 from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, plan_run
@@ -162,12 +163,14 @@ async def resume(
     max_concurrency: str | None = None,
     max_failures: str | None = None,
 ) -> None:
-    """Resume a paused or halted rollout despite earlier failures. This also sets new limits for a running one.
+    """Resume a paused or halted rollout despite earlier failures. A running one only gets the new limits.
 
+    If it needs approval, its limits can only be lowered, and its failures keep counting.
     If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
+        adopted = rollout is None
         if rollout is None:
             rollout = await _adopt(context, transaction, batch_id=rollout_id)
         await _check_may_resume(transaction, rollout, _Operator(name=asked_by, login=login))
@@ -182,12 +185,20 @@ async def resume(
             )
         if rollout.state != RolloutState.RUNNING:
             await _check_running_limit(transaction)
-        await _set_limits(transaction, rollout, max_concurrency=max_concurrency, max_failures=max_failures)
+        # Approvers of a stepwise batch were told that its creator sets the pace.
+        binding = await approved_pace.is_binding(transaction, rollout) and not (
+            adopted and asked_by == rollout.created_by
+        )
+        limits = await _set_limits(
+            transaction, rollout, max_concurrency=max_concurrency, max_failures=max_failures, binding=binding
+        )
         if retry_failed:
             await rollouts.retry_failed(transaction, rollout)
-        await rollouts.forgive(transaction, rollout_id=rollout_id)
+        if not binding and (adopted or rollout.state != RolloutState.RUNNING):
+            await rollouts.forgive(transaction, rollout_id=rollout_id)
         await rollouts.set_state(transaction, rollout_id=rollout_id, state=RolloutState.RUNNING, changed_by=asked_by)
-        await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, {"retry_failed": retry_failed})
+        details = {"retry_failed": retry_failed, **limits}
+        await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, details)
         await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, rollout, {"by": asked_by})
 
 
@@ -340,6 +351,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         for node in plan.nodes
     ]
     await rollouts.insert(transaction, rollout, workflows)
+    if rollout.held:
+        await approved_pace.start_approval_wait(transaction, await find(transaction, rollout_id))
     await _skip_unchanged(
         transaction, rollout, [workflow for workflow in workflows if workflow.subject in plan.unchanged]
     )
@@ -575,8 +588,14 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: _Pl
 
 
 async def _set_limits(
-    transaction: Transaction, rollout: StoredRollout, *, max_concurrency: str | None, max_failures: str | None
-) -> None:
+    transaction: Transaction,
+    rollout: StoredRollout,
+    *,
+    max_concurrency: str | None,
+    max_failures: str | None,
+    binding: bool,
+) -> dict[str, int]:
+    """Store the new limits and return them. `binding`: approvers rely on the present ones."""
     counts = await rollouts.counts(transaction, rollout_ids=[rollout.rollout_id])
     total = sum(counts[rollout.rollout_id].values())
     at_once, failures_max = rollout.at_once, rollout.failures_max
@@ -584,6 +603,8 @@ async def _set_limits(
         at_once = max(1, parse_count_or_percent(max_concurrency, total, name="max_concurrency"))
     if max_failures is not None:
         failures_max = parse_count_or_percent(max_failures, total, name="max_failures")
+    if binding:
+        await approved_pace.check_resume(transaction, rollout, at_once=at_once, failures_max=failures_max)
     # Restart the wait for offline nodes at its original length, but never past the deadline that approvers sign.
     offline_wait_ms = min(rollout.first_not_after_ms - rollout.created_at_ms, MAX_NOT_AFTER_MS)
     not_after_ms = max(rollout.not_after_ms, rollout.now_ms + offline_wait_ms)
@@ -596,6 +617,7 @@ async def _set_limits(
         failures_max=failures_max,
         not_after_ms=not_after_ms,
     )
+    return {"max_concurrency": at_once, "max_failures": failures_max}
 
 
 async def _lock(transaction: Transaction, rollout_id: str) -> StoredRollout:

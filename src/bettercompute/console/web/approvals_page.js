@@ -7,6 +7,7 @@ import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
 import { facts, missing, nodeLinks, pages, quiet, section, time, top } from "./lists.js";
+import { pace } from "./runs.js";
 import { are, counted, number } from "./words.js";
 
 export function approvalsPage() {
@@ -49,9 +50,15 @@ function approval(batch) {
       signed: `${approved_by.length} of ${batch.approvals_required}${
         approved_by.length ? `: ${approved_by.join(", ")}` : ""
       }`,
-      why: batch.stepwise && read(`/v1/rollouts/${id}`, 60_000).value?.why,
+      pace: batch.pace
+        ? pace(batch.pace)
+        : batch.stepwise
+        ? `set by ${batch.asked_by} without limits: possibly all at once, and after failures`
+        : scope_size > 1 && "all at once",
+      window: batch.pace?.window,
+      why: batch.pace && read(`/v1/rollouts/${id}`, 60_000).value?.why,
       asked: time(batch.asked_at),
-      expires: time(batch.not_after),
+      expires: time(batch.expires_at),
     }),
     payloadView(firstCommand(id)),
     copyable(`better-compute approve ${id}`),

@@ -22,8 +22,8 @@ import {
 } from "./lists.js";
 import { runDialog } from "./run_dialog.js";
 import { paceOf } from "./run_request.js";
-import { bar, nodeState, ofBatch, ofRollout, OPEN, STATES, tally } from "./runs.js";
-import { clock, counted, lasting, listed, number } from "./words.js";
+import { bar, nodeState, ofBatch, ofRollout, OPEN, pace, STATES, tally } from "./runs.js";
+import { clock, counted, listed, number } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
 /** @typedef {{node_id: string, state: string, reason: string, message: string}} RunNode */
@@ -61,7 +61,8 @@ function rolloutView(rollout) {
       pace: run.counts.total > 1 && pace(rollout),
       window: rollout.window,
       why: rollout.why,
-      "away nodes": isOpen && run.counts.away && ["are waited for until ", time(rollout.not_after)],
+      "away nodes": isOpen && !rollout.approvals_required && run.counts.away &&
+        ["are waited for until ", time(rollout.not_after)],
       id: h("code", null, run.id),
     }),
     payloadView(command),
@@ -107,17 +108,6 @@ const headline = ({ title, by, state }, moment) => [
 /** @param {Run} run @param {any} note */
 const progress = (run, note) =>
   h("div", { class: "part" }, bar(run), h("div", { class: "apart" }, h("b", null, tally(run)), quiet(note)));
-
-/** @param {any} rollout */
-const pace = ({ max_concurrency, max_failures, canaries, soak_ms }) =>
-  [
-    `${number(max_concurrency)} at once`,
-    max_failures ? `halts after more than ${counted(max_failures, "failure")}` : "halts at the first failure",
-    canaries &&
-    `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${
-      soak_ms ? `, then wait ${lasting(soak_ms)}` : ""
-    }`,
-  ].filter(Boolean).join(" · ");
 
 /** @param {any} rollout @param {RunNode[]} nodes */
 function nextStep({ waits_for, waits_until, approvals_required }, nodes) {
@@ -222,13 +212,18 @@ async function failedNodes(path) {
 }
 
 /** @param {any} rollout */
-function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures }) {
+function resumeDialog({ rollout_id, state, nodes, max_concurrency, max_failures, pace_binding }) {
   const values = { max_concurrency: `${max_concurrency}`, max_failures: `${max_failures}`, retry: state === "failed" };
   formDialog("Resume this run", {
     button: "Resume",
     content: () => [
-      fields(field("At once", values, "max_concurrency"), field("Further failures allowed", values, "max_failures")),
-      nodes.failed > 0 && checkbox(`Ask the ${counted(nodes.failed, "failed node")} again`, values, "retry"),
+      fields(
+        field("At once", values, "max_concurrency"),
+        field(pace_binding ? "Failures allowed" : "Further failures allowed", values, "max_failures"),
+      ),
+      pace_binding
+        ? h("p", null, "This run needs approval: its limits can only be lowered, and its failures keep counting.")
+        : nodes.failed > 0 && checkbox(`Ask the ${counted(nodes.failed, "failed node")} again`, values, "retry"),
     ],
     submit: () =>
       ask(`/v1/rollouts/${rollout_id}/resume`, {

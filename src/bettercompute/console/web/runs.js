@@ -1,7 +1,7 @@
 // @ts-check
 /** Rollouts and plain batches of commands in one shape, which the list and the page of a run show. */
 import { h } from "./dom.js";
-import { number } from "./words.js";
+import { counted, lasting, number } from "./words.js";
 
 /** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>, why?: string, waits_for?: string}} Run */
 
@@ -53,6 +53,17 @@ export function ofBatch(batch) {
 export const tally = ({ counts }) =>
   Object.entries(STATES).filter(([state]) => counts[state]).map(([state, words]) => `${number(counts[state])} ${words}`)
     .join(" · ");
+
+/** @param {any} limits of a rollout */
+export const pace = ({ max_concurrency, max_failures, canaries, soak_ms }) =>
+  [
+    `${number(max_concurrency)} at once`,
+    max_failures ? `halts after more than ${counted(max_failures, "failure")}` : "halts at the first failure",
+    canaries &&
+    `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${
+      soak_ms ? `, then wait ${lasting(soak_ms)}` : ""
+    }`,
+  ].filter(Boolean).join(" · ");
 
 /** @param {Run} run */
 export const bar = ({ counts }) =>

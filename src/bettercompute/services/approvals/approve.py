@@ -11,10 +11,11 @@ from bettercompute.pki import certificates, quorum
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import batch_approval_input
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.approvals import pace
 from bettercompute.services.approvals.signatures import check_approver
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import approvers as stored
-from bettercompute.store import commands
+from bettercompute.store import commands, rollouts
 from bettercompute.store.approvers import ApprovalBatch
 from bettercompute.store.database import Transaction
 
@@ -25,7 +26,11 @@ async def approve(context: ServiceContext, *, batch_id: str, signature: messages
     `sent_by` is the user of the API, who need not be the approver.
     """
     async with context.database.transaction() as transaction:
+        # The rollout is locked before its batch, as the controller locks them.
+        rollout = await rollouts.lock_waiting(transaction, rollout_id=batch_id)
         batch = await _lock_waiting(transaction, batch_id)
+        if rollout is not None and rollout.now_ms >= rollout.not_after_ms:
+            raise refuse(Reason.CONFLICT, f"batch {batch_id} is expired: there is nothing to approve")
         approver_set = await stored.current(transaction)
         if approver_set is None or not approver_set.approvers.keys:
             raise refuse(Reason.CONFLICT, "the approver set has since been removed: start the run again")
@@ -55,6 +60,8 @@ async def approve(context: ServiceContext, *, batch_id: str, signature: messages
                 approval=approval.SerializeToString(deterministic=True),
                 stepwise=batch.stepwise,
             )
+            if rollout is not None:
+                await pace.start_offline_wait(transaction, rollout, signed_until_ms=batch.not_after_ms)
         await context.record(
             transaction,
             actor=sent_by,

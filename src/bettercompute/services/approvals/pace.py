@@ -1,0 +1,73 @@
+"""Hold a rollout to the pace that its approvers were shown. See docs/approvals.md, "The pace".
+
+Signatures cover the commands, and nodes know nothing of each other, so only the control plane can enforce a pace.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.pace import RolloutState
+from bettercompute.store import approvers, rollouts
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["check_resume", "is_binding", "start_approval_wait", "start_offline_wait"]
+
+_APPROVAL_WAIT_MS: Final = DEFAULT_NOT_AFTER_MS
+
+
+async def is_binding(queries: Queries, rollout: StoredRollout) -> bool:
+    """Return whether approvers have signed the rollout or are asked to.
+
+    The limits bind before the first signature too, because an approver may be reading them at this moment.
+    """
+    batch = await approvers.batch(queries, batch_id=rollout.rollout_id) if rollout.held else None
+    return batch is not None and (batch.state == approvers.WAITING or bool(batch.signatures))
+
+
+async def check_resume(transaction: Transaction, rollout: StoredRollout, *, at_once: int, failures_max: int) -> None:
+    """Refuse to raise the limits of a locked rollout that needs approval, or to continue it after too many failures."""
+    cure = f"`better-compute rollouts cancel {rollout.rollout_id}`, then begin a new run and have it approved"
+    for name, wanted, limit in (
+        ("max_concurrency", at_once, rollout.at_once),
+        ("max_failures", failures_max, rollout.failures_max),
+    ):
+        if wanted > limit:
+            raise refuse(
+                Reason.CONFLICT,
+                f"{name} {wanted} is above {limit}, and the limits of a run that needs approval can only be lowered: "
+                f"keep to {limit}, or {cure}",
+            )
+    if rollout.state == RolloutState.HALTED:
+        progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+        if progress.canaries_failed or progress.failed > rollout.failures_max:
+            raise refuse(
+                Reason.CONFLICT,
+                f"the run has failed beyond what its approvers accepted ({rollout.message}), so the other nodes need a "
+                f"new approval: {cure}",
+            )
+
+
+async def start_approval_wait(transaction: Transaction, rollout: StoredRollout) -> None:
+    """Give the approvers of a new rollout at least a day, however briefly it waits for offline nodes."""
+    await _set_deadline(transaction, rollout, max(rollout.not_after_ms, rollout.now_ms + _APPROVAL_WAIT_MS))
+
+
+async def start_offline_wait(transaction: Transaction, rollout: StoredRollout, *, signed_until_ms: int) -> None:
+    """Count a locked rollout's wait for offline nodes from now, when it is approved."""
+    wait_ms = rollout.first_not_after_ms - rollout.created_at_ms
+    await _set_deadline(transaction, rollout, min(rollout.now_ms + wait_ms, signed_until_ms))
+    await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+
+
+async def _set_deadline(transaction: Transaction, rollout: StoredRollout, not_after_ms: int) -> None:
+    await rollouts.set_limits(
+        transaction,
+        rollout_id=rollout.rollout_id,
+        at_once=rollout.at_once,
+        failures_max=rollout.failures_max,
+        not_after_ms=not_after_ms,
+    )
