@@ -63,7 +63,9 @@ def _commands(command: Any, names: tuple[str, ...]) -> Iterator[tuple[tuple[str,
 
 def _typer_command(names: tuple[str, ...], command: Any) -> Iterator[str]:
     path = " ".join(("better-compute", *names))
-    parameters = [parameter for parameter in command.params if not HIDDEN & set(parameter.opts)]
+    parameters = [
+        parameter for parameter in command.params if not parameter.hidden and not HIDDEN & set(parameter.opts)
+    ]
     needed = [_typer_usage(parameter) for parameter in parameters if parameter.required]
     yield f"### {path}"
     optional = ["[OPTIONS]"] if len(needed) < len(parameters) else []

@@ -121,6 +121,7 @@ def run(
     yes: confirmation.Yes = False,
     api: Api = None,
     json: Json = False,
+    no_detach: Annotated[bool, typer.Option("--no-detach", hidden=True)] = False,  # the first release had it
 ) -> None:
     """Run a command on nodes and wait for all results. Exit code 0 only if all succeeded."""
     run_options = RunOptions(
@@ -137,7 +138,7 @@ def run(
         window=window,
         unbatched=unbatched,
         dry_run=dry_run,
-        detach=detach,
+        detach=detach and not no_detach,
         yes=yes,
         json=json,
     )
