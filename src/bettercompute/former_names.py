@@ -1,4 +1,4 @@
-"""Former names of modules, classes, functions and constants: programs that import them go on working.
+"""Former names of modules, classes, functions, parameters and constants: programs that import them go on working.
 
 Commit 355928f is the first release. Only these tables list the names that have changed since. An import of a former
 module or name returns the object under its present name.
@@ -6,11 +6,13 @@ module or name returns the object under its present name.
 
 from __future__ import annotations
 
+import functools
 import importlib
 import sys
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
+from operator import attrgetter
+from types import FunctionType, ModuleType
 from typing import Any
 
 PACKAGE = "bettercompute"
@@ -536,6 +538,8 @@ NAMES = {
     "transport.server_link.ServerLink": "transport.server_protocol.ServerProtocol",
     "transport.streams.Identity": "transport.streams.TlsIdentity",
     "transport.streams.Limits": "transport.streams.TransportLimits",
+    "transport.streams.reloading": "transport.tls.reloading_context",
+    "transport.streams.tune_collector": "transport.server.tune_garbage_collector",
     "transport.tls.reloading": "transport.tls.reloading_context",
     "transport.tls.shown_chain": "transport.tls.unverified_chain",
     "transport.waiting_room.WaitingRoom": "transport.handshake_queue.HandshakeQueue",
@@ -555,6 +559,33 @@ VALUES = {
 }
 """Former constants and type aliases that have no successor."""
 
+_ATTRIBUTES = {
+    "testing.sim.context.SimulationContext": {
+        "mend": "restore_identity",
+        "tell": "log",
+        "verdict": "violations",
+        "went_back": "database_restored",
+    },
+    "testing.sim.interceptors.FrameRules": {"went_back": "database_restored"},
+    "testing.sim.invariants.TransactionRules": {"went_back": "database_restored"},
+    "testing.sim.invariants.Violations": {"broken": "add", "violations": "found"},
+    "testing.sim.process.SimulatedProcess": {"bury": "finish", "go_on": "resume"},
+    "transport.handshake_queue.HandshakeQueue": {"enter": "add"},
+}
+"""The former names of a class's methods and fields, with the present ones."""
+
+_KEYWORDS = {
+    "pki.quorum": ("given", "offered_signatures"),
+    "pki.trust": ("brought", "received"),
+    "testing.sim.clock_faults": ("stage", "context"),
+    "testing.sim.database_faults": ("stage", "context"),
+    "testing.sim.faults": ("stage", "context"),
+    "testing.sim.network": ("ways", "directions"),
+    "testing.sim.node_faults": ("stage", "context"),
+    "testing.sim.operator_faults": ("stage", "context"),
+}
+"""The former and the present name of a parameter of a module's public functions and methods."""
+
 
 class _FormerModule:
     """The loader of a module that has moved. The module is empty and forwards each name."""
@@ -570,7 +601,7 @@ class _FormerNames:
     """Finds the modules of the tables; all others are left to Python's own finders."""
 
     def __init__(self) -> None:
-        self._affected = {*MODULES, *(name.rpartition(".")[0] for name in (*NAMES, *VALUES))}
+        self._affected = {*MODULES, *_KEYWORDS, *(name.rpartition(".")[0] for name in (*NAMES, *VALUES, *_ATTRIBUTES))}
 
     def find_spec(
         self, name: str, path: list[str] | None = None, target: ModuleType | None = None
@@ -585,6 +616,9 @@ class _FormerNames:
 
         def exec_module(module: ModuleType) -> None:
             execute(module)
+            _add_former_attributes(module, short)
+            if short in _KEYWORDS:
+                _add_former_keyword(module, module.__name__, *_KEYWORDS[short])
             _resolve_former_names(module)
 
         spec.loader.exec_module = exec_module  # type: ignore[method-assign] # this loader's only
@@ -610,6 +644,50 @@ def _resolve_former_names(module: ModuleType) -> None:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     module.__getattr__ = find  # type: ignore[method-assign] # PEP 562
+
+
+def _add_former_attributes(module: ModuleType, short: str) -> None:
+    for path, names in _ATTRIBUTES.items():
+        place, _, name = path.rpartition(".")
+        if place == short:
+            owner = getattr(module, name)
+            for former, present in names.items():
+                # A dataclass without slots has its fields only in its instances.
+                setattr(owner, former, vars(owner).get(present) or property(attrgetter(present)))
+
+
+def _add_former_keyword(owner: object, module_name: str, former: str, present: str) -> None:
+    for name, member in list(vars(owner).items()):
+        if name.startswith("_") or not isinstance(member, type | FunctionType) or member.__module__ != module_name:
+            continue
+        if isinstance(member, type):
+            _add_former_keyword(member, module_name, former, present)
+        elif present in member.__code__.co_varnames[: member.__code__.co_argcount]:
+            setattr(owner, name, _taking_both(member, former, present))
+
+
+def _taking_both(function: Callable[..., Any], former: str, present: str) -> Callable[..., Any]:
+    """Wrap a function so that it takes one of its arguments by either name, and says so in its signature."""
+    import inspect  # slow to import, and `--help` does without it
+
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        renamed = {present: keywords.pop(former)} if former in keywords else {}
+        return function(*arguments, **keywords, **renamed)
+
+    async def call_async(*arguments: Any, **keywords: Any) -> Any:
+        return await call(*arguments, **keywords)
+
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    # Either name may be left out, and Python allows no required positional parameter after an optional one.
+    for index in range(list(signature.parameters).index(present), len(parameters)):
+        one = parameters[index]
+        if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD:
+            parameters[index] = one.replace(default=...)
+    parameters.append(inspect.Parameter(former, inspect.Parameter.KEYWORD_ONLY, default=...))
+    wrapper: Any = functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
+    wrapper.__signature__ = signature.replace(parameters=parameters)
+    return wrapper  # type: ignore[no-any-return] # typed as Any only to take the signature
 
 
 def install() -> None:

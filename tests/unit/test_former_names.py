@@ -1,9 +1,12 @@
 """Programs written against the first release import what they imported."""
 
+import dataclasses
 import importlib
+import random
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -47,3 +50,18 @@ print([name for name, loader in loaders.items() if type(loader).__name__ == "_Fo
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+async def test_a_fault_of_the_first_release_acts_on_its_stage():
+    from bettercompute.testing.sim import faults, invariants, stage
+
+    given = dict.fromkeys((field.name for field in dataclasses.fields(stage.Stage) if field.name != "story"), Mock())
+    played = stage.Stage(**given | {"violations": invariants.Verdict(lambda: 7), "rng": random.Random(1)})
+    played.cluster.gateways = {"gw": Mock(up=True, draining=False, process=Mock(paused=False))}
+    await faults.gateway_crash(stage=played, for_s=0)
+    played.tell("mine")
+    played.verdict.broken("rule", "text")
+    assert [line.split()[-1] for line in played.story] == ["s", "mine"]
+    assert played.verdict.violations == [invariants.Violation("rule", "text", 7)]
+    with pytest.raises(TypeError, match="multiple values"):
+        await faults.gateway_crash(stage=played, context=played, for_s=0)

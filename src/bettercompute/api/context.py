@@ -32,8 +32,10 @@ class ApiContext(ServiceContext):
     site: str
     """The default site of new nodes."""
     trust: RotationService
-    secrets: SecretStore
-    tokens: WorkloadTokenIssuer
+    secrets: SecretStore | None = None
+    """None: this process stores no secrets."""
+    tokens: WorkloadTokenIssuer | None = None
+    """None: this process issues no workload tokens."""
     doctor: DoctorService | None = None
     """None: this process cannot run the checks."""
     tunnels: TunnelService | None = None

@@ -10,13 +10,13 @@ from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
-from bettercompute.api.context import Context
+from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.secrets.stored import VALUE_BYTES_MAX
+from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.store import secrets
 from bettercompute.store.secrets import StoredSecret
 
@@ -72,7 +72,7 @@ async def put(
         value = base64.b64decode(request.value, validate=True)
     except (binascii.Error, ValueError):
         raise refuse(Reason.BAD_REQUEST, "value is not base64: encode the secret's bytes") from None
-    await context.secrets.put(context, name=name, value=value, labels=request.labels, set_by=caller.name)
+    await _store(context).put(context, name=name, value=value, labels=request.labels, set_by=caller.name)
     stored = await secrets.get(context.database, name=name)
     if stored is None:
         raise refuse(Reason.NOT_FOUND, f"secret {name} was deleted meanwhile")
@@ -82,13 +82,13 @@ async def put(
 @router.delete("/{name}", status_code=204)
 async def delete(name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]) -> None:
     """Delete a secret."""
-    await context.secrets.delete(context, name=name, deleted_by=caller.name)
+    await _store(context).delete(context, name=name, deleted_by=caller.name)
 
 
 @router.post("/reseal")
 async def reseal(context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]) -> ResealedShape:
     """Seal every secret under the first key of `secrets.key`. It may be repeated."""
-    return ResealedShape(resealed=await context.secrets.reseal(context, asked_by=caller.name))
+    return ResealedShape(resealed=await _store(context).reseal(context, asked_by=caller.name))
 
 
 def _shape(secret: StoredSecret) -> SecretShape:
@@ -99,3 +99,9 @@ def _shape(secret: StoredSecret) -> SecretShape:
         updated_at=rfc3339(secret.updated_at_ms),
         updated_by=secret.updated_by,
     )
+
+
+def _store(context: ApiContext) -> SecretStore:
+    if context.secrets is None:
+        raise refuse(Reason.UNAVAILABLE, "this process stores no secrets: ask one that `better-compute serve` runs")
+    return context.secrets

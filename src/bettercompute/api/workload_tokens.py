@@ -8,7 +8,7 @@ from fastapi import APIRouter, Response
 
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.workload_tokens import KEY_SET_PATH
+from bettercompute.services.workload_tokens import KEY_SET_PATH, WorkloadTokenIssuer
 
 # Caching for five minutes is safe: a new key is published an hour before it is used.
 CACHE_CONTROL = "public, max-age=300"
@@ -19,19 +19,20 @@ router = APIRouter(tags=["workload identity"])
 @router.get("/.well-known/openid-configuration")
 async def discovery(context: Context, response: Response) -> dict[str, Any]:
     """Return the OpenID configuration of the tokens' issuer."""
-    _require_issuer(context)
+    issuer = _issuer(context)
     response.headers["cache-control"] = CACHE_CONTROL
-    return context.tokens.discovery()
+    return issuer.discovery()
 
 
 @router.get(KEY_SET_PATH)
 async def key_set(context: Context, response: Response) -> dict[str, Any]:
     """Return the keys that verify tokens."""
-    _require_issuer(context)
+    issuer = _issuer(context)
     response.headers["cache-control"] = CACHE_CONTROL
-    return await context.tokens.key_set()
+    return await issuer.key_set()
 
 
-def _require_issuer(context: ApiContext) -> None:
-    if not context.tokens.settings.issuer:
+def _issuer(context: ApiContext) -> WorkloadTokenIssuer:
+    if context.tokens is None or not context.tokens.settings.issuer:
         raise refuse(Reason.NOT_FOUND, "no tokens are issued here: [identity] names no issuer")
+    return context.tokens

@@ -153,7 +153,7 @@ def dev_database(folder: Path) -> Iterator[str]:
 
 @contextlib.asynccontextmanager
 async def dev_stack(
-    folder: Path, *, dsn: str, nodes: int, world: World, say: Say, given: ServerConfig | None = None
+    folder: Path, *, dsn: str, nodes: int, world: World, say: Say = lambda _: None, given: ServerConfig | None = None
 ) -> AsyncIterator[DevStack]:
     """Migrate the database, create missing keys, run all roles and join `nodes` nodes, until the block ends.
 

@@ -22,11 +22,16 @@ from bettercompute.world import World
 SLOTS = ("", "-next")
 
 
-def make_doctor(config: ServerConfig, *, database: Database, dsn: str, signs: bool, world: World) -> DoctorService:
-    """Return the `doctor` of this installation, with the facts of this host. `signs`: command signing is on."""
+def make_doctor(
+    config: ServerConfig, *, database: Database, dsn: str, signs: bool | None = None, world: World
+) -> DoctorService:
+    """Return the `doctor` of this installation, with the facts of this host.
+
+    `signs` says whether command signing is on. None: it is on only if the configuration says `true`.
+    """
     folder = KeyFolder(config.pki_path)
     names = [keyfiles.SERVING_CA, keyfiles.NODE_CA]
-    if signs:
+    if signs or (signs is None and config.pki.command_signing is True):
         names += [keyfiles.COMMAND_ROOT, keyfiles.WORKER]
     return DoctorService(
         DoctorContext(

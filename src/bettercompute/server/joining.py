@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from bettercompute.gateway.node_requests import NodeRequests
+from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
 from bettercompute.services.installation import Installation
 from bettercompute.services.join import JoinService
 from bettercompute.services.keys import KeyRing
@@ -21,6 +21,6 @@ class JoinParts:
     keys: KeyRing
     installation: Installation
     service: JoinService
-    secrets: SecretStore
-    tokens: WorkloadTokenIssuer
-    requests: NodeRequests
+    secrets: SecretStore | None = None
+    tokens: WorkloadTokenIssuer | None = None
+    requests: NodeRequests = NO_REQUESTS
