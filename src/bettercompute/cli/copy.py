@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from bettercompute.cli import copy_download, copy_upload
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.copy_exchange import CopyFailed, copied_name
 from bettercompute.cli.exit_codes import EXIT_FAILED
-from bettercompute.cli.light_command import Argument, LightCommand, say_error
+from bettercompute.cli.light_command import Argument, LightCommand, say, say_error
 from bettercompute.protocol.statuses import Reason, refuse
+
+# The SHA-256 of the upload scripts of earlier releases, which stored tunnels and older command lines still have.
+_EARLIER_UPLOAD_SCRIPTS: Final = frozenset({"c73dec9cda51c48117c87d9ed494554acf7bf7b01caddc5db6a7d29de5a99870"})
 
 
 class Place(NamedTuple):
@@ -36,12 +40,17 @@ def parse_place(text: str) -> Place:
 def describe_copy(argv: Sequence[str]) -> str | None:
     """Describe what a `cp` script copies. Only the exact scripts match, so no other program can pose as a copy."""
     match argv:
-        case ["sh", "-c", copy_upload.SCRIPT, _, path, _]:
+        case ["sh", "-c", script, _, path, _] if _is_upload(script):
             return f"cp to {shlex.quote(path or '.')}"
         case ["sh", "-c", copy_download.SCRIPT, _, path, _]:
             return f"cp from {shlex.quote(path or '.')}"
         case _:
             return None
+
+
+def _is_upload(script: str) -> bool:
+    digest = hashlib.sha256(script.encode(errors="replace")).hexdigest()
+    return script == copy_upload.SCRIPT or digest in _EARLIER_UPLOAD_SCRIPTS
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -69,15 +78,21 @@ def run(options: argparse.Namespace) -> int:
         raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
     api = ApiClient.from_environment(options.api)
     settings = {"recursive": options.recursive, "root": options.root, "why": options.why}
+    downloaded = 0
     try:
         if target.node:
             copy_upload.upload(api, target.node, [source.path for source in sources], target.path, **settings)
         for source in sources if not target.node else ():
             slash = "/" if len(sources) > 1 and not target.path.endswith("/") else ""
             copy_download.download(api, source.node, source.path, target.path + slash, **settings)
+            downloaded += 1
     except CopyFailed as error:
         say_error(error.message)
         return EXIT_FAILED
+    finally:
+        if not target.node and len(sources) > max(downloaded, 1):
+            stopped_at = ":".join(sources[downloaded])
+            say(f"stopped at {stopped_at}: {downloaded} of {len(sources)} sources were copied, those before it")
     return 0
 
 

@@ -18,6 +18,7 @@ import tarfile
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path, PurePosixPath
 from types import FrameType
 from typing import IO, Final, TypeVar
@@ -31,6 +32,7 @@ from bettercompute.cli.copy_exchange import (
     exchange,
     script_request,
 )
+from bettercompute.cli.copy_placing import create_file, place
 from bettercompute.cli.light_command import end_by_signal, say
 from bettercompute.cli.tunnel_streams import LocalStreams
 from bettercompute.errors import Refused
@@ -81,28 +83,29 @@ def download(api: ApiClient, node: str, source: str, target: str, *, recursive: 
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
     request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why)
     progress = CopyProgress(source)
+    modes: dict[Path, int] = {}
     read_fd, write_fd = os.pipe()
     with scratch_folder(folder) as scratch, tempfile.TemporaryFile() as messages:
         stream = _HashedStream(read_fd, progress)
         streams = LocalStreams(input=None, output=write_fd, errors=messages.fileno())
         try:
-            unpacking = exchange(api, node, request, streams, lambda: _unpack(stream, scratch, progress), end=write_fd)
-            skipped = asyncio.run(unpacking)
+            unpack = partial(_unpack, stream, scratch, progress, modes)
+            skipped = asyncio.run(exchange(api, node, request, streams, unpack, end=write_fd))
         except CopyFailed:
             _show(_tail(messages))
-            raise CopyFailed(f"nothing was copied from {node}") from None
+            raise CopyFailed(f"{source} was not copied from {node}") from None
         finally:
             stream.close()
         stderr = _tail(messages)
         trailer = _TRAILER.search(stderr)
         if trailer is None or trailer[2].decode() != stream.digest.hexdigest():
-            raise CopyFailed(f"{source} from {node} failed its checksum: nothing was copied; try again")
+            raise CopyFailed(f"{source} from {node} failed its checksum and was not copied: try again")
         progress.end()
         _show(stderr[: trailer.start()])
         failed = int(trailer[1]) != 0
         if failed and not (scratch / "data").is_dir():
-            raise CopyFailed(f"{source} could not be read completely: nothing was copied")
-        _move_into_place(scratch / "data", folder / name)
+            raise CopyFailed(f"{source} could not be read completely and was not copied")
+        place(scratch / "data", folder / name, modes=modes)
         for special in skipped:
             say(f"{special} is neither a file, a directory nor a link: it was left out")
         if failed:
@@ -170,47 +173,50 @@ class _HashedPipe(io.RawIOBase):
         super().close()
 
 
-def _unpack(stream: _HashedStream, scratch: Path, progress: CopyProgress) -> list[str]:
-    """Write the copy to `data` in the scratch folder, and return the names of entries that cannot be copied."""
+def _unpack(stream: _HashedStream, scratch: Path, progress: CopyProgress, modes: dict[Path, int]) -> list[str]:
+    """Write the copy to `data` in the scratch folder and fill `modes`. Return the entries that cannot be copied."""
     kind, *numbers = stream.readline(_HEADER_BYTES_MAX).split() or [b""]
     skipped: list[str] = []
     if kind == b"directory":
-        skipped = _unpack_directory(stream, scratch / "data")
+        skipped = _unpack_directory(stream, scratch / "data", modes)
     elif kind == b"file" and len(numbers) == 2:
         progress.total = int(numbers[1])
-        with _create(scratch / "data", int(numbers[0], 8)) as file:
+        modes[scratch / "data"] = int(numbers[0], 8)
+        with create_file(scratch / "data", modes[scratch / "data"]) as file:
             shutil.copyfileobj(stream, file, MIB)
     while stream.read(MIB):  # the checksum includes the bytes after the archive
         pass
     return skipped
 
 
-def _create(path: Path, mode: int) -> IO[bytes]:
-    """Create a file with its mode restricted by the umask."""
-    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777), "wb")
-
-
-def _unpack_directory(stream: _HashedStream, folder: Path) -> list[str]:
+def _unpack_directory(stream: _HashedStream, folder: Path, modes: dict[Path, int]) -> list[str]:
     """Unpack an archive without following any of its links: a node must not write outside of the folder."""
-    links: list[tuple[Path, str]] = []
+    links: dict[Path, str] = {}
     skipped: list[str] = []
     with tarfile.open(fileobj=stream, mode="r|", bufsize=MIB, encoding="utf-8", errors="surrogateescape") as archive:
         for member in archive:
             path = _safe_path(folder, member.name)
             path.parent.mkdir(parents=True, exist_ok=True)
+            modes[path] = member.mode & 0o777 | (0o700 if member.isdir() else 0)
             if member.isdir():
-                path.mkdir(member.mode & 0o777 | 0o700, exist_ok=True)
+                path.mkdir(modes[path], exist_ok=True)
             elif member.issym():
-                links.append((path, member.linkname))
+                links[path] = member.linkname
             elif member.islnk():
-                os.link(_safe_path(folder, member.linkname), path, follow_symlinks=False)
+                # Each name gets a file of its own. Otherwise a later copy into one of them would change the other too.
+                first = _safe_path(folder, member.linkname)
+                if first in links:
+                    links[path] = links[first]
+                    continue
+                with first.open("rb") as original, create_file(path, member.mode) as file:
+                    shutil.copyfileobj(original, file, MIB)
             elif member.isfile() and (content := archive.extractfile(member)) is not None:
-                with _create(path, member.mode) as file:
+                with create_file(path, member.mode) as file:
                     shutil.copyfileobj(content, file, MIB)
             else:
                 skipped.append(member.name)
     folder.mkdir(exist_ok=True)
-    for path, destination in links:
+    for path, destination in links.items():
         path.symlink_to(destination)
     return skipped
 
@@ -224,27 +230,3 @@ def _safe_path(folder: Path, name: str) -> Path:
 
 def _unsafe_path_error(name: str) -> Refused:
     return refuse(Reason.BAD_REQUEST, f"the node sent {name!a}, which is outside the target directory")
-
-
-def _move_into_place(source: Path, final: Path) -> None:
-    """Move a copy into place. Directories are merged. A file inherits the mode of the file that it replaces.
-
-    A symlink is replaced, never followed: it may come from an earlier copy, in which case the node chose its target.
-    """
-    if final.is_symlink():
-        final.unlink()
-    is_directory = source.is_dir() and not source.is_symlink()
-    if is_directory and final.is_dir():
-        for child in source.iterdir():
-            _move_into_place(child, final / child.name)
-        return
-    if final.is_dir():
-        raise refuse(Reason.BAD_REQUEST, f"{final} is a directory here")
-    if not source.is_symlink():
-        if final.is_file() and not is_directory:
-            if not os.access(final, os.W_OK):
-                raise refuse(Reason.BAD_REQUEST, f"you may not write {final}: remove it, or choose another target")
-            source.chmod(final.stat().st_mode & 0o777)
-        elif final.exists():
-            raise refuse(Reason.BAD_REQUEST, f"{final} is not a {'directory' if is_directory else 'file'}")
-    source.replace(final)

@@ -31,6 +31,9 @@ SCRATCH_PREFIX: Final = ".better-compute."
 class CopyFailed(Unavailable):
     """The script on the node failed, and has printed the reason on standard error."""
 
+    exit_code: int | None = None
+    """The script's, if `exchange` raised this."""
+
 
 class CopyProgress:
     """A progress line for a copy, shown only on a terminal."""
@@ -114,5 +117,7 @@ async def exchange(
     if closed.reason:
         raise refuse(Reason.BAD_REQUEST, describe_close(closed, node=node))
     if closed.exit_code:
-        raise CopyFailed(f"nothing was copied to {node}")
+        failure = CopyFailed(f"the copy ended with exit code {closed.exit_code} on {node}")
+        failure.exit_code = closed.exit_code
+        raise failure
     return worker.result()

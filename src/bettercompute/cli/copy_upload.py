@@ -1,8 +1,6 @@
 """Copy files to a node.
 
-They travel as one tar archive, whose last member is the SHA-256 of their contents. The node unpacks them into a scratch
-folder beside the target, verifies the checksum and then renames them. So an interrupted copy leaves nothing under the
-target name. The script uses only tools that even busybox has, such as tar, xargs, sha256sum and stat.
+They travel as one tar archive, whose last member is the SHA-256 of their contents. `copy_upload_script` receives it.
 """
 
 from __future__ import annotations
@@ -17,77 +15,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, cast
 
+from bettercompute.cli import copy_upload_script
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import CopyProgress, copied_name, exchange, script_request
+from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, exchange, script_request
 from bettercompute.cli.light_command import say
 from bettercompute.cli.tunnel_streams import LocalStreams
-from bettercompute.errors import Refused
+from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.tunnels import DATA_BYTES_MAX
 
-# $1 is the target; $2 is not empty if it must be a directory.
-SCRIPT: Final = r"""
-target=$1 several=$2
-fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
-[ "$(id -u)" = 0 ] && cure= || cure=': try --root'
-case $target in '') target=. ;; -*) target=./$target ;; esac
-if [ -d "$target" ]; then
-  folder=${target%/}/ name=
-else
-  [ -z "$several" ] || fail "$target is not a directory on the node"
-  case $target in
-    */) fail "there is no directory $target on the node" ;;
-    */*) folder=${target%/*}/ name=${target##*/} ;;
-    *) folder=./ name=$target ;;
-  esac
-  [ -d "$folder" ] || fail "there is no directory $folder on the node"
-fi
-scratch=$(mktemp -d "${folder}.better-compute.XXXXXX" 2>&1) || {
-  case $folder in /*) ;; *) folder=${PWD%/}/${folder#./} ;; esac
-  fail "user $(id -un) cannot write into $folder (${scratch##*: })$cure"
-}
-trap 'rm -rf -- "$scratch"' EXIT
-# PIPE: once bcd is gone, the first message would end this shell before it has cleaned up.
-trap 'exit 1' HUP INT TERM PIPE
-
-tar -xf - -C "$scratch" || fail "the copy could not be stored; nothing has changed in $folder"
-[ -f "$scratch/sum" ] || fail "the copy is incomplete; nothing has changed in $folder"
-sum=$(cd "$scratch" && xargs -0 -r cat -- < names | sha256sum)
-[ "${sum%% *}" = "$(cat "$scratch/sum")" ] || fail "the copy failed its checksum on the node and was removed"
-
-# Move $1 to $2. Directories are merged. A new file inherits the owner and mode of the file that it replaces.
-place() {
-  if [ -d "$2" ] && [ -d "$1" ] && [ ! -L "$1" ]; then
-    for entry in "$1"/* "$1"/.[!.]* "$1"/..?*; do
-      if [ -e "$entry" ] || [ -L "$entry" ]; then place "$entry" "$2/${entry##*/}"; fi
-    done
-    return
-  fi
-  [ ! -d "$2" ] || fail "$2 is a directory on the node"
-  if [ -L "$2" ] && [ ! -L "$1" ]; then
-    # The slash keeps line breaks at the end of the name.
-    real=$(readlink -f -- "$2" && echo /) || fail "the link $2 is broken"
-    set -- "$1" "${real%?/}"
-  fi
-  if [ -e "$2" ]; then
-    [ -f "$2" ] || fail "$2 is not a regular file on the node"
-    [ -w "$2" ] || fail "user $(id -un) may not write $2$cure"
-    if [ -f "$1" ] && [ ! -L "$1" ]; then
-      kept=$(stat -c '%u:%g %a' -- "$2")
-      # Only root can give a file away. Others keep the owner by writing into the file itself.
-      if ! chown -- "${kept% *}" "$1" 2>/dev/null; then
-        cat -- "$1" > "$2" || fail "$2 could not be written completely"
-        return
-      fi
-      chmod -- "${kept#* }" "$1"
-    fi
-  fi
-  mv -f -- "$1" "$2" || fail "$2 could not be replaced"
-}
-for entry in "$scratch"/data/* "$scratch"/data/.[!.]* "$scratch"/data/..?*; do
-  if [ -e "$entry" ] || [ -L "$entry" ]; then place "$entry" "$folder${name:-${entry##*/}}"; fi
-done
-"""
+SCRIPT: Final = copy_upload_script.SCRIPT
 
 
 def upload(
@@ -107,11 +44,25 @@ def upload(
     try:
         streams = LocalStreams(input=read_fd)
         asyncio.run(exchange(api, node, request, streams, lambda: _pack(entries, sink, progress), end=read_fd))
+    except CopyFailed as error:
+        raise CopyFailed(_describe_failure(error.exit_code, node=node)) from None
+    except BetterComputeError:
+        if sink.closed:
+            say(f"all was sent, so {node} may still complete the copy: copy again to be sure")
+        raise
     finally:
         # Close only after the tunnel has ended, or the node would report a truncated archive besides the real error.
         with suppress(BrokenPipeError):
             sink.close()
     progress.end()
+
+
+def _describe_failure(exit_code: int | None, *, node: str) -> str:
+    if exit_code == copy_upload_script.EXIT_UNCHANGED:
+        return f"nothing was copied to {node}"
+    if exit_code == copy_upload_script.EXIT_SOME_FAILED:
+        return f"the copy to {node} is incomplete: the files named above failed, and all others were copied"
+    return f"the copy was stopped on {node} with exit code {exit_code}, and some files may have changed: copy again"
 
 
 def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
@@ -160,6 +111,9 @@ def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: CopyPr
             say(f"{path} is neither a file, a directory nor a link: it was left out")
             return
         member = archive.gettarinfo(str(path.resolve() if follow else path), arcname=name)
+        if member.islnk():
+            # Each name gets a file of its own. Otherwise a later copy into one of them would change the other too.
+            member.type, member.linkname, member.size = tarfile.REGTYPE, "", path.stat().st_size
         # On the node, the files belong to the user who unpacks them.
         member.uid = member.gid = 0
         member.uname = member.gname = "root"

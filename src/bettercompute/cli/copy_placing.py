@@ -1,0 +1,228 @@
+"""Move a complete download from its scratch folder to its target.
+
+The result is what scp leaves, which creates each file in its folder and writes into files that exist. A rename gives
+the same result atomically, so it is used wherever nothing would differ. `copy_upload_script` does the same on nodes.
+
+A symlink at the target is replaced, never followed: it may come from an earlier copy, in which case the node chose
+where it leads.
+"""
+
+from __future__ import annotations
+
+import errno
+import filecmp
+import os
+import shutil
+import signal
+import stat
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final
+
+from bettercompute.cli.copy_exchange import SCRATCH_PREFIX, CopyFailed
+from bettercompute.cli.light_command import say_error
+from bettercompute.errors import Refused
+from bettercompute.protocol.limits import MIB
+from bettercompute.protocol.statuses import Reason, refuse
+
+__all__ = ["create_file", "place"]
+
+_INHERITED_ATTRIBUTES: Final = ("system.posix_acl_default", "security.selinux")
+# Without a way to read extended attributes and access lists, as on macOS, only the file itself can keep them.
+_SEES_ATTRIBUTES: Final = hasattr(os, "listxattr")
+
+
+class _PartlyWrittenError(OSError):
+    """A file has lost its old content without getting all of the new."""
+
+
+def create_file(path: Path, mode: int) -> IO[bytes]:
+    """Create a file with its mode restricted by the umask, or by its folder's default access list."""
+    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777), "wb")
+
+
+def place(copy: Path, target: Path, *, modes: Mapping[Path, int]) -> None:
+    """Move `copy`, which is directly in its scratch folder, to `target`. `modes` has the sources' modes by path.
+
+    Raises:
+        Refused: a target is in the way, and nothing has changed.
+        CopyFailed: some entries failed, and were named on standard error.
+    """
+    moves = list(_checked_moves(copy, target))
+    usual = _inheritance(copy.parent.parent)
+    failures, changed = 0, False
+    with _signals_deferred():
+        for source, final in moves:
+            try:
+                if _is_file(source) and _is_file(final):
+                    _replace(source, final)
+                elif _inheritance(final.parent) == usual:
+                    _rename(source, final)
+                else:
+                    with _beside(final) as near:
+                        _recreate(source, near, modes)
+                        _rename(near, final)
+                changed = True
+            except OSError as error:
+                failures += 1
+                is_damaged = isinstance(error, _PartlyWrittenError)
+                changed = changed or is_damaged
+                outcome = "is only partly written" if is_damaged else "could not be written"
+                say_error(f"{final} {outcome}: {error.strerror}")
+    if failures:
+        rest = "the files named above failed, and all others were copied" if changed else "it has not changed"
+        raise CopyFailed(f"the copy to {target} is incomplete: {rest}")
+
+
+def _checked_moves(source: Path, final: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield each entry to move, with its target. Directories are merged."""
+    if _is_folder(final):
+        if not _is_folder(source):
+            raise _in_the_way(f"{final} is a directory here")
+        for child in sorted(source.iterdir()):
+            yield from _checked_moves(child, final / child.name)
+        return
+    if final.exists() and not final.is_symlink():
+        if _is_folder(source) or not final.is_file():
+            raise _in_the_way(f"{final} is not a {'directory' if _is_folder(source) else 'file'}")
+        if not os.access(final, os.W_OK):
+            # Read-only files that are already right, such as the objects of git, need no change.
+            if _is_file(source) and os.access(final, os.R_OK) and filecmp.cmp(source, final, shallow=False):
+                return
+            raise _in_the_way(f"you may not write {final}: remove it, or choose another target")
+    if not (_is_file(source) and _is_file(final)) and not os.access(final.parent, os.W_OK | os.X_OK):
+        raise _in_the_way(f"you may not write into {final.parent}")
+    yield source, final
+
+
+def _in_the_way(sentence: str) -> Refused:
+    return refuse(Reason.BAD_REQUEST, f"{sentence}; nothing of this source was copied")
+
+
+def _is_file(path: Path) -> bool:
+    return not path.is_symlink() and path.is_file()
+
+
+def _is_folder(path: Path) -> bool:
+    return not path.is_symlink() and path.is_dir()
+
+
+def _attributes(path: Path) -> dict[str, bytes]:
+    try:
+        names = os.listxattr(path) if _SEES_ATTRIBUTES else []
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        names = []
+    return {name: os.getxattr(path, name) for name in names}
+
+
+def _inheritance(folder: Path) -> tuple[object, ...]:
+    """Return what a folder gives to new files."""
+    status = folder.stat()
+    inherited: list[object] = [status.st_dev, status.st_gid, status.st_mode & stat.S_ISGID]
+    for name in _INHERITED_ATTRIBUTES if _SEES_ATTRIBUTES else ():
+        with suppress(OSError):
+            inherited.append(os.getxattr(folder, name))
+    return tuple(inherited)
+
+
+@contextmanager
+def _beside(final: Path) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=final.parent) as folder:
+        yield Path(folder, "new")
+
+
+def _recreate(source: Path, new: Path, modes: Mapping[Path, int]) -> None:
+    """Create an entry once more, so that the kernel applies what its folder gives to new files."""
+    if source.is_symlink():
+        new.symlink_to(source.readlink())
+    elif source.is_dir():
+        new.mkdir(modes.get(source, 0o777))
+        for child in source.iterdir():
+            _recreate(child, new / child.name, modes)
+    else:
+        with source.open("rb") as content, create_file(new, modes.get(source, 0o600)) as file:
+            shutil.copyfileobj(content, file, MIB)
+
+
+def _rename(source: Path, final: Path) -> None:
+    if _is_folder(source) and final.is_symlink():
+        final.unlink()
+    source.replace(final)
+
+
+def _replace(source: Path, final: Path) -> None:
+    old = final.stat()
+    # After a rename, other hard links would keep the old content.
+    if _SEES_ATTRIBUTES and old.st_nlink == 1:
+        with suppress(OSError):
+            if old.st_dev == source.stat().st_dev:
+                _swap(source, final)
+                return
+            with _beside(final) as near:
+                _recreate(source, near, {})
+                _swap(near, final)
+                return
+    _overwrite(source, final)
+
+
+def _swap(source: Path, final: Path) -> None:
+    """Rename over a file. Raises `OSError` if the new file cannot have all that the old one has."""
+    old, wanted = final.stat(), _attributes(final)
+    # A write would remove file capabilities.
+    wanted.pop("security.capability", None)
+    os.chown(source, old.st_uid, old.st_gid)
+    present = _attributes(source)
+    for name in present.keys() - wanted.keys():
+        os.removexattr(source, name)
+    for name, value in wanted.items() - present.items():
+        os.setxattr(source, name, value)
+    source.chmod(old.st_mode & 0o777)
+    source.replace(final)
+
+
+def _overwrite(source: Path, final: Path) -> None:
+    source.chmod(0o600)
+    with (
+        source.open("rb") as content,
+        os.fdopen(os.open(final, os.O_WRONLY | os.O_NOFOLLOW), "wb", buffering=0) as file,
+    ):
+        # Grow the file first, so that a full disk is found while the old content is still there.
+        size = content.seek(file.seek(0, os.SEEK_END))
+        try:
+            _write_rest(content, file)
+        except OSError:
+            file.truncate(size)
+            raise
+        try:
+            file.seek(content.seek(0))
+            _write_rest(content, file)
+            file.truncate()
+        except OSError as error:
+            raise _PartlyWrittenError(error.errno, error.strerror) from None
+
+
+def _write_rest(content: IO[bytes], file: IO[bytes]) -> None:
+    while piece := content.read(MIB):
+        while piece:
+            piece = piece[file.write(piece) :]
+
+
+@contextmanager
+def _signals_deferred() -> Iterator[None]:
+    """Let Ctrl-C and the like take effect only afterwards, so that they leave no file half written."""
+    received: list[int] = []
+    before = {
+        number: signal.signal(number, lambda number, _: received.append(number))
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    }
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+        for pending in received:
+            signal.raise_signal(pending)
