@@ -13,17 +13,19 @@ UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take about 25 minutes on 2 quiet cores.
 BENCHES := gateway_streams commands events journal bcd_idle tunnel rollouts console herd herd_sim
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
-# Two test processes more than cores: tests often wait for other processes. The long runs only compute.
-TEST_JOBS ?= $(shell expr $(JOBS) + 2)
+# One test process more than cores: tests often wait for other processes. The long runs only compute.
+TEST_JOBS ?= $(shell expr $(JOBS) + 1)
+# A file's tests stay on one worker, so that its fixtures are built once.
+PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile
 
 # What `make sim` runs: one seed or a range (1..200), a scenario's name or file.
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel test test-long test-tpm sim check format golden proto fuzz mutation bench docs pictures lock clean
+.PHONY: help setup demo terminal wheel test test-system test-long test-tpm sim check format golden proto fuzz mutation bench docs pictures lock clean
 
 help:  ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(VENV)/.uv: requirements/setup.lock
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is %d.%d: make PYTHON=python3.11" % sys.version_info[:2])'
@@ -56,8 +58,11 @@ terminal: $(VENV)/.runtime  ## fetch xterm.js, the terminal of the web console, 
 wheel: terminal  ## a wheel in dist/, with that terminal
 	$(BIN)/python -m hatchling build --target wheel
 
-test: $(VENV)/.dev $(VENV)/.terminal  ## all tests but the exhaustive ones, in under 10 minutes on 2 cores
-	$(BIN)/python -m pytest -n $(TEST_JOBS) --dist worksteal
+test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a smoke test of each capability: 5 minutes on 2 cores
+	$(PYTEST) --suite quick
+
+test-system: $(VENV)/.dev $(VENV)/.terminal  ## real processes, kills, the browser, hosts and the linters
+	$(PYTEST) --suite system
 
 test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
 	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600

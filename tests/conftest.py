@@ -22,7 +22,10 @@ from tests.failures import (  # noqa: F401 - pytest finds them here
     pytest_runtest_teardown,
     pytest_timeout_set_timer,
 )
+from tests.home import pytest_configure  # noqa: F401
 from tests.sim import totals
+from tests.skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
+from tests.suites import left_out, pytest_addoption, pytest_ignore_collect  # noqa: F401
 
 # The same examples in every run, and a busy machine is no failure.
 settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
@@ -47,11 +50,11 @@ def pytest_collection() -> Iterator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print what the simulations of this run amounted to."""
+    """Print what the simulations of this run amounted to, and what it left out."""
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
     calls = [report for report in reports if isinstance(report, pytest.TestReport) and report.when == "call"]
     told = [entry for report in calls for entry in report.user_properties]
-    for line in totals.lines(told):
+    for line in (*totals.lines(told), *left_out(terminalreporter.config)):
         terminalreporter.write_line(line)
 
 

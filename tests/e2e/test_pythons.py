@@ -2,6 +2,7 @@
 
 import glob
 import os
+import pwd
 import subprocess
 import sys
 from functools import cache
@@ -12,10 +13,11 @@ import pytest
 from tests.e2e.installing import BOUND_S, ROOT, install, make_environment
 
 OLDEST = (3, 11)  # as pyproject.toml claims
+HOME = pwd.getpwuid(os.getuid()).pw_dir  # the variable names the tests' own
 # Beside those in the PATH: pyenv's, uv's, and those of hosted runners.
 ELSEWHERE = (
-    "~/.pyenv/versions/*/bin/python3",
-    "~/.local/share/uv/python/*/bin/python3",
+    f"{HOME}/.pyenv/versions/*/bin/python3",
+    f"{HOME}/.local/share/uv/python/*/bin/python3",
     "/opt/hostedtoolcache/Python/*/*/bin/python3",
 )
 TEST_PACKAGES = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
@@ -29,7 +31,7 @@ def pythons() -> dict[tuple[int, ...], str]:
     """Return the released Pythons here that we claim to run on, by their versions."""
     patterns = [f"{folder}/python3*" for folder in os.get_exec_path()] + list(ELSEWHERE)
     found = {}
-    for path in {path for pattern in patterns for path in glob.glob(os.path.expanduser(pattern))}:  # noqa: PTH111, PTH207
+    for path in {path for pattern in patterns for path in glob.glob(pattern)}:  # noqa: PTH207
         if not Path(path).name.removeprefix("python3").strip(".0123456789"):
             asked = subprocess.run([path, "-c", VERSION], capture_output=True, text=True, timeout=30, check=False)
             *numbers, level = asked.stdout.split() or ["0", "none"]
@@ -38,6 +40,7 @@ def pythons() -> dict[tuple[int, ...], str]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.timeout(2 * BOUND_S)
 @pytest.mark.parametrize("which", [min, max], ids=["oldest", "newest"])
 def test_the_product_runs_on_python(which, tmp_path: Path) -> None:

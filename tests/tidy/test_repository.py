@@ -20,9 +20,8 @@ def tracked() -> list[Path]:
     return [ROOT / name for name in done.stdout.splitlines() if (ROOT / name).is_file()]
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT / "src")))
-def test_module_begins_with_its_purpose(path: Path) -> None:
-    assert ast.get_docstring(ast.parse(path.read_text())), f"{path} has no module docstring"
+def test_module_begins_with_its_purpose() -> None:
+    assert [str(path) for path in SOURCES if not ast.get_docstring(ast.parse(path.read_text()))] == []
 
 
 def test_no_vague_module_names() -> None:

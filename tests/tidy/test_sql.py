@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,11 +12,11 @@ import pytest
 from bettercompute.store import statements as loader
 from bettercompute.store.errors import StatementFailed
 from bettercompute.store.statements import Statement, statements
+from bettercompute.testing.thread_connection import ThreadConnection
 
 ROOT = Path(__file__).resolve().parents[2]
 STORE = ROOT / "src" / "bettercompute" / "store"
 STATEMENTS = list(statements().values())
-by_name = pytest.mark.parametrize("statement", STATEMENTS, ids=lambda statement: statement.name)
 
 # Rows are locked in this order, and then everything else is written; within a table by its key.
 LOCK_ORDER = ("node_sessions", "nodes", "node_certs", "commands")
@@ -36,6 +36,21 @@ _TOUCHED = re.compile(
     r"\bINSERT\s+INTO\s+(?P<inserted>\w+)|\bFOR\s+(?P<strength>NO\s+KEY\s+UPDATE|UPDATE|SHARE|KEY\s+SHARE)\b",
     re.IGNORECASE,
 )
+
+
+def for_each_statement(check: Callable[[Statement], None]) -> Callable[[], None]:
+    """Make one test that names every statement which fails a check. A test for each would cost more than the check."""
+
+    def test() -> None:
+        wrong = []
+        for statement in STATEMENTS:
+            try:
+                check(statement)
+            except AssertionError as error:
+                wrong.append(f"{statement.name}: {error}")
+        assert not wrong, "\n".join(wrong)
+
+    return test
 
 
 def bare(sql: str) -> str:
@@ -150,7 +165,7 @@ def test_every_statement_is_used() -> None:
     assert [statement.name for statement in STATEMENTS if f'"{statement.name}"' not in text] == []
 
 
-@by_name
+@for_each_statement
 def test_marks_are_true(statement: Statement) -> None:
     text = bare(statement.sql)
     if statement.mark == "fenced":
@@ -166,7 +181,7 @@ def test_marks_are_true(statement: Statement) -> None:
         assert not compared, f"a fact is true whatever session carried it, this compares {compared}"
 
 
-@by_name
+@for_each_statement
 def test_only_the_clock_of_record_is_read(statement: Statement) -> None:
     text = OUR_CLOCK.sub(" ", re.sub(r"/\*.*?\*/|--[^\n]*", " ", statement.sql))
     assert not CLOCKS.search(text)
@@ -181,14 +196,14 @@ def test_migrations_read_the_clock_by_its_name_only() -> None:
         assert clocks == ["statement_timestamp"] * defined, path
 
 
-@by_name
+@for_each_statement
 def test_locks_are_taken_in_their_order(statement: Statement) -> None:
     ranks = [LOCK_ORDER.index(touch.table) for touch in touches(statement.sql) if touch.table in LOCK_ORDER
              and touch.how != "insert"]  # fmt: skip
     assert ranks == sorted(ranks), "lock order: " + ", ".join(LOCK_ORDER)
 
 
-@by_name
+@for_each_statement
 def test_rows_are_locked_in_the_order_of_their_key(statement: Statement) -> None:
     for touch in touches(statement.sql):
         if touch.how != "lock" or touch.table not in KEYS:
@@ -201,7 +216,7 @@ def test_rows_are_locked_in_the_order_of_their_key(statement: Statement) -> None
         )
 
 
-@by_name
+@for_each_statement
 def test_many_rows_are_locked_before_they_are_written(statement: Statement) -> None:
     touched = touches(statement.sql)
     for index, touch in enumerate(touched):
@@ -217,36 +232,18 @@ def test_many_rows_are_locked_before_they_are_written(statement: Statement) -> N
         assert locked_first or single, f"{touch.table}: first SELECT ... ORDER BY {key} FOR NO KEY UPDATE, and read it"
 
 
-@by_name
-async def test_postgres_takes_it(statement: Statement, prepared) -> None:
-    try:
-        await prepared(statement)
-    except StatementFailed as failure:
-        pytest.fail(str(failure))
+def test_postgres_takes_it(dsn: str) -> None:
+    with ThreadConnection(dsn, application_name="tests") as connection:
 
+        def prepare(statement: Statement) -> None:
+            if statement.sql.partition("*/")[2].strip().startswith("LOCK"):
+                return  # a utility statement cannot be prepared
+            try:
+                connection.script(f'PREPARE "{statement.name}" AS {statement.sql}')
+            except StatementFailed as failure:
+                raise AssertionError(failure) from None
 
-@pytest.fixture(scope="module")
-def module_dsn(postgres_server):
-    """One migrated database for all statements: they are prepared, not run."""
-    address = postgres_server.create_database()
-    yield address
-    postgres_server.drop_database(address)
-
-
-@pytest.fixture
-async def prepared(module_dsn):
-    from bettercompute.store.database import DedicatedConnection
-
-    connection = await DedicatedConnection.open(module_dsn, application_name="tests")
-    numbers = itertools.count(1)
-
-    async def prepare(statement: Statement) -> None:
-        if statement.sql.partition("*/")[2].strip().startswith("LOCK"):
-            return  # a utility statement cannot be prepared
-        await connection.script(f"PREPARE p{next(numbers)} AS {statement.sql}")
-
-    yield prepare
-    await connection.close()
+        for_each_statement(prepare)()
 
 
 @pytest.mark.parametrize(

@@ -98,8 +98,10 @@ def real(home):
             process.kill()
 
 
-@pytest.fixture(scope="module", params=["recorded", "real"] if PROGRAM else ["recorded"])
+@pytest.fixture(scope="module", params=["recorded", "real"])
 def address(request, tmp_path_factory):
+    if request.param == "real" and PROGRAM is None:
+        pytest.skip("needs vault")
     with recorded() if request.param == "recorded" else real(tmp_path_factory.mktemp("vault")) as found:
         yield found
 

@@ -1,0 +1,88 @@
+"""Each capability works once, from the command line to a real node. All share one stack; tests/e2e has the details."""
+
+import getpass
+import json
+import os
+import subprocess
+
+import httpx
+import pytest
+
+from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, dev_stack, until
+
+NODE = "node-1"
+
+
+@pytest.fixture(scope="module")
+def stack():
+    with dev_stack("--nodes", "1") as running:
+        until(lambda: running.client.get(f"/v1/nodes/{NODE}")["state"] == "connected", what="the node")
+        yield running
+
+
+def in_a_process(stack, *arguments, given=b""):
+    """Run a command that needs real standard streams, and return its output."""
+    command = [*BETTER_COMPUTE, *arguments]
+    return subprocess.check_output(command, env=stack.environment, input=given, timeout=WAIT_S)
+
+
+def test_a_machine_joins_and_is_revoked(stack, tmp_path):
+    [token] = [word for word in stack.run("token", "create", "--node-id", "new").stdout.split() if "bcj1_" in word]
+    config = tmp_path / "config.toml"
+    config.write_text(f'state_dir = "{tmp_path}/state"\n')
+    subprocess.run([*BCD, "join", "--config", config], input=token, text=True, check=True, timeout=WAIT_S)
+    assert "new" in stack.run("nodes", "list").stdout
+    stack.run("nodes", "revoke", "new", "--reason", "smoke")
+    assert "smoke" in stack.run("audit", "--json").stdout
+
+
+def test_a_command_refreshes_the_inventory(stack):
+    stack.run("run", "inventory.refresh", "--node", NODE)
+    assert "succeeded" in stack.run("commands", "list", "--node", NODE).stdout
+    assert os.uname().release in stack.run("nodes", "show", NODE, "--json").stdout
+
+
+def test_a_script_gets_a_secret_that_its_output_does_not_show(stack):
+    in_a_process(stack, "secrets", "set", "key", given=b"made-up-value")
+    script = 'test "$KEY" = "made-up"-value && echo "got $KEY"'
+    printed = stack.run("script", NODE, "--secret", "KEY=secret://key", "--", "sh", "-c", script).stdout
+    assert "got " in printed
+    assert "made-up-value" not in printed
+
+
+def test_a_program_runs_through_a_tunnel(stack):
+    assert in_a_process(stack, "exec", NODE, "--", "id", "-un").decode().strip() == getpass.getuser()
+
+
+def test_a_file_is_copied(stack, tmp_path):
+    (tmp_path / "sent").write_bytes(bytes(range(256)))
+    in_a_process(stack, "cp", str(tmp_path / "sent"), f"{NODE}:{tmp_path}/arrived")
+    assert (tmp_path / "arrived").read_bytes() == bytes(range(256))
+
+
+def test_desired_state_is_applied(stack):
+    done = stack.run("spec", "set", NODE, "--section", "daemon", '{"log_level": "warning"}', "--wait", "2m")
+    assert "applied" in done.stdout + done.stderr
+
+
+def test_a_rollout_succeeds(stack):
+    stack.run("rollouts", "spec", "--section", "daemon", '{"log_level": "error"}', "--node", NODE)
+    assert "succeeded" in stack.run("rollouts", "list").stdout
+
+
+def test_a_viewer_reads_and_changes_nothing(stack):
+    token = json.loads(stack.run("api-token", "create", "eyes", "--role", "viewer", "--json").stdout)["token"]
+    headers = {"authorization": f"Bearer {token}"}
+    with httpx.Client(base_url=stack.ready["api"], headers=headers, trust_env=False, timeout=WAIT_S) as api:
+        assert api.get(f"/v1/nodes/{NODE}").status_code == 200
+        assert api.delete(f"/v1/nodes/{NODE}").status_code == 403
+
+
+def test_the_console_is_served(stack):
+    page = httpx.get(f"{stack.ready['api']}/console/", trust_env=False, timeout=WAIT_S)
+    assert (page.status_code, "<script" in page.text) == (200, True)
+
+
+def test_the_doctor_finds_no_fault(stack):
+    # 4 stands for warnings, such as of a disk that is almost full.
+    assert stack.run("doctor", check=False).returncode in {0, 4}

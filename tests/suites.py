@@ -1,0 +1,68 @@
+"""Which files `make test` runs and which `make test-system`. Each file is in exactly one of the two."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parent
+# `make test` has five minutes on two cores. It runs every file that is not named here, or below a folder named here.
+SYSTEM = {
+    TESTS / name
+    for name in (
+        "e2e",
+        "kills",
+        "tpm",
+        # These start programs: the command line, PostgreSQL servers of their own, linters.
+        "security/test_hostile_gateway_process.py",
+        "tidy/test_tools.py",
+        "unit/cli/test_copy.py",
+        "unit/cli/test_exec.py",
+        "unit/cli/test_forward.py",
+        "unit/cli/test_late.py",
+        "unit/cli/test_sim.py",
+        "unit/cli/test_unsent_input.py",
+        "unit/daemon/test_journal_faults.py",
+        "unit/daemon/test_programs.py",
+        "unit/daemon/test_tunnel_programs.py",
+        "unit/pki/test_other_implementation.py",
+        "unit/server/test_backup.py",
+        "unit/store/test_connecting.py",
+        "unit/store/test_embedded.py",
+        "unit/store/test_embedded_keeper.py",
+        "unit/testing/test_bench_smoke.py",
+        # These cut the power at every write, or search through faults and races.
+        "contract/gateway/test_contention.py",
+        "sim/test_herd.py",
+        "sim/test_seeds.py",
+        "unit/daemon/test_identity.py",
+        "unit/services/test_rotation_files.py",
+        "unit/session/test_conversation_properties.py",
+    )
+}
+
+
+def suite_of(path: Path) -> str:
+    """Return the suite that a test file belongs to."""
+    return "quick" if SYSTEM.isdisjoint((path, *path.parents)) else "system"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", choices=("quick", "system"), help="run only the files of `make test` or `test-system`")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the files of the other suite. A marker would cost every worker their import."""
+    wanted = config.getoption("suite")
+    if wanted and collection_path.match("test_*.py") and suite_of(collection_path) != wanted:
+        return True
+    return None
+
+
+def left_out(config: pytest.Config) -> list[str]:
+    """Return the lines that say what this run did not collect."""
+    if config.getoption("suite") != "quick":
+        return []
+    count = sum(suite_of(path) == "system" for path in TESTS.rglob("test_*.py"))
+    return [f"not run: {count} files with real processes, kills, the browser and hosts; `make test-system` runs them"]
