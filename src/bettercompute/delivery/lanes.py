@@ -7,6 +7,8 @@ docs/delivery.md, "Commands".
 
 free = min(credits, free as reported) - (sent on this stream - received as reported)
 
+A daemon that leaves `received` out reports 0. Then the commands that it has not answered count as on their way.
+
 A command that an operator abandons is also stopped on its node. Otherwise it would keep its credit until its timeout.
 """
 
@@ -50,6 +52,8 @@ class GatewayLane:
     """Commands of this lane that this stream has carried."""
     holders: frozenset[str] = frozenset()
     """Commands that hold a credit."""
+    unanswered: frozenset[str] = frozenset()
+    """Those of `holders` that were sent on this stream and have had no update."""
 
     @property
     def available(self) -> int:
@@ -71,6 +75,18 @@ def on_sent(lane: GatewayLane, *command_ids: str) -> GatewayLane:
         free=lane.free - count,
         sent=lane.sent + count,
         holders=lane.holders.union(command_ids),
+        unanswered=lane.unanswered.union(command_ids),
+    )
+
+
+def on_answered(lane: GatewayLane, command_id: str) -> GatewayLane:
+    """Return the count after an update that shows that a command has arrived and goes on."""
+    return GatewayLane(
+        credits=lane.credits,
+        free=lane.free,
+        sent=lane.sent,
+        holders=lane.holders,
+        unanswered=lane.unanswered - {command_id},
     )
 
 
@@ -84,6 +100,7 @@ def on_freed(lane: GatewayLane, *command_ids: str) -> GatewayLane:
         free=min(lane.credits, lane.free + len(released)),
         sent=lane.sent,
         holders=lane.holders - released,
+        unanswered=lane.unanswered - released,
     )
 
 
@@ -93,7 +110,7 @@ def resynchronize(lane: GatewayLane, *, free: int, received: int) -> GatewayLane
     A daemon with 0 free credits may run more commands than it has credits. Then `lane.holders` shows by how many. If
     the daemon claims to have received more commands than were sent, it gains no credits.
     """
-    in_transit = max(0, lane.sent - received)
+    in_transit = max(0, lane.sent - received) if received else len(lane.unanswered)
     corrected = min(lane.credits, free) - in_transit
     if free == 0:
         corrected = min(corrected, lane.credits - len(lane.holders))

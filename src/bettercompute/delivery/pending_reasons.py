@@ -28,6 +28,7 @@ class WaitingFor(StrEnum):
     NODE_REVOKED = "node-revoked"
     NODE_LOCKED = "node-locked"
     NO_SESSION = "no-session"
+    JOURNAL_ROLLED_BACK = "journal-rolled-back"
     DRAINING = "draining"
     UPGRADE_ONLY = "upgrade-only"
     KIND_NOT_ALLOWED = "kind-not-allowed"
@@ -107,6 +108,8 @@ class WaitingFacts:
     """Commands of this session that an administrator abandoned: they may still hold a credit on the node."""
     led_by: str | None = None
     """The user who releases the steps of an approved rolling run. Set only while this command waits for its step."""
+    journal_rolled_back: bool = False
+    """The node's last Hello named an earlier state of its journal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,6 +211,15 @@ def _no_session(facts: WaitingFacts) -> str | None:
     return f"{facts.node_id} has no session: it is {facts.node_state}{why}; see `bcd status` there"
 
 
+def _journal_rolled_back(facts: WaitingFacts) -> str | None:
+    if not facts.journal_rolled_back:
+        return None
+    return (
+        f"the journal of {facts.node_id} is older than what it has reported, as after a restored disk: it gets no "
+        "command until its daemon connects with a new journal id, which bcd does by itself"
+    )
+
+
 def _draining(facts: WaitingFacts) -> str | None:
     if not facts.gateway_draining:
         return None
@@ -297,6 +309,7 @@ _PENDING: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.APPROVALS, _approvals),
     (WaitingFor.NODE_REVOKED, _node_revoked),
     (WaitingFor.NODE_LOCKED, _node_locked),
+    (WaitingFor.JOURNAL_ROLLED_BACK, _journal_rolled_back),
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.NOT_BEFORE, _not_before),
     (WaitingFor.BUSY, _busy),
@@ -305,6 +318,7 @@ _PENDING: tuple[tuple[WaitingFor, Rule], ...] = (
 _IN_FLIGHT: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.NODE_REVOKED, _node_revoked),
     (WaitingFor.NODE_LOCKED, _node_locked),
+    (WaitingFor.JOURNAL_ROLLED_BACK, _journal_rolled_back),
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.CANCEL, _cancel),
     (WaitingFor.HELD_BACK, _with_session(_held_back)),

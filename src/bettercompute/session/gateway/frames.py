@@ -104,6 +104,8 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
         if fact.state in TERMINAL:
             freed = freed or fact.command_id in state.sent
             ended.add(fact.command_id)
+        else:
+            state = _answered(state, fact.command_id)
     if ended:
         state = fast_replace(
             without(state, ended), ending=state.ending | ended, cancels_told=state.cancels_told - ended
@@ -113,6 +115,14 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
     if freed:
         effects.append(PokeDispatch())
     return state, tuple(effects)
+
+
+def _answered(state: GatewaySession, command_id: str) -> GatewaySession:
+    key = state.sent.get(command_id, 0)
+    lane = state.lanes.get(key)
+    if lane is None or command_id not in lane.unanswered:
+        return state
+    return fast_replace(state, lanes={**state.lanes, key: lanes.on_answered(lane, command_id)})
 
 
 def _requeue_busy(state: GatewaySession, update: messages.CommandUpdate) -> Outcome:

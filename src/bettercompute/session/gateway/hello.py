@@ -266,8 +266,10 @@ def _reconnect_facts(
         daemon_version=hello.daemon_version,
         journal_changed=journal.changed,
         boot_changed=verdict.boot_changed,
-        doubtful=verdict.duplicate or verdict.forked,
-        proven=facts.gateway.hello_proven,
+        # A Hello that a proxy could have forged proves no success. Its claims of a lost journal or a reboot still
+        # count: to fail a command in error does less harm than to run it twice.
+        doubtful=verdict.duplicate or verdict.forked or not facts.gateway.hello_proven,
+        proven=True,
         running=frozenset(hello.running_command_ids),
         results=results,
         allowed_kinds=facts.certificate.allowed_kinds,

@@ -12,6 +12,7 @@ SELECT c.id AS command_id, c.kind, c.lane::int AS lane, c.state::int AS state, c
   coalesce(l.draining OR l.drain_requested_at IS NOT NULL, false) AS gateway_draining,
   coalesce(s.upgrade_only, false) AS upgrade_only, coalesce(s.signed_only, false) AS signed_only,
   coalesce(s.capabilities, '{}') AS capabilities, p.allowed_kinds,
+  coalesce(starts_with(s.journal_id, 'rolled-back:'), false) AS journal_rolled_back,
   ARRAY (
     SELECT ROW (h.id, h.kind, h.state::int) FROM commands h
     WHERE h.node_id = c.node_id AND h.state IN (2, 3, 4) AND h.lane = c.lane AND NOT h.held_back AND h.id <> c.id
