@@ -22,7 +22,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.rollouts.pace import RolloutState
+from bettercompute.rollouts.pace import OPEN, RolloutState
 from bettercompute.rollouts.waiting import NodeSnapshot, RolloutSnapshot, why_waits
 from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
@@ -30,7 +30,7 @@ from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.rollouts import RolloutRequest
 from bettercompute.services.specs import with_sections
-from bettercompute.store import approvers, channels, rollouts
+from bettercompute.store import approvers, channels, rollout_watch, rollouts
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 Share = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
@@ -59,6 +59,13 @@ class NewRollout(Body):
     """The nodes that go first: a number, a percentage or a selector. A single canary failure halts the rollout."""
     soak_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
     """The delay between the canaries and the remaining nodes."""
+    pause_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
+    """The delay between the end of a node and the start of the next one in its place."""
+    watch_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] | None = None
+    """A node that disconnects within this time of its change keeps its place, and fails if it stays offline.
+
+    Default: 5 minutes, or 0 for a kind that only reads.
+    """
     window: Text = ""
     """Nodes are started only within these hours: `Mon-Fri 22:00-05:00 Europe/Berlin`."""
     timeout_ms: Annotated[int, Field(ge=1, le=MAX_TIMEOUT_MS)] | None = None
@@ -77,6 +84,12 @@ class ResumeRollout(Body):
     """Retry the nodes that have failed."""
     max_concurrency: Share | None = None
     max_failures: Share | None = None
+
+
+class ExcludeNode(Body):
+    """The node to take out of a rollout."""
+
+    node_id: NodeId
 
 
 class NodeCounts(BaseModel):
@@ -120,6 +133,12 @@ class RolloutShape(BaseModel):
     canaries_left: bool | None = None
     """Canaries have yet to finish, and one failure of theirs halts it. Omitted in lists."""
     soak_ms: int
+    pause_ms: int = 0
+    watch_ms: int = 0
+    offline_after_change: list[str] | None = None
+    """The nodes that disconnected after their change, and keep their places. Omitted in lists."""
+    step_error: str = ""
+    """Why the control plane keeps failing to take this rollout's next step. Empty: it works."""
     window: str
     timeout_ms: int
     not_before: str | None
@@ -188,6 +207,8 @@ async def begin(
             max_failures=request.max_failures,
             canary=request.canary,
             soak_ms=request.soak_ms,
+            pause_ms=request.pause_ms,
+            watch_ms=request.watch_ms,
             window=request.window,
             timeout_ms=request.timeout_ms,
             not_before_in_ms=request.not_before_ms,
@@ -318,6 +339,18 @@ async def cancel(
     return await _read(context, rollout_id)
 
 
+@router.post("/{rollout_id}/exclude")
+async def exclude(
+    rollout_id: RolloutId,
+    request: ExcludeNode,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
+) -> RolloutShape:
+    """Take a node out of the rollout. A waiting node is skipped, and one that has succeeded is not watched further."""
+    await services.exclude(context, rollout_id=rollout_id, node_id=request.node_id, asked_by=caller.name)
+    return await _read(context, rollout_id)
+
+
 async def _is_in_scope(context: ApiContext, caller: Principal, rollout_id: str) -> bool:
     try:
         await label_scopes.check_rollout(context.database, caller, rollout_id)
@@ -337,6 +370,8 @@ async def _read(context: ApiContext, rollout_id: str) -> RolloutShape:
     shape.canaries_left = bool(
         progress.canaries_waiting + progress.canaries_running if found.canaries_chosen else found.canaries
     )
+    offline = await rollout_watch.offline(context.database, found) if found.state in OPEN else []
+    shape.offline_after_change = [node.subject for node in offline]
     return shape
 
 
@@ -359,6 +394,9 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         pace_binding=await approved_pace.is_binding(context.database, rollout),
         canaries=rollout.canaries,
         soak_ms=rollout.soak_ms,
+        pause_ms=rollout.pause_ms,
+        watch_ms=rollout.watch_ms,
+        step_error=rollout.step_error,
         window=rollout.hours,
         timeout_ms=rollout.timeout_ms,
         not_before=rfc3339(rollout.not_before_ms),

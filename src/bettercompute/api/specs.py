@@ -20,6 +20,7 @@ from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts, read_spec, spec_json
 from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
+from bettercompute.delivery.spec_generations import SECTIONS
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import specs as services
@@ -186,7 +187,8 @@ async def set_spec(
             return spec
         return with_sections(spec, {"access": messages.NodeSpec(access=current.access)})
 
-    return await _set(context, node_id, request, edit=edit, caller=caller)
+    parts = [name for name in SECTIONS if name != "access" or name in request.spec]
+    return await _set(context, node_id, request, edit=edit, parts=parts, caller=caller)
 
 
 @router.patch("")
@@ -198,7 +200,9 @@ async def change_spec(
 ) -> SetAnswer:
     """Set the named sections of a node's spec, or units such as `host.telemetry`. The others stay as they are."""
     parts = read_parts(request.sections)
-    return await _set(context, node_id, request, edit=lambda current: with_sections(current, parts), caller=caller)
+    return await _set(
+        context, node_id, request, edit=lambda current: with_sections(current, parts), parts=list(parts), caller=caller
+    )
 
 
 async def _set(
@@ -207,6 +211,7 @@ async def _set(
     request: SetRequest | ChangeRequest,
     *,
     edit: Callable[[messages.NodeSpec], messages.NodeSpec],
+    parts: list[str],
     caller: Principal,
 ) -> SetAnswer:
     newest = await specs.newest(context.database, node_id=node_id)
@@ -221,6 +226,7 @@ async def _set(
         why=request.why,
         expected_generation=request.expected_generation,
         dry_run=request.dry_run,
+        parts=parts,
     )
     return SetAnswer(
         node_id=node_id,

@@ -15,6 +15,8 @@ from typing import Any, Final
 import structlog
 
 from bettercompute import telemetry
+from bettercompute.controllers.rollout_watch import remember_faults, watched_progress
+from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.delivery.pending_reasons import WaitingFor, describe_missing_capability
 from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.errors import Refused
@@ -33,6 +35,7 @@ from bettercompute.rollouts.pace import (
     WaitsFor,
     WaitToStart,
 )
+from bettercompute.rollouts.superseding import inner_parts, parts_left
 from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
@@ -49,7 +52,7 @@ from bettercompute.services import releases
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.specs import set_spec_in, with_sections
+from bettercompute.services.specs import set_specs_in, with_sections
 from bettercompute.store import approvers, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Transaction
@@ -66,6 +69,8 @@ REPORTS_INTERVAL_MS: Final = 200
 ACTOR: Final = "controller/rollouts"
 # At its deadline, a rollout fails only the nodes that have been offline for at least this long.
 RECONNECT_GRACE_MS: Final = 60_000
+# The most nodes that one step starts, and the most results that it reads. A spec or a report may be a megabyte in size.
+_STEP_NODES_MAX: Final = 200
 
 _WAITS_FOR_NODES: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
 
@@ -78,6 +83,9 @@ class RolloutController:
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
         self._reports_due_until_ms = 0
+        self._loop = SubjectLoop(NAME, step=self._take_step, report=self._report, world=context.world)
+        self._read_up_to: dict[str, str] = {}
+        """For each rollout with more results than one step reads: the last node that was read."""
 
     @property
     def interval_ms(self) -> int:
@@ -87,16 +95,32 @@ class RolloutController:
 
     async def reconcile(self) -> bool:
         """Take a step in each open rollout. Return whether any of them can take another step at once."""
-        more = False
-        for rollout_id in await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS):
-            more |= await self._context.database.retrying(partial(self._step, rollout_id=rollout_id))
+        return await self._loop.run(await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS))
+
+    async def _take_step(self, rollout_id: str) -> bool:
+        after = self._read_up_to.pop(rollout_id, "")
+        more, last = await self._context.database.retrying(partial(self._step, rollout_id=rollout_id, after=after))
+        if last:
+            self._read_up_to[rollout_id] = last
         return more
 
-    async def _step(self, transaction: Transaction, *, rollout_id: str) -> bool:
+    async def _report(self, rollout_id: str, error: str) -> None:
+        await rollouts.set_step_error(self._context.database, rollout_id=rollout_id, step_error=error)
+
+    async def _step(self, transaction: Transaction, *, rollout_id: str, after: str) -> tuple[bool, str]:
+        """Return whether another step can follow at once, and the node after which it must go on reading results."""
         rollout = await rollouts.lock(transaction, rollout_id=rollout_id)
         if rollout is None or not _is_supported(rollout):
-            return False
-        await self._record_results(transaction, rollout)
+            return False, ""
+        if rollout.step_error:  # rolled back if this step fails too
+            await rollouts.set_step_error(transaction, rollout_id=rollout_id, step_error="")
+            rollout = replace(rollout, revision=rollout.revision + 1)
+        # No node starts before all results are read: the next page may hold one failure too many.
+        if last := await self._record_results(transaction, rollout, after=after):
+            return True, last
+        return await self._act(transaction, rollout), ""
+
+    async def _act(self, transaction: Transaction, rollout: StoredRollout) -> bool:
         if rollout.state != RolloutState.RUNNING:
             await self._end_stopped(transaction, rollout)
             return False
@@ -110,15 +134,20 @@ class RolloutController:
 
     # Results of the nodes that were started
 
-    async def _record_results(self, transaction: Transaction, rollout: StoredRollout) -> None:
-        """Record the results of running nodes that have finished."""
+    async def _record_results(self, transaction: Transaction, rollout: StoredRollout, *, after: str) -> str:
+        """Record a page of the results of running nodes. Return its last node if the page was full."""
         ended: list[EndedNode] = []
         requeued: list[RunningNode] = []
         unanswered_command_ids: list[str] = []
         overdue_after_ms = workflows.overdue_after_ms(timeout_ms=rollout.timeout_ms, held=rollout.held)
-        for node in await rollouts.running(
-            transaction, rollout_id=rollout.rollout_id, overdue_after_ms=overdue_after_ms
-        ):
+        page = await rollouts.running(
+            transaction,
+            rollout_id=rollout.rollout_id,
+            overdue_after_ms=workflows.CONVERGE_MS if rollout.type == WorkflowType.SPEC else overdue_after_ms,
+            after=after,
+            at_most=_STEP_NODES_MAX,
+        )
+        for node in page:
             step = next_step(WorkflowType(rollout.type), _workflow_snapshot(rollout, node))
             if isinstance(step, EndWorkflow):
                 ended.append(
@@ -135,6 +164,7 @@ class RolloutController:
         )
         if ended or requeued_count:
             await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+        return page[-1].subject if len(page) == _STEP_NODES_MAX else ""
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> None:
         """Give up on nodes that are still offline, except those that have only just disconnected."""
@@ -170,8 +200,8 @@ class RolloutController:
             message = f"its approval is {approval}"
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
-        progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
-        free_slots = rollout.at_once - progress.running
+        progress = await watched_progress(transaction, rollout)
+        free_slots = min(rollout.at_once - progress.places_taken, _STEP_NODES_MAX)
         # The canaries are chosen from the nodes that are connected when the first one starts.
         ready_limit = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
         ready = (
@@ -187,7 +217,10 @@ class RolloutController:
                 if canaries_only and not rollout.canaries_chosen:
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
-                return await self._start_nodes(transaction, rollout, ready[:count])
+                nodes = ready[: min(count, _STEP_NODES_MAX)]
+                if canaries_only:
+                    await remember_faults(transaction, rollout, nodes)
+                return await self._start_nodes(transaction, rollout, nodes)
             case ReplaceCanaries():
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
@@ -226,7 +259,8 @@ class RolloutController:
         if started:
             await rollouts.start(transaction, rollout, started)
         await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
-        return len(started) < len(nodes) or all(node.data.get("unchanged") for node in started)
+        more_ready = len(started) < len(nodes) or len(nodes) == _STEP_NODES_MAX
+        return more_ready or all(node.data.get("unchanged") for node in started)
 
     async def _send_commands(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
@@ -311,22 +345,17 @@ class RolloutController:
     ) -> list[StartedNode]:
         """Publish the spec sections. A node that already has them also counts as started, so its status is checked."""
         _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
-        rollout_spec = messages.NodeSpec.FromString(spec)
+        edit = partial(_edit_spec, wanted=messages.NodeSpec.FromString(spec), parts=rollout.sections)
+        results = await set_specs_in(
+            self._context,
+            transaction,
+            {node.subject: partial(edit, superseded=node.superseded_parts) for node in nodes},
+            issued_by=rollout.created_by,
+            why=rollout.why or f"rollout {rollout.rollout_id}",
+        )
         started: list[StartedNode] = []
         for node in nodes:
-            try:
-                result = await set_spec_in(
-                    self._context,
-                    transaction,
-                    node_id=node.subject,
-                    edit=lambda current: with_sections(current, dict.fromkeys(rollout.sections, rollout_spec)),
-                    issued_by=rollout.created_by,
-                    why=rollout.why or f"rollout {rollout.rollout_id}",
-                )
-            except Refused:
-                if not started:
-                    raise
-                break  # record the nodes started so far; the next step retries this node and halts the rollout
+            result = results[node.subject]
             data = {"generation": result.generation, "unchanged": not result.changed}
             started.append(StartedNode(workflow_id=node.workflow_id, data=data))
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
@@ -363,6 +392,14 @@ class RolloutController:
             reason=reason,
             message=message,
         )
+
+
+def _edit_spec(
+    current: messages.NodeSpec, *, wanted: messages.NodeSpec, parts: Sequence[str], superseded: Sequence[str]
+) -> messages.NodeSpec:
+    """Return a node's spec with the rollout's parts, except those that newer decisions have set."""
+    left = parts_left(parts, superseded)
+    return with_sections(current, dict.fromkeys(left, wanted) | dict.fromkeys(inner_parts(left, superseded), current))
 
 
 def _is_supported(rollout: StoredRollout) -> bool:
@@ -406,7 +443,8 @@ def _workflow_snapshot(rollout: StoredRollout, node: RunningNode) -> WorkflowSna
         )
     if rollout.type == WorkflowType.SPEC:
         report = messages.StatusReport.FromString(node.report or b"")
-        section = section_snapshot(report, rollout.sections, generation=int(node.data.get("generation", 0)))
+        parts = parts_left(rollout.sections, node.superseded_parts) or rollout.sections
+        section = section_snapshot(report, parts, generation=int(node.data.get("generation", 0)))
         section = replace(section, unchanged=bool(node.data.get("unchanged")))
     return WorkflowSnapshot(
         now_ms=rollout.now_ms,
@@ -415,4 +453,5 @@ def _workflow_snapshot(rollout: StoredRollout, node: RunningNode) -> WorkflowSna
         last_attempt=rollout.now_ms >= rollout.not_after_ms and node.tries >= workflows.ATTEMPTS_MIN,
         command=command,
         section=section,
+        superseded_by=node.superseded_by,
     )

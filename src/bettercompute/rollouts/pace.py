@@ -13,6 +13,8 @@ PAUSED_MAX_MS: Final = 7 * 24 * 3_600_000
 """A rollout that nobody resumes for this long is cancelled."""
 CANARY_RETURN_MS: Final = 10 * 60_000
 """How long to wait for a disconnected canary to reconnect, counted from the end of the soak time."""
+WATCH_MS: Final = 5 * 60_000
+"""By default, a node that disconnects this soon after its change is taken for a casualty of it."""
 
 
 class RolloutState(StrEnum):
@@ -42,6 +44,10 @@ class WaitsFor(StrEnum):
     """`at_once` nodes are already running."""
     NODES = "nodes"
     """The waiting nodes are offline, locked or busy."""
+    PAUSE = "pause"
+    """The pause after a node is not over."""
+    CHANGED_NODES = "changed-nodes"
+    """Nodes that disconnected after their change keep their places."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +99,17 @@ class RolloutProgress:
     """The canary phase is over: nodes other than the canaries have started."""
     unapproved: bool = False
     """Approvers have yet to sign the rollout."""
+    offline: int = 0
+    """Nodes that disconnected soon after their change. Each keeps its place until it is back or has failed."""
+    resting: int = 0
+    """Other nodes that keep their place, until their pause is over."""
+    pause_ends_ms: int | None = None
+    """When the first of these pauses ends."""
+
+    @property
+    def places_taken(self) -> int:
+        """Return how many nodes count against `at_once`."""
+        return self.running + self.offline + self.resting
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +154,8 @@ Decision: TypeAlias = StartNodes | ReplaceCanaries | WaitToStart | Halt | Finish
 def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
     """Return the next step of a running rollout."""
     if not progress.waiting and not progress.running:
+        if progress.offline:
+            return WaitToStart(WaitsFor.CHANGED_NODES)
         return FinishRollout(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
     if progress.canaries_failed:
         return Halt("canary-failed", f"{_count_noun(progress.canaries_failed, 'canary', 'canaries')} failed")
@@ -152,21 +171,34 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
         start_ms = windows.earliest_start(pace.window, now_ms, duration_ms=pace.timeout_ms)
         if start_ms != now_ms:
             return WaitToStart(WaitsFor.WINDOW, start_ms)
-    free_slots = pace.at_once - progress.running
+    free_slots = pace.at_once - progress.places_taken
     if (
         pace.canaries
         and (canary_step := _decide_canary_phase(pace, progress, free_slots=free_slots, now_ms=now_ms)) is not None
     ):
         return canary_step
     if free_slots <= 0:
-        return WaitToStart(WaitsFor.ROOM)
+        return _wait_for_place(progress)
     return StartNodes(min(free_slots, progress.ready)) if progress.ready else WaitToStart(WaitsFor.NODES)
+
+
+def return_within_ms(watch_ms: int) -> int:
+    """Return how long a node that disconnected after its change may stay offline before it has failed."""
+    return max(CANARY_RETURN_MS, watch_ms)
+
+
+def _wait_for_place(progress: RolloutProgress) -> WaitToStart:
+    if progress.resting:
+        return WaitToStart(WaitsFor.PAUSE, progress.pause_ends_ms)
+    return WaitToStart(WaitsFor.ROOM if progress.running else WaitsFor.CHANGED_NODES)
 
 
 def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: int, now_ms: int) -> Decision | None:
     """Return the next step of the canary phase, or None if the other nodes may follow."""
     if progress.canaries_ready and free_slots > 0:
         return StartNodes(min(free_slots, progress.canaries_ready), canaries_only=True)
+    if free_slots <= 0 and not progress.running and progress.canaries_waiting:
+        return _wait_for_place(progress)
     if progress.canaries_ready or progress.canaries_running:
         return WaitToStart(WaitsFor.CANARIES)
     if progress.canaries_forgiven:
@@ -181,8 +213,10 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
     # A canary's end time can be slightly after `now_ms`. That must not cause a wait if `soak_ms` is 0.
     if pace.soak_ms and now_ms < soak_ends_ms:
         return WaitToStart(WaitsFor.SOAK, soak_ends_ms)
-    if not progress.canaries_lost or progress.past_canaries:
+    if progress.past_canaries:
         return None
+    if not progress.canaries_lost:
+        return _wait_for_place(progress) if progress.resting else None
     if now_ms < soak_ends_ms + CANARY_RETURN_MS:
         return WaitToStart(WaitsFor.CANARIES, soak_ends_ms + CANARY_RETURN_MS)
     lost = _count_noun(progress.canaries_lost, "canary", "canaries")

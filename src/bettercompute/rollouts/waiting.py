@@ -23,6 +23,8 @@ class NodeWaitsFor(StrEnum):
     SOAK = "soak"
     ROOM = "room"
     """`at_once` nodes are already running."""
+    PAUSE = "pause"
+    CHANGED_NODES = "changed-nodes"
     AWAY = "away"
     """The node is disconnected."""
     LOCKED = "locked"
@@ -67,6 +69,7 @@ _BLOCKS_ALL_NODES: Final = {
     WaitsFor.NOT_BEFORE: NodeWaitsFor.NOT_BEFORE,
     WaitsFor.WINDOW: NodeWaitsFor.WINDOW,
 }
+_KEPT_PLACES: Final = frozenset({WaitsFor.PAUSE, WaitsFor.CHANGED_NODES})
 
 
 def why_waits(rollout: RolloutSnapshot, node: NodeSnapshot) -> tuple[NodeWaitsFor, str]:
@@ -94,7 +97,7 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
         return NodeWaitsFor.UPGRADE_ONLY
     if node.other_work:
         return NodeWaitsFor.OTHER_WORKFLOW
-    if waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary:
+    if waits_for in _KEPT_PLACES or (waits_for in {WaitsFor.CANARIES, WaitsFor.SOAK} and not node.canary):
         return NodeWaitsFor(waits_for.value)
     return NodeWaitsFor.ROOM
 
@@ -106,7 +109,7 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot
             return rollout.message
         case NodeWaitsFor.APPROVAL:
             return f"approvers must sign first: better-compute approve {rollout.rollout_id}"
-        case NodeWaitsFor.NOT_BEFORE | NodeWaitsFor.SOAK:
+        case NodeWaitsFor.NOT_BEFORE | NodeWaitsFor.SOAK | NodeWaitsFor.PAUSE:
             return f"until {until}"
         case NodeWaitsFor.WINDOW:
             return f"it opens {until}" if until else "it does not open"
@@ -114,6 +117,8 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot
             return "the canaries go first"
         case NodeWaitsFor.ROOM:
             return f"at most {rollout.at_once} at once"
+        case NodeWaitsFor.CHANGED_NODES:
+            return "nodes that disconnected after their change must come back first"
         case NodeWaitsFor.LOCKED:
             return "its turn comes when it is unlocked"
         case NodeWaitsFor.UPGRADE_ONLY:

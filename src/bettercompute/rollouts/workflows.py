@@ -84,6 +84,8 @@ class WorkflowSnapshot:
     """This is the last attempt: if the node does not accept the command, the workflow fails."""
     command: CommandSnapshot | None = None
     section: SectionSnapshot | None = None
+    superseded_by: str = ""
+    """Names the newer decision that has overtaken this work. Empty: there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +119,9 @@ NOT_UPGRADED: Final = frozenset({"pinned", "unsupported", "rejected-unsupported"
 # one.
 UNCHANGED: Final = "unchanged"
 SPEC_UNCHANGED: Final = "the node's spec already had this change"
+# The reasons for skipping a node that a newer decision has overtaken, or that an operator has taken out.
+SUPERSEDED: Final = "superseded"
+EXCLUDED: Final = "excluded"
 
 _NOT_CONVERGING: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
 
@@ -148,7 +153,18 @@ def overdue_after_ms(*, timeout_ms: int, held: bool) -> int:
 
 def next_step(workflow_type: WorkflowType, status: WorkflowSnapshot) -> Step:
     """Return what follows for a running workflow."""
-    return _STEPS[workflow_type](status)
+    step = _STEPS[workflow_type](status)
+    if status.superseded_by and _proves_nothing(workflow_type, step):
+        return EndWorkflow(WorkflowState.SKIPPED, SUPERSEDED, status.superseded_by)
+    return step
+
+
+def _proves_nothing(workflow_type: WorkflowType, step: Step) -> bool:
+    """Return whether overtaken work has ended without a result of its own. A real failure still counts."""
+    if not isinstance(step, EndWorkflow):
+        return isinstance(step, Requeue)
+    # The node's report may be about the newer value, and must not vouch for this one.
+    return step.reason == "cancelled" or (workflow_type is WorkflowType.SPEC and step.state != WorkflowState.FAILED)
 
 
 def _after_command(status: WorkflowSnapshot) -> Step:

@@ -23,10 +23,11 @@ from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
 from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
-from bettercompute.rollouts.pace import OPEN, RolloutState
+from bettercompute.rollouts.pace import OPEN, WATCH_MS, RolloutState
 from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import (
     CONVERGE_MS,
+    EXCLUDED,
     SPEC_UNCHANGED,
     UNCHANGED,
     WorkflowState,
@@ -38,12 +39,13 @@ from bettercompute.services.access import check_login
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands import payloads
-from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, plan_run
+from bettercompute.services.commands.enqueue import EnqueueRequest, check_times, enqueue_in, kind_named, plan_run
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.rules import check_host_units, check_references, check_unit_rights
 from bettercompute.services.specs import with_access_rules, with_sections
-from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts
+from bettercompute.services.superseding import supersede_parts, supersede_upgrades
+from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts, superseding
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.nodes import SelectedNode
@@ -91,6 +93,10 @@ class RolloutRequest:
     """Count against the approver set's hourly allowance of commands without approval."""
     why: str = ""
     idempotency_key: str | None = None
+    watch_ms: int | None = None
+    """A node that disconnects within this time of its change keeps its place. None: `WATCH_MS`, or 0 for a read."""
+    pause_ms: int = 0
+    """How long a node keeps its place after its change."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,6 +217,43 @@ async def cancel(context: ServiceContext, *, rollout_id: str, asked_by: str) -> 
         await _cancel(context, transaction, rollout, asked_by=asked_by)
 
 
+async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, asked_by: str) -> None:
+    """Take a node out of a rollout: skip it if it waits, and stop watching it if it has succeeded."""
+    async with context.database.transaction() as transaction:
+        rollout = await _lock(transaction, rollout_id)
+        if rollout.state not in OPEN:
+            raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}")
+        work = await rollouts.work_on(transaction, rollout_id=rollout_id, node_id=node_id)
+        if work is None:
+            raise refuse(
+                Reason.NOT_FOUND,
+                f"node {shown(node_id)} is not in this rollout: see `better-compute rollouts nodes {rollout_id}`",
+            )
+        workflow_id, state, command_id = work
+        if state == WorkflowState.WAITING:
+            message = f"excluded by {asked_by}"
+            ended = EndedNode(workflow_id=workflow_id, state=WorkflowState.SKIPPED, reason=EXCLUDED, message=message)
+            await rollouts.end_workflows(transaction, rollout, [ended])
+            held_ids = [] if command_id is None else [command_id]
+            await cancel_commands(context, transaction, held_ids, asked_by=asked_by, why=message)
+        elif state != WorkflowState.SUCCEEDED:
+            cure = f": `better-compute commands cancel {command_id}` stops it" if command_id else ""
+            raise refuse(
+                Reason.CONFLICT,
+                f"node {node_id} cannot be excluded, because its state is {state}"
+                + (cure if state == WorkflowState.RUNNING else ""),
+            )
+        elif await approved_pace.is_binding(transaction, rollout):
+            raise refuse(
+                Reason.CONFLICT,
+                f"approvers rely on the watch of node {node_id}: cancel the rollout, and begin one for the other nodes",
+            )
+        else:
+            await rollouts.stop_watching(transaction, workflow_id=workflow_id)
+        await rollouts.touch(transaction, rollout_id=rollout_id)
+        await _audit(context, transaction, "rollout.exclude", rollout_id, asked_by, {"node": node_id})
+
+
 async def cancel_batch(
     context: ServiceContext, *, batch_id: str, cancelled_by: str, reason: str = ""
 ) -> tuple[list[str], list[str]]:
@@ -311,11 +354,13 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     if request.soak_ms and request.canary.strip() in _NO_CANARY:
         raise refuse(Reason.BAD_REQUEST, "soak_ms needs canaries: set canary, for example to 1 or 10%")
     rollout_id = context.world.ids.uuid7()
+    older = await _lock_older(transaction, request)
     plan = await _plan(context, transaction, request)
     now_ms = await controller_runs.now_ms(transaction)
     not_after_in_ms = _offline_wait_ms(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
     canaries, canary_ids = await _canaries(transaction, request, plan)
+    await _supersede(context, transaction, request, plan, older, rollout_id=rollout_id)
     held_commands = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
     total = len(plan.nodes)
     rollout = RolloutInsert(
@@ -332,6 +377,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         canaries_chosen=bool(canary_ids),
         canaries_named=bool(canary_ids),
         soak_ms=request.soak_ms,
+        watch_ms=_watch_ms(request, plan),
+        pause_ms=request.pause_ms,
         hours=str(parse_window(request.window)) if request.window else "",
         timeout_ms=plan.timeout_ms,
         not_before_ms=now_ms + request.not_before_in_ms if request.not_before_in_ms else None,
@@ -363,6 +410,42 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     event = {"rolloutId": rollout_id, "by": request.asked_by, "kind": plan.kind or plan.type.value, "nodes": total}
     await _publish_event(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, event)
     return rollout_id
+
+
+async def _lock_older(transaction: Transaction, request: RolloutRequest) -> list[StoredRollout]:
+    """Lock the rollouts that this one may supersede, so that they change no node that it finds up to date."""
+    if request.spec is not None:
+        return await superseding.lock(transaction, kind="")
+    if request.version or kind_named(request.kind).name == UPGRADE_KIND:
+        return await superseding.lock(transaction, kind=UPGRADE_KIND)
+    return []
+
+
+async def _supersede(
+    context: ServiceContext,
+    transaction: Transaction,
+    request: RolloutRequest,
+    plan: _Plan,
+    older: Sequence[StoredRollout],
+    *,
+    rollout_id: str,
+) -> None:
+    node_ids, message = [node.node_id for node in plan.nodes], f"superseded by rollout {rollout_id}"
+    if plan.type is WorkflowType.SPEC:
+        await supersede_parts(transaction, older, node_ids=node_ids, parts=_parts(request), message=message)
+    elif plan.kind == UPGRADE_KIND:
+        version = request.version or str(request.payload.get("target_version"))
+        await supersede_upgrades(
+            context, transaction, older, node_ids=node_ids, version=version, asked_by=request.asked_by, message=message
+        )
+
+
+def _watch_ms(request: RolloutRequest, plan: _Plan) -> int:
+    if request.watch_ms is not None:
+        return request.watch_ms
+    kind = KINDS.get(plan.kind)
+    only_reads = kind is not None and kind.retry_safe and not kind.self_terminating and not kind.destructive
+    return 0 if only_reads else WATCH_MS
 
 
 async def _plan(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> _Plan:
@@ -700,5 +783,7 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         request.unbatched,
         request.version,
         *sorted(request.parts),
+        # Only where given, so that a request that an older release has stored keeps its hash.
+        *([request.watch_ms, request.pause_ms] if request.watch_ms is not None or request.pause_ms else []),
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from bettercompute.delivery.access_section import with_ticket_keys
 from bettercompute.delivery.desired_state import next_generation
-from bettercompute.delivery.spec_generations import SpecContext, changed_sections, compose
+from bettercompute.delivery.spec_generations import NewGeneration, SpecContext, changed_sections, compose
 from bettercompute.delivery.spec_parts import replace_part
 from bettercompute.errors import Refused
+from bettercompute.pki.intent import IntentSigner
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.superseding import supersede_parts
 from bettercompute.services.unknown_node import no_node
-from bettercompute.store import specs
+from bettercompute.store import audit, specs, superseding
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.signing import Signing, signer_of
 from bettercompute.store.specs import LockedSpec
@@ -39,12 +41,19 @@ async def set_spec(
     why: str = "",
     expected_generation: int | None = None,
     dry_run: bool = False,
+    parts: Sequence[str] = (),
 ) -> SpecResult:
     """Apply `edit` to the current spec and publish the result, unless nothing changed.
+
+    `parts` are those that an operator decides hereby. No older rollout sets them afterwards, even if nothing changed.
 
     Raises `Refused` for an unknown node, or if the node's generation is not `expected_generation`.
     """
     async with context.database.transaction() as transaction:
+        if parts and not dry_run:
+            older = await superseding.lock(transaction, kind="", node_id=node_id)
+            message = f"superseded by a spec that {issued_by} has set"
+            await supersede_parts(transaction, older, node_ids=[node_id], parts=parts, message=message)
         return await set_spec_in(
             context,
             transaction,
@@ -69,39 +78,73 @@ async def set_spec_in(
     dry_run: bool = False,
 ) -> SpecResult:
     """Like `set_spec`, but in the caller's transaction."""
-    locked = await specs.lock(transaction, node_id=node_id)
-    if locked is None:
-        raise await no_node(transaction, [node_id])
-    before_generation = locked.generations.generation
-    current = messages.NodeSpec() if locked.body is None else locked.body.full
-    spec = await with_access_rules(transaction, edit(current), signing=context.signing, issuer=context.trust_domain)
-    changed = changed_sections(current, spec)
-    result = SpecResult(generation=before_generation, before_generation=before_generation, changed=changed, spec=spec)
-    if locked.body is not None and not changed:
-        return result
-    if expected_generation not in {None, before_generation}:
-        raise _stale_generation_error(node_id, expected=expected_generation, found=before_generation)
-    if dry_run:
-        return result
-    generation = await publish(
+    results = await set_specs_in(
+        context,
         transaction,
-        locked,
-        spec,
-        node_id=node_id,
-        trust_domain=context.trust_domain,
-        signing=context.signing,
+        {node_id: edit},
         issued_by=issued_by,
         why=why,
+        expected_generation=expected_generation,
+        dry_run=dry_run,
     )
-    await context.record(
-        transaction,
-        actor=issued_by,
-        action="spec.set",
-        target=f"node/{node_id}",
-        why=why,
-        details={"generation": generation, "before": before_generation, "changed": list(changed)},
-    )
-    return SpecResult(generation=generation, before_generation=before_generation, changed=changed, spec=spec)
+    return results[node_id]
+
+
+async def set_specs_in(
+    context: ServiceContext,
+    transaction: Transaction,
+    edits: Mapping[str, Callable[[messages.NodeSpec], messages.NodeSpec]],
+    *,
+    issued_by: str,
+    why: str = "",
+    expected_generation: int | None = None,
+    dry_run: bool = False,
+) -> dict[str, SpecResult]:
+    """Like `set_spec_in`, with an edit for each of many nodes. A refusal for one node publishes nothing.
+
+    The number of statements does not depend on the number of nodes.
+    """
+    locked_specs = await specs.lock_many(transaction, node_ids=list(edits))
+    if unknown := sorted(edits.keys() - locked_specs.keys()):
+        raise await no_node(transaction, unknown)
+    signer = None
+    results: dict[str, SpecResult] = {}
+    generations: dict[str, NewGeneration] = {}
+    for node_id, locked in locked_specs.items():
+        before = locked.generations.generation
+        current = messages.NodeSpec() if locked.body is None else locked.body.full
+        spec = edits[node_id](current)
+        if context.signing is None:
+            _check_unsigned_access(spec)
+        elif spec.HasField("access"):
+            signer = signer or await context.signing.signer(transaction)
+            spec = with_ticket_keys(spec, signer.key.public_key(), issuer=context.trust_domain)
+        changed = changed_sections(current, spec)
+        generation = before
+        if locked.body is None or changed:
+            if expected_generation not in {None, before}:
+                raise _stale_generation_error(node_id, expected=expected_generation, found=before)
+            if not dry_run:
+                signer = signer or await signer_of(context.signing, transaction)
+                new = _compose(locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer)
+                generations[node_id], generation = new, new.generation
+        results[node_id] = SpecResult(generation=generation, before_generation=before, changed=changed, spec=spec)
+    if generations:
+        now_ms = next(iter(locked_specs.values())).now_ms
+        await specs.publish_many(transaction, generations, issued_at_ms=now_ms, issued_by=issued_by, why=why)
+        details = {
+            f"node/{node_id}": {
+                "generation": result.generation,
+                "before": result.before_generation,
+                "changed": list(result.changed),
+            }
+            for node_id, result in results.items()
+            if node_id in generations
+        }
+        await audit.record_each(
+            transaction, details, actor=issued_by, action="spec.set", why=why, draw_id=context.world.ids.uuid7
+        )
+    return results
 
 
 async def publish(
@@ -122,15 +165,25 @@ async def publish(
     signer = await signer_of(signing, transaction)
     if signer is not None:
         spec = with_ticket_keys(spec, signer.key.public_key(), issuer=trust_domain)
+    new = _compose(locked, spec, node_id=node_id, trust_domain=trust_domain, signer=signer)
+    await specs.publish(transaction, new, node_id=node_id, issued_at_ms=locked.now_ms, issued_by=issued_by, why=why)
+    return new.generation
+
+
+def _compose(
+    locked: LockedSpec, spec: messages.NodeSpec, *, node_id: str, trust_domain: str, signer: IntentSigner | None
+) -> NewGeneration:
     spec_context = SpecContext(
         node_id=node_id,
         trust_domain=trust_domain,
         generation=next_generation(locked.generations),
         issued_at_ms=locked.now_ms,
     )
-    new = compose(spec, before=locked.body, of=spec_context, signer=signer)
-    await specs.publish(transaction, new, node_id=node_id, issued_at_ms=locked.now_ms, issued_by=issued_by, why=why)
-    return new.generation
+    try:
+        return compose(spec, before=locked.body, of=spec_context, signer=signer)
+    except Refused as refused:
+        message = f"the spec of node {node_id}: {refused.message}"
+        raise Refused(message, status=refused.status, reason=refused.reason) from None
 
 
 def with_sections(current: messages.NodeSpec, sections: Mapping[str, messages.NodeSpec | None]) -> messages.NodeSpec:
@@ -150,17 +203,21 @@ async def with_access_rules(
 ) -> messages.NodeSpec:
     """Return the spec with the current keys for tunnel tickets in its section `access`, if it has one."""
     if signing is None:
-        if spec.access.ops and not spec.access.ticket_jwks:
-            raise refuse(
-                Reason.BAD_REQUEST,
-                "spec: access.ops has no effect here, because this installation does not sign commands: leave it out, "
-                "or set `command_signing = true` in [pki] of the control plane's configuration first",
-            )
+        _check_unsigned_access(spec)
         return spec
     if not spec.HasField("access"):
         return spec
     signer = await signing.signer(queries)
     return with_ticket_keys(spec, signer.key.public_key(), issuer=issuer)
+
+
+def _check_unsigned_access(spec: messages.NodeSpec) -> None:
+    if spec.access.ops and not spec.access.ticket_jwks:
+        raise refuse(
+            Reason.BAD_REQUEST,
+            "spec: access.ops has no effect here, because this installation does not sign commands: leave it out, "
+            "or set `command_signing = true` in [pki] of the control plane's configuration first",
+        )
 
 
 def _stale_generation_error(node_id: str, *, expected: int | None, found: int) -> Refused:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -55,6 +55,27 @@ async def record(queries: Queries, entry: NewEntry) -> None:
         why=entry.why,
         outcome=entry.outcome,
         details=json_columns.encode(entry.details),
+    )
+
+
+async def record_each(
+    queries: Queries,
+    details_by_target: Mapping[str, Mapping[str, Any]],
+    *,
+    actor: str,
+    action: str,
+    why: str,
+    draw_id: Callable[[], str],
+) -> None:
+    """Record one action that was done to many targets, with an entry for each."""
+    await queries.execute(
+        "audit.insert_many",
+        ids=[draw_id() for _ in details_by_target],
+        targets=list(details_by_target),
+        details=[json_columns.encode(details) for details in details_by_target.values()],
+        actor=actor,
+        action=action,
+        why=why,
     )
 
 

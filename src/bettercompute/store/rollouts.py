@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol.statuses import Reason
+from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import RolloutProgress
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.store import channels, json_columns
@@ -57,6 +58,10 @@ class RolloutTerms:
     """Count against the approver set's hourly allowance of commands without approval."""
     why: str = ""
     created_by: str
+    watch_ms: int = 0
+    """A node that disconnects within this time of its change keeps its place."""
+    pause_ms: int = 0
+    """A node keeps its place for this long after its change."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +96,8 @@ class StoredRollout(RolloutTerms):
     revision: int
     """Rises with each change."""
     now_ms: int
+    step_error: str = ""
+    """Why the controller's step keeps failing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,6 +121,8 @@ class ReadyNode:
     canary: bool
     command_id: str | None
     capabilities: Sequence[str]
+    superseded_parts: Sequence[str] = ()
+    """The parts of the spec that newer decisions have set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +141,8 @@ class RunningNode:
     command_message: str
     report: bytes | None
     """The node's last StatusReport. Set only in a spec rollout."""
+    superseded_by: str = ""
+    superseded_parts: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -298,8 +309,13 @@ async def ready(transaction: Transaction, *, rollout_id: str, at_most: int) -> l
     return [ReadyNode(**dict(row)) for row in rows]
 
 
-async def running(transaction: Transaction, *, rollout_id: str, overdue_after_ms: int) -> list[RunningNode]:
-    """Return the running nodes whose command has ended or is missing, or that started `overdue_after_ms` ago."""
+async def running(
+    transaction: Transaction, *, rollout_id: str, overdue_after_ms: int, after: str = "", at_most: int | None = None
+) -> list[RunningNode]:
+    """Return the running nodes that may have a result, or that started `overdue_after_ms` ago, by id."""
+    rows = await transaction.fetch(
+        "rollouts.running", rollout_id=rollout_id, overdue_after_ms=overdue_after_ms, after=after, at_most=at_most
+    )
     return [
         RunningNode(
             workflow_id=row["workflow_id"],
@@ -312,8 +328,10 @@ async def running(transaction: Transaction, *, rollout_id: str, overdue_after_ms
             command_reason=row["command_reason"] or "",
             command_message=row["command_message"] or "",
             report=row["report"],
+            superseded_by=row["superseded_by"],
+            superseded_parts=row["superseded_parts"],
         )
-        for row in await transaction.fetch("rollouts.running", rollout_id=rollout_id, overdue_after_ms=overdue_after_ms)
+        for row in rows
     ]
 
 
@@ -419,7 +437,7 @@ async def reopen_canaries(transaction: Transaction, *, rollout_id: str) -> None:
 
 async def at_version(queries: Queries, *, node_ids: Sequence[str], version: str) -> frozenset[str]:
     """Return those of these nodes that run this version of `bcd`."""
-    rows = await queries.fetch("rollouts.at_version", node_ids=list(node_ids), version=version)
+    rows = await queries.fetch("rollouts.at_version", node_ids=list(node_ids), version=version, kind=UPGRADE_KIND)
     return frozenset(row["node_id"] for row in rows)
 
 
@@ -470,6 +488,22 @@ async def set_state(
         changed_by=changed_by,
     )
     notify_after_commit(transaction, {channels.ROLLOUTS: [rollout_id]})
+
+
+async def set_step_error(queries: Queries, *, rollout_id: str, step_error: str) -> None:
+    """Store why the rollout's step keeps failing. The empty text says that it works again."""
+    await queries.execute("rollouts.set_step_error", rollout_id=rollout_id, step_error=step_error)
+
+
+async def work_on(transaction: Transaction, *, rollout_id: str, node_id: str) -> tuple[str, str, str | None] | None:
+    """Return the id, the state and the command of a node's workflow. None: the node is not in the rollout."""
+    row = await transaction.fetch_one("rollouts.work_on", rollout_id=rollout_id, node_id=node_id)
+    return None if row is None else (row["workflow_id"], row["state"], row["command_id"])
+
+
+async def stop_watching(transaction: Transaction, *, workflow_id: str) -> None:
+    """Stop watching a node that has succeeded, so that it keeps no place and cannot fail."""
+    await transaction.execute("rollouts.stop_watching", workflow_id=workflow_id)
 
 
 async def set_limits(

@@ -5,6 +5,7 @@ Bodies and signatures are stored and returned byte for byte. The lock on the nod
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from bettercompute.delivery.desired_state import NodeGenerations
@@ -71,39 +72,51 @@ class SignedSpec:
 
 async def lock(transaction: Transaction, *, node_id: str) -> LockedSpec | None:
     """Lock a node's row and return its desired state. None: the node does not exist."""
-    row = await transaction.fetch_one("specs.lock", node_id=node_id)
-    if row is None:
-        return None
-    body = row["spec_body"]
-    return LockedSpec(
-        generations=_generations(row),
-        body=None if body is None else messages.DesiredStateBody.FromString(body),
-        now_ms=row["now_ms"],
-    )
+    return (await lock_many(transaction, node_ids=[node_id])).get(node_id)
+
+
+async def lock_many(transaction: Transaction, *, node_ids: Sequence[str]) -> dict[str, LockedSpec]:
+    """Lock the rows of those of these nodes that exist, and return their desired states."""
+    return {
+        row["node_id"]: LockedSpec(
+            generations=_generations(row),
+            body=None if row["spec_body"] is None else messages.DesiredStateBody.FromString(row["spec_body"]),
+            now_ms=row["now_ms"],
+        )
+        for row in await transaction.fetch("specs.lock", node_ids=list(node_ids))
+    }
 
 
 async def publish(
     transaction: Transaction, new: NewGeneration, *, node_id: str, issued_at_ms: int, issued_by: str, why: str
 ) -> None:
     """Insert the node's next generation and notify the gateways. The caller holds `lock`."""
+    await publish_many(transaction, {node_id: new}, issued_at_ms=issued_at_ms, issued_by=issued_by, why=why)
+
+
+async def publish_many(
+    transaction: Transaction, by_node: Mapping[str, NewGeneration], *, issued_at_ms: int, issued_by: str, why: str
+) -> None:
+    """Like `publish`, for many nodes. The caller holds `lock_many`."""
+    node_ids, generations = list(by_node), by_node.values()
     await transaction.execute(
         "specs.publish",
-        node_id=node_id,
-        generation=new.generation,
-        body=new.body,
-        spec_sha256=new.spec_sha256,
-        signature=new.signature or None,
-        signed_under=new.signed_under,
-        patch_base=new.patch_base_generation,
-        patch_body=new.patch_body or None,
-        patch_signature=new.patch_signature or None,
-        changed=list(new.changed),
+        node_ids=node_ids,
+        generations=[new.generation for new in generations],
+        bodies=[new.body for new in generations],
+        spec_sha256s=[new.spec_sha256 for new in generations],
+        signatures=[new.signature or None for new in generations],
+        signed_unders=[new.signed_under for new in generations],
+        patch_bases=[new.patch_base_generation for new in generations],
+        patch_bodies=[new.patch_body or None for new in generations],
+        patch_signatures=[new.patch_signature or None for new in generations],
+        changed=[",".join(new.changed) for new in generations],
         issued_at_ms=issued_at_ms,
         issued_by=issued_by,
         why=why,
     )
-    await transaction.execute("specs.forget_old", node_id=node_id, kept=KEPT)
-    await notify_dispatch(transaction, node_ids=[node_id])
+    await transaction.execute("specs.forget_old", node_ids=node_ids, kept=KEPT)
+    await notify_dispatch(transaction, node_ids=node_ids)
 
 
 async def newest(queries: Queries, *, node_id: str) -> NewestSpec | None:

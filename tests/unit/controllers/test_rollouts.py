@@ -17,7 +17,7 @@ from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.nodes import forget
 from bettercompute.services.rollouts import RolloutRequest
-from bettercompute.services.specs import set_spec, set_spec_in
+from bettercompute.services.specs import set_spec
 from bettercompute.store import api_tokens, nodes, rollouts
 from bettercompute.store.nodes import JoinedNode
 from bettercompute.system import system_world
@@ -514,17 +514,16 @@ async def test_resuming_a_kubernetes_join_needs_root_login(context):
     assert (await read(context, rollout_id)).state == "running"
 
 
-async def test_nodes_before_a_refused_spec_count_as_started(context, monkeypatch):
-    async def refuse_n2(*arguments, node_id, **options):
-        if node_id == "n2":
-            raise Refused("the spec is too large", status=400, reason="bad-request")
-        return await set_spec_in(*arguments, node_id=node_id, **options)
-
-    monkeypatch.setattr("bettercompute.controllers.rollouts.set_spec_in", refuse_n2)
+async def test_a_spec_that_is_too_large_for_one_node_halts_before_any_is_published(context, monkeypatch):
+    large = messages.NodeSpec(daemon={"log_level": 500 * "x"})
+    await set_spec(context, node_id="n2", edit=lambda _: large, issued_by="ben")
+    monkeypatch.setattr("bettercompute.delivery.spec_generations.MAX_SPEC_BODY_BYTES", 400)
     rollout_id = await begin(context, kind="", spec=messages.NodeSpec(host={}), max_concurrency="3")
     await step(context)
-    assert (await read(context, rollout_id)).reason == "refused"
-    assert list((await states(context, rollout_id)).values()) == ["running"] + ["waiting"] * 4
+    halted = await read(context, rollout_id)
+    assert (halted.reason, "node n2" in halted.message) == ("refused", True)
+    assert list((await states(context, rollout_id)).values()) == ["waiting"] * 5
+    assert len(await context.database.query("SELECT FROM node_specs")) == 1
 
 
 async def test_every_resume_waits_equally_long_for_offline_nodes(context):

@@ -21,3 +21,9 @@ SELECT id, to_ms(at) AS at_ms, actor, action, target, why, outcome, details::tex
    AND (:actor::text IS NULL OR actor = :actor) AND (:action::text IS NULL OR action = :action)
  ORDER BY id DESC
  LIMIT :page_size;
+
+-- name: audit.insert_many
+-- other: in the transaction of one action on many targets
+INSERT INTO audit_log (id, actor, action, target, why, outcome, details)
+SELECT u.id, :actor, :action, u.target, :why, 'done', u.details::jsonb
+  FROM unnest(:ids::text[], :targets::text[], :details::text[]) AS u (id, target, details);

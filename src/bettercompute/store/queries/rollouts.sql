@@ -4,10 +4,10 @@
 -- other: in the transaction that chooses the nodes
 INSERT INTO rollouts (rollout_id, type, kind, payload, spec, sections, at_once, failures_max, canaries, canaries_chosen,
                       soak_ms, hours, timeout_ms, not_before, not_after, held, begun, unbatched, why, created_by,
-                      version, canaries_named)
+                      version, canaries_named, watch_ms, pause_ms)
 VALUES (:rollout_id, :type, :kind, :payload::jsonb, :spec, :sections::text[], :at_once, :failures_max, :canaries,
         :canaries_chosen, :soak_ms, :hours, :timeout_ms, at_ms(:not_before_ms::bigint), at_ms(:not_after_ms::bigint),
-        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named);
+        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named, :watch_ms, :pause_ms);
 
 -- name: rollouts.insert_workflows
 -- other: in the same transaction
@@ -43,7 +43,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
        r.unbatched, r.state, r.waits_for, to_ms(r.waits_until) AS waits_until_ms, r.reason, r.message, r.why,
        r.created_by, to_ms(r.created_at) AS created_at_ms, to_ms(r.changed_at) AS changed_at_ms, l.leader,
        to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
-       to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms,
+       to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms, r.watch_ms, r.pause_ms, r.step_error,
        EXISTS (SELECT FROM api_tokens t WHERE t.name = l.leader AND t.revoked_at IS NOT NULL) AS operator_token_revoked
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
@@ -99,13 +99,14 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.canary AND w.forgiven) AS canaries_forgiven,
        count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
          SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
-       coalesce(to_ms(max(w.ended_at) FILTER (WHERE w.canary)), 0) AS last_canary_ended_at_ms,
+       coalesce(to_ms(max(greatest(w.ended_at, w.soak_restarted_at)) FILTER (WHERE w.canary AND w.reason <> ALL (
+         ARRAY['superseded', 'excluded']))), 0) AS last_canary_ended_at_ms,
        coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS past_canaries
   FROM relevant w;
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; waiting nodes that can start now, in starting order
-SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities
+SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.superseded_parts
   FROM workflows w
   JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = w.subject AND (NOT s.upgrade_only OR w.type = 'upgrade')
@@ -116,15 +117,19 @@ SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;
 
 -- name: rollouts.running
--- other: read under the rollout's lock; running nodes whose command has ended or is missing, or that are overdue
+-- other: read under the rollout's lock; a page of the running nodes that may have a result, or that are overdue
 SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
-       c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report
+       c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report,
+       w.superseded_by, w.superseded_parts
   FROM workflows w
   LEFT JOIN commands c ON c.id = w.command_id
   LEFT JOIN node_status report ON report.node_id = w.subject COLLATE "default" AND w.type = 'spec'
  WHERE w.rollout_id = :rollout_id AND w.state = 'running'
-   AND (c.id IS NULL OR c.state >= 5 OR w.started_at <= compute_now() - ms(:overdue_after_ms))
- ORDER BY w.subject;
+   AND w.subject > :after
+   AND (w.started_at <= compute_now() - ms(:overdue_after_ms)
+        OR CASE WHEN w.type = 'spec' THEN report.received_at >= w.started_at OR w.data @> '{"unchanged": true}'
+                ELSE c.id IS NULL OR c.state >= 5 END)
+ ORDER BY w.subject LIMIT :at_most::bigint;
 
 -- name: rollouts.start
 -- other: under the rollout's lock
@@ -190,10 +195,11 @@ UPDATE workflows SET canary = true WHERE workflow_id = ANY (:workflow_ids::text[
 UPDATE rollouts SET canaries_chosen = false WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.at_version
--- other: read when an upgrade begins; a node with a running workflow may be about to change its version
+-- other: read when an upgrade begins; a node with a running workflow or command may be about to change its version
 SELECT s.node_id FROM node_sessions s
  WHERE s.node_id = ANY (:node_ids::text[]) AND s.daemon_version = :version
-   AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running');
+   AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = s.node_id AND w.state = 'running')
+   AND NOT EXISTS (SELECT FROM commands c WHERE c.node_id = s.node_id AND c.state IN (2, 3, 4) AND c.kind = :kind);
 
 -- name: rollouts.reported_specs
 -- other: read when a spec rollout begins; if no stored generation changed the sections, assume that the oldest one did
@@ -212,11 +218,13 @@ UPDATE workflows w SET forgiven = true FROM rollouts r
         OR r.reason IN ('canary-lost', 'no-canary') AND w.canary AND w.state IN ('succeeded', 'skipped'));
 
 -- name: rollouts.retry_failed
--- other: an operator resumes the rollout; nodes that were given up as offline are retried too
+-- other: an operator resumes the rollout; nodes that were given up as offline are retried too, but not those whose
+-- change was made and then did harm
 UPDATE workflows
    SET state = 'waiting', command_id = NULL, forgiven = false, reason = '', message = '', ended_at = NULL,
        revision = :revision
- WHERE rollout_id = :rollout_id AND state = 'failed' AND reason <> 'cancelled'
+ WHERE rollout_id = :rollout_id AND state = 'failed' AND reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
+   AND superseded_by = ''
 RETURNING workflow_id;
 
 -- name: rollouts.set_state
@@ -231,6 +239,20 @@ UPDATE rollouts
 -- name: rollouts.touch
 -- other: under the rollout's lock; makes watching clients reload the rollout
 UPDATE rollouts SET changed_at = compute_now(), revision = revision + 1 WHERE rollout_id = :rollout_id;
+
+-- name: rollouts.set_step_error
+-- other: does not wait for the rollout's lock, whose holder may be why the step fails
+UPDATE rollouts SET step_error = :step_error, revision = revision + 1
+ WHERE rollout_id = (SELECT rollout_id FROM rollouts WHERE rollout_id = :rollout_id AND step_error <> :step_error
+                        FOR NO KEY UPDATE SKIP LOCKED);
+
+-- name: rollouts.work_on
+-- other: read under the rollout's lock
+SELECT workflow_id, state, command_id FROM workflows WHERE rollout_id = :rollout_id AND subject = :node_id;
+
+-- name: rollouts.stop_watching
+-- other: under the rollout's lock
+UPDATE workflows SET forgiven = true WHERE workflow_id = :workflow_id;
 
 -- name: rollouts.set_limits
 -- other: under the rollout's lock

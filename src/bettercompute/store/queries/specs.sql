@@ -1,31 +1,42 @@
 -- Desired state of nodes: the current spec and its history.
 
 -- name: specs.lock
--- other: locks the node's row, so that generations are published in sequence
+-- other: locks the nodes' rows, so that generations are published in sequence
 SELECT n.node_id, n.spec_generation, n.observed_generation, n.applied_generation, n.spec_body,
   to_ms(compute_now()) AS now_ms
-FROM nodes n WHERE n.node_id = :node_id
+FROM nodes n WHERE n.node_id = ANY (:node_ids::text[])
+ORDER BY n.node_id
 FOR NO KEY UPDATE OF n;
 
 -- name: specs.publish
--- other: under the lock of specs.lock
-WITH newest AS (
+-- other: under the locks of specs.lock
+WITH input AS MATERIALIZED (
+  SELECT u.* FROM unnest(:node_ids::text[], :generations::bigint[], :bodies::bytea[], :spec_sha256s::bytea[],
+    :signatures::bytea[], :signed_unders::text[], :patch_bases::bigint[], :patch_bodies::bytea[],
+    :patch_signatures::bytea[], :changed::text[])
+    AS u (node_id, generation, body, spec_sha256, signature, signed_under, patch_base, patch_body, patch_signature,
+      changed)
+), locked AS MATERIALIZED (
+  SELECT input.* FROM nodes n JOIN input ON input.node_id = n.node_id ORDER BY n.node_id FOR NO KEY UPDATE OF n
+), newest AS (
   UPDATE nodes n
-  SET spec_generation = :generation, spec_body = :body, spec_sha256 = :spec_sha256, spec_signature = :signature,
-    spec_signed_under = :signed_under, spec_updated_at = compute_now()
-  WHERE n.node_id = :node_id
+  SET spec_generation = locked.generation, spec_body = locked.body, spec_sha256 = locked.spec_sha256,
+    spec_signature = locked.signature, spec_signed_under = locked.signed_under, spec_updated_at = compute_now()
+  FROM locked WHERE n.node_id = locked.node_id
 )
 INSERT INTO node_specs (node_id, generation, body, spec_sha256, signature, patch_base, patch_body, patch_signature,
   changed, issued_at, issued_by, why)
-VALUES (:node_id, :generation, :body, :spec_sha256, :signature, :patch_base, :patch_body, :patch_signature,
-  :changed::text[], at_ms(:issued_at_ms::bigint), :issued_by, :why);
+SELECT node_id, generation, body, spec_sha256, signature, patch_base, patch_body, patch_signature,
+  string_to_array(changed, ','), at_ms(:issued_at_ms::bigint), :issued_by, :why
+FROM input;
 
 -- name: specs.forget_old
 -- other: in the transaction that publishes; keeps the newest generations
 DELETE FROM node_specs s
-WHERE s.node_id = :node_id AND s.generation < (
-  SELECT min(k.generation) FROM (
-    SELECT generation FROM node_specs WHERE node_id = :node_id ORDER BY generation DESC LIMIT :kept::int) k);
+USING unnest(:node_ids::text[]) AS u (node_id) CROSS JOIN LATERAL (
+  SELECT k.generation FROM node_specs k WHERE k.node_id = u.node_id
+  ORDER BY k.generation DESC OFFSET :kept::int LIMIT 1) too_old
+WHERE s.node_id = u.node_id AND s.generation <= too_old.generation;
 
 -- name: specs.newest
 -- other: read for users

@@ -1,0 +1,65 @@
+"""Watch a rollout's nodes after their change: fail those that it has harmed, and count those that keep their place."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from bettercompute.rollouts import soak
+from bettercompute.rollouts.pace import RolloutProgress, return_within_ms
+from bettercompute.rollouts.soak import CanaryMemory
+from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
+from bettercompute.store import rollout_watch, rollouts
+from bettercompute.store.database import Transaction
+from bettercompute.store.rollouts import EndedNode, ReadyNode, StoredRollout
+from bettercompute.text.quantities import format_duration
+
+__all__ = ["remember_faults", "watched_progress"]
+
+
+async def remember_faults(transaction: Transaction, rollout: StoredRollout, canaries: Sequence[ReadyNode]) -> None:
+    """Store the faults that canaries have before their change, so that the soak does not blame it for them."""
+    if rollout.soak_ms:
+        workflow_ids = [node.workflow_id for node in canaries]
+        found = await rollout_watch.canaries(
+            transaction, rollout, state=WorkflowState.WAITING, workflow_ids=workflow_ids
+        )
+        await rollout_watch.remember(
+            transaction, {workflow_id: CanaryMemory(faults=now.faults) for workflow_id, (_, now) in found.items()}
+        )
+
+
+async def watched_progress(transaction: Transaction, rollout: StoredRollout) -> RolloutProgress:
+    """Record the failures of changed nodes, and return the progress of a locked rollout."""
+    progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+    return_ms = return_within_ms(rollout.watch_ms)
+    message = f"it disconnected after its change, and did not come back within {format_duration(return_ms)}"
+    failed, offline = [], []
+    for node in await rollout_watch.offline(transaction, rollout):
+        if node.excused or rollout.now_ms < node.since_ms + return_ms:
+            offline.append(node.workflow_id)
+        else:
+            failed.append(
+                EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="lost", message=message)
+            )
+    remembered: dict[str, CanaryMemory] = {}
+    if rollout.soak_ms and not progress.past_canaries:
+        canaries = await rollout_watch.canaries(transaction, rollout, state=WorkflowState.SUCCEEDED)
+        for workflow_id, (memory, canary) in canaries.items():
+            verdict = soak.judge(memory, canary, soak_ms=rollout.soak_ms)
+            if isinstance(verdict, EndWorkflow):
+                failed.append(
+                    EndedNode(
+                        workflow_id=workflow_id, state=verdict.state, reason=verdict.reason, message=verdict.message
+                    )
+                )
+            elif verdict != memory:
+                remembered[workflow_id] = verdict
+    await rollout_watch.remember(transaction, remembered)
+    if failed:
+        await rollouts.end_workflows(transaction, rollout, failed)
+        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+    if failed or remembered:
+        progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+    resting, pause_ends_ms = await rollout_watch.resting(transaction, rollout, except_ids=offline)
+    return replace(progress, offline=len(offline), resting=resting, pause_ends_ms=pause_ends_ms)

@@ -1,0 +1,92 @@
+"""Take one step for each subject of a controller, so that a slow or failing subject cannot stop the others.
+
+A subject is what a controller drives, such as a rollout. Each step has its own time limit and its own back-off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from bettercompute.controllers.loop import FIRST_BACKOFF_MS, LAST_BACKOFF_MS, RUN_TIMEOUT_MS
+from bettercompute.errors import BetterComputeError
+from bettercompute.world import World
+
+__all__ = ["REPORTED_AFTER_FAILURES", "STEP_TIMEOUT_MS", "SubjectLoop"]
+
+_log = structlog.get_logger("bettercompute.controllers")
+
+STEP_TIMEOUT_MS: Final = 20_000
+REPORTED_AFTER_FAILURES: Final = 3
+"""Fewer failures in a row are usually a lost connection or a conflict, which need no operator."""
+# No step begins later than this in a run, so that the run's own limit never cuts one short.
+_RUN_BUDGET_MS: Final = RUN_TIMEOUT_MS // 2
+assert _RUN_BUDGET_MS + STEP_TIMEOUT_MS < RUN_TIMEOUT_MS
+
+
+@dataclass(slots=True)
+class _Turn:
+    due_ms: int = 0
+    """The time of the last step on the monotonic clock, plus the back-off if it failed."""
+    failures: int = 0
+
+
+class SubjectLoop:
+    """Steps through the subjects of one controller.
+
+    `step(subject)` does a bounded amount of work, and returns whether more can follow at once. `report(subject, error)`
+    stores why a step keeps failing, where operators see it.
+    """
+
+    def __init__(
+        self,
+        controller: str,
+        *,
+        step: Callable[[str], Awaitable[bool]],
+        report: Callable[[str, str], Awaitable[None]],
+        world: World,
+    ) -> None:
+        self._controller = controller
+        self._step = step
+        self._report = report
+        self._clock = world.clock
+        self._turns: dict[str, _Turn] = {}
+
+    async def run(self, subjects: Sequence[str]) -> bool:
+        """Take a step for each subject, the longest waiting first. Return whether to run again at once."""
+        self._turns = {subject: self._turns.get(subject, _Turn()) for subject in subjects}
+        began_ms, more = self._clock.monotonic_ms(), False
+        for subject, turn in sorted(self._turns.items(), key=lambda item: item[1].due_ms):
+            now_ms = self._clock.monotonic_ms()
+            if now_ms - began_ms >= _RUN_BUDGET_MS:
+                return True
+            if not turn.failures or turn.due_ms <= now_ms:
+                more |= await self._take_turn(subject, turn)
+        return more
+
+    async def _take_turn(self, subject: str, turn: _Turn) -> bool:
+        try:
+            async with asyncio.timeout(STEP_TIMEOUT_MS / 1000):
+                more = await self._step(subject)
+        except TimeoutError:
+            error = f"it took longer than {STEP_TIMEOUT_MS / 1000:g} s"
+        except (BetterComputeError, OSError) as failure:
+            error = str(failure) or type(failure).__name__
+        except Exception as failure:  # noqa: BLE001 - a bug in one subject's step must not stop the others
+            _log.exception("controller failed", controller=self._controller, subject=subject)
+            error = f"{type(failure).__name__}; see the worker's log"  # its text is not meant for every viewer
+        else:
+            turn.due_ms, turn.failures = self._clock.monotonic_ms(), 0
+            return more
+        backoff_ms = min(LAST_BACKOFF_MS, FIRST_BACKOFF_MS << turn.failures)
+        turn.due_ms, turn.failures = self._clock.monotonic_ms() + backoff_ms, turn.failures + 1
+        _log.warning(
+            "controller step failed", controller=self._controller, subject=subject, error=error, backoff_ms=backoff_ms
+        )
+        if turn.failures >= REPORTED_AFTER_FAILURES:
+            await self._report(subject, error)
+        return False

@@ -1,0 +1,78 @@
+"""Judge a canary during its soak: it must keep its session, and must not develop new faults."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
+
+__all__ = ["SETTLE_MS", "CanaryMemory", "CanarySnapshot", "judge"]
+
+SETTLE_MS: Final = 30_000
+"""New faults count only this long after the change, because drivers and sections need a moment after a restart."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CanaryMemory:
+    """What the soak remembers of a canary. It is stored as JSON, so it only gains fields."""
+
+    faults: Sequence[str] = ()
+    """The faults that the node had before its change."""
+    session_epoch: int | None = None
+    """None: the node was not looked at since its change."""
+    boot_id: str = ""
+    route: str = ""
+    seen_at_ms: int = 0
+    """When this session was first seen."""
+    interruptions: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CanarySnapshot:
+    """The current state of a canary."""
+
+    now_ms: int
+    changed_for_ms: int
+    faults: Sequence[str]
+    """The conditions that hold, and the sections that fail."""
+    session_epoch: int
+    boot_id: str
+    route: str
+    """The session's gateway, certificate and trust version. A change of any of these is a reason to reconnect."""
+    daemon_started: bool
+    """The daemon has reported its start in this session."""
+    asked_to_restart: bool
+    """Since the remembered session, an operator's command has ended the daemon on purpose."""
+
+
+def judge(memory: CanaryMemory, canary: CanarySnapshot, *, soak_ms: int) -> CanaryMemory | EndWorkflow:
+    """Return the canary's failure, or what to remember. A first interruption only begins the soak again."""
+    new_faults = sorted(set(canary.faults) - set(memory.faults))
+    if new_faults and canary.changed_for_ms >= min(SETTLE_MS, soak_ms):
+        return EndWorkflow(WorkflowState.FAILED, "unhealthy", f"new since its change: {', '.join(new_faults)}")
+    if canary.session_epoch == memory.session_epoch:
+        return memory
+    interruption = _interruption(memory, canary)
+    if interruption and memory.interruptions:
+        return EndWorkflow(WorkflowState.FAILED, "unstable", f"the soak was interrupted twice; last, {interruption}")
+    return replace(
+        memory,
+        session_epoch=canary.session_epoch,
+        boot_id=canary.boot_id,
+        route=canary.route,
+        seen_at_ms=canary.now_ms,
+        interruptions=memory.interruptions + bool(interruption),
+    )
+
+
+def _interruption(memory: CanaryMemory, canary: CanarySnapshot) -> str:
+    """Describe why a canary has a new session. Empty: the node is not to blame."""
+    if memory.session_epoch is None or canary.asked_to_restart:
+        return ""
+    if canary.boot_id != memory.boot_id:
+        return "the node rebooted"
+    if canary.daemon_started:
+        return "bcd restarted"
+    return "the node lost its session" if canary.route == memory.route else ""

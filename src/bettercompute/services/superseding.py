@@ -1,0 +1,91 @@
+"""Let a newer decision end what older rollouts still plan for the same nodes. See docs/rollouts.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from bettercompute import telemetry
+from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.rollouts.superseding import inner_parts, parts_left
+from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import commands, rollouts, superseding
+from bettercompute.store.database import Transaction
+from bettercompute.store.rollouts import EndedNode, StoredRollout
+
+__all__ = ["supersede_parts", "supersede_upgrades"]
+
+# A failed node is included, so that `--retry-failed` cannot bring a withdrawn value back.
+_UNFINISHED = (WorkflowState.WAITING, WorkflowState.RUNNING, WorkflowState.FAILED)
+
+
+async def supersede_parts(
+    transaction: Transaction,
+    older: Sequence[StoredRollout],
+    *,
+    node_ids: Sequence[str],
+    parts: Sequence[str],
+    message: str,
+) -> None:
+    """Take these parts of the spec, on these nodes, out of the locked spec rollouts `older`."""
+    for rollout in older:
+        left = parts_left(rollout.sections, parts)
+        if len(left) < len(rollout.sections) or inner_parts(left, parts):
+            await _supersede(transaction, rollout, node_ids, _UNFINISHED, parts=parts, left=left, message=message)
+
+
+async def supersede_upgrades(
+    context: ServiceContext,
+    transaction: Transaction,
+    older: Sequence[StoredRollout],
+    *,
+    node_ids: Sequence[str],
+    version: str,
+    asked_by: str,
+    message: str,
+) -> None:
+    """Take these nodes out of the locked upgrades `older`, and cancel their commands that lead to another version."""
+    command_ids = await superseding.upgrade_commands(transaction, kind=UPGRADE_KIND, node_ids=node_ids, version=version)
+    for rollout in older:
+        states = (WorkflowState.WAITING,) if rollout.version == version else _UNFINISHED
+        command_ids += await _supersede(transaction, rollout, node_ids, states, message=message)
+    if command_ids:
+        await commands.request_cancel(
+            transaction,
+            command_ids=sorted(set(command_ids)),
+            requested_by=asked_by,
+            reason=message,
+            draw_id=context.world.ids.uuid7,
+            event_type=telemetry.EVENT_COMMAND_FINISHED,
+        )
+
+
+async def _supersede(
+    transaction: Transaction,
+    rollout: StoredRollout,
+    node_ids: Sequence[str],
+    states: Sequence[str],
+    *,
+    parts: Sequence[str] = (),
+    left: Sequence[str] = (),
+    message: str,
+) -> list[str]:
+    """End the waiting work of which nothing is left, and return its held commands. The controller ends running work."""
+    marked = await superseding.mark(
+        transaction,
+        rollout_id=rollout.rollout_id,
+        node_ids=node_ids,
+        states=states,
+        parts=parts,
+        left_parts=left,
+        superseded_by=message,
+    )
+    waiting = [node for node in marked if node.state == WorkflowState.WAITING]
+    if waiting:
+        ended = [
+            EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=SUPERSEDED, message=message)
+            for node in waiting
+        ]
+        await rollouts.end_workflows(transaction, rollout, ended)
+        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+    return [node.command_id for node in waiting if node.command_id is not None]

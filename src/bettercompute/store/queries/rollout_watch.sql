@@ -1,0 +1,57 @@
+-- What becomes of a rollout's nodes after their change.
+
+-- name: rollout_watch.offline
+-- other: read at each step; begins at the few offline nodes, not at the many changed ones. A node is not to blame
+-- while no gateway has been up for long enough, or while an operator's command restarts it
+WITH gone AS MATERIALIZED (
+  SELECT n.node_id FROM nodes n
+   WHERE n.state IN ('disconnected', 'unreachable') AND n.state_changed_at >= at_ms(:created_at_ms::bigint))
+SELECT w.workflow_id, w.subject, to_ms(s.disconnected_at) AS since_ms,
+       NOT EXISTS (SELECT FROM leases l WHERE l.expires_at > compute_now() AND NOT l.draining
+                      AND l.started_at < compute_now() - ms(:return_ms))
+       OR EXISTS (SELECT FROM commands c WHERE c.node_id = w.subject AND c.state IN (2, 3, 4)
+                     AND c.kind = ANY (:restarting_kinds::text[])
+                     AND c.dispatched_at > compute_now() - ms(:restart_ms)) AS excused
+  FROM gone
+  JOIN workflows w ON w.rollout_id = :rollout_id AND w.subject = gone.node_id
+  JOIN node_sessions s ON s.node_id = gone.node_id
+ WHERE w.state = 'succeeded' AND NOT w.forgiven
+   AND s.disconnected_at <= w.ended_at + ms(:watch_ms) + CASE WHEN w.canary THEN ms(:soak_ms) ELSE ms(0) END
+ ORDER BY w.subject;
+
+-- name: rollout_watch.resting
+-- other: read at each step of a rollout with a pause; the nodes whose pause is not over
+SELECT count(*) AS nodes, to_ms(min(ended_at) + ms(:pause_ms)) AS first_ends_ms FROM workflows
+ WHERE rollout_id = :rollout_id AND state IN ('succeeded', 'failed') AND tries > 0
+   AND ended_at > compute_now() - ms(:pause_ms) AND workflow_id <> ALL (:except_ids::text[]);
+
+-- name: rollout_watch.canaries
+-- other: read at each step of a soak
+SELECT w.workflow_id, w.soak::text AS soak, coalesce(to_ms(w.ended_at), 0) AS ended_at_ms, s.session_epoch,
+       coalesce(s.boot_id, '') AS boot_id, concat_ws(' ', s.gateway_id, s.cert_serial, s.trust_version) AS route,
+       t.report,
+       ARRAY (SELECT d.type FROM node_conditions d WHERE d.node_id = w.subject AND d.status = 'true') AS conditions,
+       CASE WHEN s.session_epoch <> (w.soak ->> 'session_epoch')::bigint THEN EXISTS (
+         SELECT FROM node_events e WHERE e.node_id = w.subject AND e.journal_id = s.journal_id
+            AND e.type = 'daemon.started' AND e.received_at >= s.connected_at) ELSE false END AS daemon_started,
+       CASE WHEN s.session_epoch <> (w.soak ->> 'session_epoch')::bigint THEN EXISTS (
+         SELECT FROM commands c WHERE c.node_id = w.subject AND c.kind = ANY (:restarting_kinds::text[])
+            AND (c.state IN (2, 3, 4) OR c.state = 5 AND to_ms(c.finished_at) > (w.soak ->> 'seen_at_ms')::bigint))
+       ELSE false END AS asked_to_restart
+  FROM workflows w
+  JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
+  JOIN node_sessions s ON s.node_id = w.subject
+  LEFT JOIN node_status t ON t.node_id = w.subject COLLATE "default"
+ WHERE w.rollout_id = :rollout_id AND w.state = :state AND w.canary AND NOT w.forgiven
+   AND (:workflow_ids::text[] IS NULL OR w.workflow_id = ANY (:workflow_ids::text[]))
+ ORDER BY w.subject;
+
+-- name: rollout_watch.remember
+-- other: under the rollout's lock; a further interruption begins the soak again
+UPDATE workflows w
+   SET soak = seen.soak::jsonb,
+       soak_restarted_at = CASE
+         WHEN (seen.soak::jsonb ->> 'interruptions')::int > coalesce((w.soak ->> 'interruptions')::int, 0)
+         THEN compute_now() ELSE w.soak_restarted_at END
+  FROM unnest(:workflow_ids::text[], :soaks::text[]) AS seen (workflow_id, soak)
+ WHERE w.workflow_id = seen.workflow_id;

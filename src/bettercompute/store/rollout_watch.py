@@ -1,0 +1,98 @@
+"""What becomes of a rollout's nodes after their change: who is offline, whose pause lasts, how the canaries are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+from typing import Final
+
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.rollouts.pace import return_within_ms
+from bettercompute.rollouts.soak import CanaryMemory, CanarySnapshot
+from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState
+from bettercompute.store import json_columns
+from bettercompute.store.database import Queries, Row, Transaction
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["OfflineNode", "canaries", "offline", "remember", "resting"]
+
+_RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_terminating]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OfflineNode:
+    """A node that disconnected soon after its change, and is not back."""
+
+    workflow_id: str
+    subject: str
+    since_ms: int
+    excused: bool
+    """It had no gateway to return to, or another command is restarting it."""
+
+
+async def offline(queries: Queries, rollout: StoredRollout) -> list[OfflineNode]:
+    """Return the changed nodes that disconnected within the rollout's watch time."""
+    if not rollout.watch_ms:
+        return []
+    rows = await queries.fetch(
+        "rollout_watch.offline",
+        rollout_id=rollout.rollout_id,
+        created_at_ms=rollout.created_at_ms,
+        watch_ms=rollout.watch_ms,
+        soak_ms=rollout.soak_ms,
+        return_ms=return_within_ms(rollout.watch_ms),
+        restart_ms=ANSWER_GRACE_MS,
+        restarting_kinds=_RESTARTING_KINDS,
+    )
+    return [OfflineNode(**dict(row)) for row in rows]
+
+
+async def resting(queries: Queries, rollout: StoredRollout, *, except_ids: Sequence[str]) -> tuple[int, int | None]:
+    """Return how many nodes are in their pause, and when the first of these pauses ends."""
+    if not rollout.pause_ms:
+        return 0, None
+    [row] = await queries.fetch(
+        "rollout_watch.resting", rollout_id=rollout.rollout_id, pause_ms=rollout.pause_ms, except_ids=list(except_ids)
+    )
+    return row["nodes"], row["first_ends_ms"]
+
+
+async def canaries(
+    queries: Queries, rollout: StoredRollout, *, state: WorkflowState, workflow_ids: Sequence[str] | None = None
+) -> dict[str, tuple[CanaryMemory, CanarySnapshot]]:
+    """Return what is remembered of each connected canary in this state, and how it is, by workflow id."""
+    rows = await queries.fetch(
+        "rollout_watch.canaries",
+        rollout_id=rollout.rollout_id,
+        state=state.value,
+        workflow_ids=None if workflow_ids is None else list(workflow_ids),
+        restarting_kinds=_RESTARTING_KINDS,
+    )
+    return {row["workflow_id"]: (_memory(row), _snapshot(row, now_ms=rollout.now_ms)) for row in rows}
+
+
+async def remember(transaction: Transaction, memories: Mapping[str, CanaryMemory]) -> None:
+    """Store what the soak knows of these canaries, by workflow id."""
+    if memories:
+        soaks = [json_columns.encode(asdict(memory)) for memory in memories.values()]
+        await transaction.execute("rollout_watch.remember", workflow_ids=list(memories), soaks=soaks)
+
+
+def _memory(row: Row) -> CanaryMemory:
+    stored = json_columns.decode(row["soak"])
+    return CanaryMemory(**{field.name: stored[field.name] for field in fields(CanaryMemory) if field.name in stored})
+
+
+def _snapshot(row: Row, *, now_ms: int) -> CanarySnapshot:
+    failing = [
+        f"failing section {state.section}"
+        for state in messages.StatusReport.FromString(row["report"] or b"").sections
+        if state.convergence == messages.SECTION_CONVERGENCE_FAILED
+    ]
+    return CanarySnapshot(
+        now_ms=now_ms,
+        changed_for_ms=now_ms - row["ended_at_ms"],
+        faults=[*(f"condition {name}" for name in row["conditions"]), *failing],
+        **{name: row[name] for name in ("session_epoch", "boot_id", "route", "daemon_started", "asked_to_restart")},
+    )

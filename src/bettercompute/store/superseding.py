@@ -1,0 +1,60 @@
+"""Find and mark the work of older rollouts that a newer decision overtakes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bettercompute.store import rollouts
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["Superseded", "lock", "mark", "upgrade_commands"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Superseded:
+    """The work on a node of which nothing is left."""
+
+    workflow_id: str
+    state: str
+    command_id: str | None
+
+
+async def lock(transaction: Transaction, *, kind: str, node_id: str | None = None) -> list[StoredRollout]:
+    """Lock the rollouts of a command kind that can still start a node. Spec rollouts have the empty kind."""
+    rows = await transaction.fetch("superseding.lock", kind=kind, node_id=node_id)
+    return await rollouts.get(transaction, rollout_ids=[row["rollout_id"] for row in rows]) if rows else []
+
+
+async def mark(
+    transaction: Transaction,
+    *,
+    rollout_id: str,
+    node_ids: Sequence[str],
+    states: Sequence[str],
+    parts: Sequence[str],
+    left_parts: Sequence[str],
+    superseded_by: str,
+) -> list[Superseded]:
+    """Record that a newer decision has set `parts`. Return the work for which earlier ones have set `left_parts`."""
+    rows = await transaction.fetch(
+        "superseding.mark",
+        rollout_id=rollout_id,
+        node_ids=list(node_ids),
+        states=list(states),
+        parts=list(parts),
+        left_parts=list(left_parts),
+        superseded_by=superseded_by,
+    )
+    return [
+        Superseded(workflow_id=row["workflow_id"], state=row["state"], command_id=row["command_id"])
+        for row in rows
+        if row["superseded_by"]
+    ]
+
+
+async def upgrade_commands(queries: Queries, *, kind: str, node_ids: Sequence[str], version: str) -> list[str]:
+    """Return the unfinished commands that take these nodes to a version other than `version`."""
+    rows = await queries.fetch("superseding.upgrade_commands", kind=kind, node_ids=list(node_ids), version=version)
+    return [row["command_id"] for row in rows]
