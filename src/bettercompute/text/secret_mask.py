@@ -1,7 +1,7 @@
 """Replace secrets in a program's output by `***`, even if a secret spans two chunks.
 
-It catches accidents such as `env` and `set -x`. A program can still print a secret in another encoding. Each line
-of a secret is matched separately, because terminals and logs change line ends.
+It catches accidents such as `env` and `set -x`, in the forms that shells print. A program can still print a secret in
+another encoding. Each line of a secret is matched separately, because terminals and logs change line ends.
 """
 
 from __future__ import annotations
@@ -9,52 +9,84 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from bettercompute.text.shell_forms import echoed_forms, quoted_forms
+
 MASK: Final = b"***"
 # Masking shorter lines would also hit ordinary words.
 LINE_BYTES_MIN: Final = 8
+# With more beginnings than this, listing the text's own pieces is faster than searching it for each.
+_SEARCHES_MAX: Final = 200
 
 
 class SecretMask:
     """Masks one stream. Output that may be the beginning of a secret waits for the next piece."""
 
     def __init__(self, secrets: Iterable[bytes]) -> None:
-        lines = {line for secret in secrets for line in secret.splitlines() if len(line) >= LINE_BYTES_MIN}
-        self._lines = sorted(lines, key=len, reverse=True)
+        self._by_head: dict[bytes, list[bytes]] = {}
+        for form in {form for secret in secrets for form in _forms(secret)}:
+            self._by_head.setdefault(form[:LINE_BYTES_MIN], []).append(form)
+        self._beginnings = {head[:size] for head in self._by_head for size in range(1, LINE_BYTES_MIN)}
         self._held_back = b""
 
     def feed(self, piece: bytes) -> bytes:
         """Return the masked output that can be released now."""
-        if not self._lines:
+        if not self._by_head:
             return piece
         text = self._held_back + piece
-        safe_end = min(_partial_match_start(line, text) for line in self._lines)
+        lines = self._candidates(text)
+        begun = (size for size in range(min(LINE_BYTES_MIN - 1, len(text)), 0, -1) if text[-size:] in self._beginnings)
+        safe_end = min([len(text) - next(begun, 0), *(_partial_match_start(line, text) for line in lines)])
         # Never split a complete secret. Bound the search, because one like 00000000 overlaps itself endlessly in a run
         # of zeros.
-        earliest = safe_end - sum(map(len, self._lines))
-        while safe_end > earliest and (cut := self._split_secret_start(text, safe_end)) is not None:
+        earliest = safe_end - sum(map(len, lines))
+        while safe_end > earliest and (cut := _split_secret_start(lines, text, safe_end)) is not None:
             safe_end = cut
         self._held_back = text[safe_end:]
-        return self._masked(text[:safe_end])
+        return _masked(lines, text[:safe_end])
 
     def finish(self) -> bytes:
         """Return the output that was held back, at the end of the stream."""
         rest, self._held_back = self._held_back, b""
-        return self._masked(rest)
+        return _masked(self._candidates(rest), rest)
 
-    def _split_secret_start(self, text: bytes, end: int) -> int | None:
-        """Return the start of a secret that extends past `end`."""
-        if end == len(text):
-            return None
-        for line in self._lines:
-            found = text.find(line, max(0, end - len(line) + 1), end + len(line) - 1)
-            if found >= 0:
-                return found
+    def _candidates(self, text: bytes) -> list[bytes]:
+        """Return the forms whose first bytes are in the text, longest first."""
+        if len(self._by_head) <= _SEARCHES_MAX:
+            heads = {head for head in self._by_head if head in text}
+        else:
+            heads = self._by_head.keys() & (text[start : start + LINE_BYTES_MIN] for start in range(len(text)))
+        return sorted((form for head in heads for form in self._by_head[head]), key=lambda form: (-len(form), form))
+
+
+def _forms(secret: bytes) -> set[bytes]:
+    """Return all that is masked for a secret."""
+    parts = set(secret.splitlines())
+    if any(0 < len(line.strip()) < LINE_BYTES_MIN for line in parts):
+        # A short line is masked only together with the others.
+        parts.add(secret.rstrip(b"\r\n"))
+    forms: set[bytes] = set()
+    for part in parts:
+        if len(part) >= LINE_BYTES_MIN:
+            echoed = echoed_forms(part)
+            forms |= echoed | quoted_forms(part) | {line for form in echoed for line in form.splitlines()}
+    return {form for form in forms if len(form) >= LINE_BYTES_MIN}
+
+
+def _split_secret_start(lines: list[bytes], text: bytes, end: int) -> int | None:
+    """Return the start of a secret that extends past `end`."""
+    if end == len(text):
         return None
+    for line in lines:
+        found = text.find(line, max(0, end - len(line) + 1), end + len(line) - 1)
+        if found >= 0:
+            return found
+    return None
 
-    def _masked(self, text: bytes) -> bytes:
-        for line in self._lines:
-            text = text.replace(line, MASK)
-        return text
+
+def _masked(lines: list[bytes], text: bytes) -> bytes:
+    for line in lines:
+        text = text.replace(line, MASK)
+    return text
 
 
 def _partial_match_start(line: bytes, text: bytes) -> int:
@@ -65,5 +97,4 @@ def _partial_match_start(line: bytes, text: bytes) -> int:
         if line.startswith(text[start:]):
             return start
         start = text.find(head, start + 1)
-    shorter = (size for size in range(LINE_BYTES_MIN - 1, 0, -1) if text.endswith(head[:size]))
-    return len(text) - next(shorter, 0)
+    return len(text)
