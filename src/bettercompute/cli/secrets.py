@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import base64
-import getpass
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -13,6 +11,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.secret_input import read_value
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import relative
 
@@ -52,7 +51,8 @@ def set_secret(
         if not equals:
             output.fail(f"--label {text}: write KEY=VALUE", code=output.EXIT_USAGE)
         labels[key.strip()] = value.strip()
-    body = {"value": base64.b64encode(_value(name, file)).decode(), "labels": labels if labels or every_node else None}
+    secret = read_value(name, file, limit_bytes=VALUE_BYTES_MAX)
+    body = {"value": base64.b64encode(secret).decode(), "labels": labels if labels or every_node else None}
     stored = output.run(lambda: ApiClient.from_environment(api).put(path, body))
     if json:
         output.print_json(stored)
@@ -101,26 +101,6 @@ def _path(name: str) -> str:
             f"{name!r} cannot name a secret: use letters, digits, dots, dashes and underscores", code=output.EXIT_USAGE
         )
     return path_of("secrets", name)
-
-
-def _value(name: str, file: Path | None) -> bytes:
-    if file is not None:
-        try:
-            with file.open("rb") as opened:
-                value = opened.read(VALUE_BYTES_MAX + 1)
-        except OSError as error:
-            output.fail(f"--file {file}: {error.strerror}", code=output.EXIT_USAGE)
-    elif sys.stdin.isatty():
-        value = getpass.getpass(f"value of {name}: ").encode()
-    else:
-        value = sys.stdin.buffer.read(VALUE_BYTES_MAX + 3)
-        # `echo` and editors add a newline that is not part of the password.
-        value = value.removesuffix(b"\n").removesuffix(b"\r")
-    if not value:
-        output.fail(f"the value of {name} is empty: pipe it in, or name a --file", code=output.EXIT_USAGE)
-    if len(value) > VALUE_BYTES_MAX:
-        output.fail(f"the value of {name} exceeds the limit of {VALUE_BYTES_MAX} bytes", code=output.EXIT_USAGE)
-    return value
 
 
 def _scope(secret: dict[str, object]) -> str:

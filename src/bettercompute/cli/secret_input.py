@@ -1,0 +1,125 @@
+"""Read the value of a secret from a file, a pipe or the terminal.
+
+No command shows a stored value, so whatever is changed or looks unintended is said here, without quoting the value.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import select
+import sys
+import termios
+from pathlib import Path
+from typing import Final, NoReturn
+
+from bettercompute.cli import output
+from bettercompute.text import files
+
+__all__ = ["read_value"]
+
+# The lines of a paste follow each other faster than this.
+_PASTE_GAP_S: Final = 0.3
+_BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UTF32_BYTES: Final = 4
+
+
+def read_value(name: str, file: Path | None, *, limit_bytes: int) -> bytes:
+    """Return the value, or exit with the reason why it cannot be stored."""
+    if file is not None:
+        try:
+            with file.open("rb") as opened:
+                value = opened.read(limit_bytes + 1)
+        except OSError as error:
+            _refuse(f"--file {file}: {error.strerror}")
+    elif sys.stdin.isatty():
+        value = _from_terminal(name, limit_bytes=limit_bytes)
+    else:
+        # Room for the widest encoding, its byte-order mark and a line end.
+        room = _UTF32_BYTES * (limit_bytes + 4)
+        value = sys.stdin.buffer.read(room)
+        value = _from_pipe(value) if len(value) < room else value
+    if not value:
+        _refuse(f"the value of {name} is empty: pipe it in, or name a --file")
+    if len(value) > limit_bytes:
+        _refuse(f"the value of {name} exceeds the limit of {limit_bytes} bytes")
+    if b"\0" in value:
+        _refuse(
+            f"the value of {name} contains NUL bytes, which no program can get in a variable: encode binary data with "
+            "base64, and pipe UTF-16 text in, which converts it"
+        )
+    if oddity := _oddity(value):
+        output.note(f"the value of {name} {oddity}")
+    return value
+
+
+def _refuse(sentence: str) -> NoReturn:
+    output.fail(sentence, code=output.EXIT_USAGE)
+
+
+def _oddity(value: bytes) -> str:
+    """Return what the value contains that was probably not meant."""
+    cure = "which --file keeps; to remove it, pipe the file in"
+    if value.startswith(_BYTE_ORDER_MARKS):
+        return f"begins with a byte-order mark, {cure}"
+    try:
+        text = value.decode()
+    except UnicodeDecodeError:
+        return "is not UTF-8, and its bytes are stored as they are; if it is text, save it as UTF-8"
+    if "\n" in text.rstrip("\r\n"):
+        return f"has a Windows line ending, {cure}" if "\r\n" in text else ""
+    if text.endswith(("\r", "\n")):
+        return f"ends with a line break, {cure}"
+    return "begins or ends with a space, which is stored too" if text != text.strip() else ""
+
+
+def _from_pipe(data: bytes) -> bytes:
+    try:
+        value = files.decode(data).encode()
+    except ValueError:
+        value = data
+    # `echo` and editors end a password with a newline that is not part of it. A key of several lines needs its last.
+    line = value.rstrip(b"\r\n")
+    value = value if b"\n" in line else line
+    if value not in (data, data.rstrip(b"\r\n")):
+        output.note(
+            "the value is stored as UTF-8 with Unix line endings and no byte-order mark; --file keeps all bytes"
+        )
+    return value
+
+
+def _from_terminal(name: str, *, limit_bytes: int) -> bytes:
+    """Prompt for one line. The terminal's own line editing is off, because it drops all beyond 4,095 bytes."""
+    terminal = sys.stdin.fileno()
+    before, hidden = termios.tcgetattr(terminal), termios.tcgetattr(terminal)
+    hidden[3] &= ~(termios.ECHO | termios.ICANON)
+    hidden[6][termios.VMIN], hidden[6][termios.VTIME] = 1, 0
+    erase, kill, end = (before[6][key] for key in (termios.VERASE, termios.VKILL, termios.VEOF))
+    typed, has_ended = b"", False
+    termios.tcsetattr(terminal, termios.TCSAFLUSH, hidden)
+    try:
+        sys.stderr.write(f"value of {name}: ")
+        sys.stderr.flush()
+        # Read all of a paste, or the shell would run its other lines and keep them in its history.
+        while not has_ended or select.select([terminal], [], [], _PASTE_GAP_S)[0]:
+            if not (piece := os.read(terminal, limit_bytes)):
+                _refuse("the terminal was closed: nothing was stored")
+            has_ended = has_ended or any(key in piece for key in (b"\n", b"\r", end))
+            typed = (typed + piece)[: 2 * limit_bytes]
+    finally:
+        termios.tcsetattr(terminal, termios.TCSAFLUSH, before)
+        sys.stderr.write("\n")
+    if len(typed) == 2 * limit_bytes:
+        return typed
+    line = typed.rstrip(b"\r\n" + end)
+    if b"\n" in line or b"\r" in line or (line.startswith(b"-----BEGIN ") and b"-----END " not in line):
+        _refuse("the prompt takes one line, so nothing was stored: for several lines, pipe them in or name a --file")
+    letters: list[str] = []
+    for letter in line.rpartition(kill)[2].decode(sys.stdin.encoding, "surrogateescape"):
+        if letter in ("\b", erase.decode("latin-1")):
+            del letters[-1:]
+        else:
+            letters.append(letter)
+    if any(letter < " " and letter != "\t" for letter in letters):
+        _refuse("the value contains a control key, such as an arrow, so nothing was stored: type it again")
+    return "".join(letters).encode(errors="surrogateescape")
