@@ -14,6 +14,7 @@ from bettercompute.api.fields import AnyCase, Body, LowerText, Text
 from bettercompute.api.id_prefixes import TokenId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import TokenShape, token_shape
+from bettercompute.pki.join_token import parse_token
 from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.services import join_tokens
 from bettercompute.store import tokens
@@ -89,7 +90,7 @@ async def create(
         created_by=caller.name,
     )
     return NewTokenShape(
-        **token_shape(token).model_dump(), token=text, gateway_urls=list(context.join_endpoint.gateway_urls)
+        **token_shape(token).model_dump(), token=text, gateway_urls=list(parse_token(text).gateway_urls)
     )
 
 

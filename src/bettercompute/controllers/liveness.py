@@ -106,6 +106,8 @@ class LivenessController:
             if len(overdue) < PAGE:
                 break
             after = overdue[-1].node_id
+        if not rules.in_grace(watch, monotonic_ms=self._world.clock.monotonic_ms()):
+            await leases.retire_abandoned(self._database, expired_for_ms=rules.GATEWAY_LOST_AFTER_MS)
         away = await store.long_disconnected(
             self._database, page_size=PAGE, unreachable_after_ms=rules.UNREACHABLE_AFTER_MS
         )

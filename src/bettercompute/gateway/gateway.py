@@ -36,6 +36,7 @@ from bettercompute.gateway.trust import PublishedTrust
 from bettercompute.gateway.trust_refresh import TrustRefresh
 from bettercompute.gateway.tunnels import GatewayTunnels
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.session.gateway.inputs import GatewaysChanged
 from bettercompute.store import channels
 from bettercompute.store.database import Database
 from bettercompute.store.leases import Health, HeldCertificates
@@ -92,6 +93,7 @@ class Gateway:
             metrics=self.metrics,
         )
         self.peers = GatewayPeers(database, own=lambda: self.gateway_id)
+        self.peers.on_urls = self._send_gateway_list
         self._database = database
         self._world = world
         self._tls = tls
@@ -308,6 +310,12 @@ class Gateway:
             certificates=self._certificates(),
             tunnels=len(self.tunnels),
         )
+
+    def _send_gateway_list(self, urls: tuple[str, ...]) -> None:
+        """Tell the connected nodes at once: a gateway that is killed cannot name its successors any more."""
+        if self.incarnation is not None:
+            for session in self.incarnation.registry:
+                session.handle(GatewaysChanged(urls))
 
     def _tunnel_ended(self) -> None:
         """During a drain, renew the lease now: it publishes the tunnel count, which the operator is watching."""

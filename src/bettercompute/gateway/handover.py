@@ -79,6 +79,11 @@ class Handover:
 
     async def _drain_turn(self) -> None:
         """Send Drain to every session that has not had one. A Hello that began before the drain may add a session."""
+        if any(session.state.drain_at_ms is None for session in self._registry):
+            # A gateway may have started since the last poll, and the nodes must have its address before they leave.
+            await self._peers.refresh()
+            if not self.draining:
+                return
         sessions = self._pick_sessions(len(self._registry))
         rate_per_s = handover.drain_per_s(self._config.handshakes_per_s)
         batch_size = max(1, int(rate_per_s * TURN_S))

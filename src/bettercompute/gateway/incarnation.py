@@ -77,6 +77,7 @@ class GatewayIncarnation:
         self.loop_lag_ms = 0
         self.ended = asyncio.Event()
         self.stopping = False
+        self.peers = peers
         self._config = config
         self._world = world
         self._metrics = metrics

@@ -1,4 +1,4 @@
-"""Read the lease rows of the other gateways, to learn how full each is and whether one has room."""
+"""Read the lease rows of the other gateways, to learn their addresses, and how full each is."""
 
 from __future__ import annotations
 
@@ -29,23 +29,38 @@ class GatewayPeers:
         self.loads: tuple[GatewayLoad, ...] = ()
         self.room_elsewhere = False
         """Another gateway has room for the streams that this one refuses."""
+        self.urls: tuple[str, ...] = ()
+        """The addresses of the live gateways, including this one."""
+        self.on_urls: Callable[[tuple[str, ...]], None] = lambda _: None
+        """Called when `urls` has changed."""
+        self._reading = asyncio.Lock()
 
     async def run(self) -> None:
         """Read until cancelled."""
         while True:
-            try:
-                await self.read()
-            except BetterComputeError as error:
-                log.info("the other gateways' leases were not read", error=error.message)
+            await self.refresh()
             await asyncio.sleep(POLL_S)
+
+    async def refresh(self) -> None:
+        """Read the lease rows if the database answers. One read at a time, so that an older answer never wins."""
+        try:
+            async with self._reading:
+                await self.read()
+        except BetterComputeError as error:
+            log.info("the other gateways' leases were not read", error=error.message)
 
     async def read(self) -> None:
         """Read the lease rows."""
+        gateways = await leases.list_all(self._database)
         self.loads = tuple(
             GatewayLoad(sessions=lease.stream_count, sessions_max=lease.stream_limit)
-            for lease in await leases.list_all(self._database)
+            for lease in gateways
             if lease.live and not lease.draining and lease.name != self._own_gateway_id()
         )
         self.room_elsewhere = any(
             admission.has_room(streams=load.sessions, streams_max=load.sessions_max) for load in self.loads
         )
+        urls = leases.live_urls(gateways)
+        if urls and set(urls) != set(self.urls):
+            self.urls = urls
+            self.on_urls(urls)

@@ -108,6 +108,7 @@ class SessionOpener:
             server_time_ms=self._server_time.now_ms(),
             now_ms=self._world.clock.monotonic_ms(),
             trust_version=self._trust.version,
+            gateway_urls=incarnation.peers.urls,
         )
         session = LiveSession(state, call, incarnation.session_host, lease_term=lease_term)
         incarnation.registry.add(session)

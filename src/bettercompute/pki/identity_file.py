@@ -10,12 +10,13 @@ from __future__ import annotations
 import base64
 import binascii
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from bettercompute.errors import Refused
 from bettercompute.pki.join_token import check_gateway_url
 from bettercompute.pki.quorum import NO_APPROVERS, ApproverSet, make_approver_set
+from bettercompute.protocol.addresses import gateway_list
 from bettercompute.protocol.statuses import STATUS_OF, Reason, refuse
 
 IDENTITY_FILE = "identity.json"
@@ -26,6 +27,9 @@ SERVING_CA_FILE = "serving-ca.pem"
 
 FORMAT = 1
 RECORD_BYTES_MAX = 64 * 1024  # real files are below 2 KiB
+# Few, because each may cost a dial's timeout.
+_FORMER_URLS_MAX = 4
+_URL_LISTS = ("joined_urls", "learned_urls", "former_urls")
 
 
 class NewerIdentity(Refused):
@@ -43,6 +47,7 @@ class IdentityRecord:
     role: str
     identity_generation: int
     gateway_urls: tuple[str, ...]
+    """The addresses in the signed answer to the last join or renewal."""
     applied_generation: int = 0
     """The highest spec generation that the node ever applied. It refuses lower ones."""
     server_time_mark_ms: int = 0
@@ -51,11 +56,30 @@ class IdentityRecord:
     dmi_uuid: str | None = None
     approvers: ApproverSet = NO_APPROVERS
     """The approver set that the node enforces. It survives the loss of the journal and a re-join."""
+    joined_urls: tuple[str, ...] = ()
+    """The address that the node joined by. It is never dropped, so a gateway cannot take the node from the others."""
+    learned_urls: tuple[str, ...] = ()
+    """The live gateways, as a gateway last listed them."""
+    former_urls: tuple[str, ...] = ()
+    """Addresses that were listed earlier: a gateway that was down for maintenance may be the first to come back."""
+
+    @property
+    def known_urls(self) -> tuple[str, ...]:
+        """The addresses to dial. `former_urls` are for the case that none of these answers."""
+        return tuple(dict.fromkeys((*self.joined_urls, *self.gateway_urls, *self.learned_urls)))
+
+    def having_learned(self, urls: tuple[str, ...]) -> IdentityRecord:
+        """Return the record after a gateway has listed these addresses. An empty list changes nothing."""
+        if not urls or set(urls) == set(self.learned_urls):
+            return self
+        former = tuple(url for url in (*self.learned_urls, *self.former_urls) if url not in urls)
+        return replace(self, learned_urls=urls, former_urls=former[:_FORMER_URLS_MAX])
 
 
 def encode(record: IdentityRecord) -> bytes:
     """Return the content of the file."""
     content = {"format": FORMAT, **asdict(record), "approvers": _approvers_content(record.approvers)}
+    content = {name: value for name, value in content.items() if value or name not in _URL_LISTS}
     return (json.dumps(content, indent=2) + "\n").encode()
 
 
@@ -87,6 +111,9 @@ def parse(data: bytes, *, path: str) -> IdentityRecord:
         machine_id=_optional_text(content, "machine_id", path),
         dmi_uuid=_optional_text(content, "dmi_uuid", path),
         approvers=_approvers(content, path),
+        joined_urls=_optional_urls(content, "joined_urls"),
+        learned_urls=_optional_urls(content, "learned_urls"),
+        former_urls=_optional_urls(content, "former_urls"),
     )
     # The serial number is also the name of a folder, so it must not contain a path.
     if not (record.certificate_serial.isascii() and record.certificate_serial.isalnum()):
@@ -151,3 +178,9 @@ def _gateway_urls(content: dict[str, Any], path: str) -> tuple[str, ...]:
     if not isinstance(urls, list) or not urls or not all(isinstance(url, str) for url in urls):
         raise damaged_error(path, "gateway_urls is not a list of URLs")
     return tuple(check_gateway_url(url) for url in urls)
+
+
+def _optional_urls(content: dict[str, Any], name: str) -> tuple[str, ...]:
+    """Skip what is damaged: the node can connect without these addresses, and learns them again."""
+    urls = content.get(name)
+    return gateway_list(url for url in urls if isinstance(url, str)) if isinstance(urls, list) else ()

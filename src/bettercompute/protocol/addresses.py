@@ -7,9 +7,13 @@ that no node keeps dialing it for ever. See docs/daemon.md, "When it is not conn
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address
 
 PORT_MAX = 65_535
+GATEWAY_LIST_MAX = 16
+"""How many addresses of gateways a node is sent, and accepts."""
+_URL_CHARACTERS_MAX = 255
 _NAME_CHARACTERS_MAX = 253
 # A DNS name. The standard forbids underscores in host names, but real hosts have them.
 _NAME = re.compile(
@@ -36,6 +40,12 @@ def is_gateway_url(url: str) -> bool:
     ipv6, port = parts["ipv6"], parts["port"]
     host_valid = is_host(parts["host"]) if ipv6 is None else _is_ipv6(ipv6)
     return host_valid and (port is None or 1 <= int(port) <= PORT_MAX)
+
+
+def gateway_list(urls: Iterable[str]) -> tuple[str, ...]:
+    """Return the first 16 distinct gateway URLs. Invalid ones are skipped, because a gateway may have written them."""
+    valid = (url for url in urls if len(url) <= _URL_CHARACTERS_MAX and is_gateway_url(url))
+    return tuple(dict.fromkeys(valid))[:GATEWAY_LIST_MAX]
 
 
 def plain_host(host: str) -> str:

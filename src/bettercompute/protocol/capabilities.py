@@ -29,6 +29,7 @@ NVML = "nvml"
 REBOOT = "reboot"
 TUNNEL = "tunnel"
 SCRIPT = "script"
+GATEWAY_LIST = "gateway-list"
 DOWNGRADE = "downgrade"
 INSTALLED_PREFIX = "installed."
 """Followed by a version: the daemon runs a release, and can return to this version, which was installed by hand."""
@@ -68,6 +69,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 "`node.reboot`",
             ),
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
+            Capability(GATEWAY_LIST, "a daemon that learns the addresses of gateways", "the frame `gateways`"),
             Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
             Capability(DOWNGRADE, "a daemon that requires approval for an older release", "`daemon.downgrade`"),
             Capability(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bettercompute.protocol.addresses import gateway_list
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import leases
@@ -29,6 +30,11 @@ async def undo_drain(context: ServiceContext, *, gateway_id: str, requested_by: 
                 transaction, actor=requested_by, action="gateway.undo-drain", target=f"gateway/{gateway_id}"
             )
     return await _lease_after_request(context, gateway_id, accepted=accepted)
+
+
+async def urls_for_nodes(queries: Queries, configured: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses for a join string or an identity: the configured ones, then those of the live gateways."""
+    return gateway_list((*configured, *leases.live_urls(await leases.list_all(queries))))
 
 
 async def find(queries: Queries, gateway_id: str) -> GatewayLease:

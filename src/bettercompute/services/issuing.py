@@ -190,8 +190,16 @@ class Issuer:
             deterministic=True
         )
 
-    def response_body(self, issued: IssuedIdentity, request: Request, *, signed_trust: bytes, now_ms: int) -> bytes:
-        """Return the serialized JoinResponseBody for the response to Join or Renew."""
+    def response_body(
+        self,
+        issued: IssuedIdentity,
+        request: Request,
+        *,
+        signed_trust: bytes,
+        now_ms: int,
+        gateway_urls: tuple[str, ...] = (),
+    ) -> bytes:
+        """Return the serialized JoinResponseBody for Join or Renew. `gateway_urls` default to the configured ones."""
         assert issued.node.role is not None, "every certificate of ours states a role"
         body = messages.JoinResponseBody(
             node_id=issued.node.node_id,
@@ -199,7 +207,7 @@ class Issuer:
             trust_domain=issued.node.trust_domain,
             certificate_chain=list(issued.chain_der),
             trust=messages.SignedTrustBundle.FromString(signed_trust),
-            gateway_urls=self.installation.gateway_urls,
+            gateway_urls=gateway_urls or self.installation.gateway_urls,
             server_time_ms=now_ms,
             csr_sha256=request.sha256,
             identity_generation=issued.identity_generation,

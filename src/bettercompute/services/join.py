@@ -28,6 +28,7 @@ from bettercompute.services.attestors.port import Attestor, Deferral, Grant, Joi
 from bettercompute.services.attestors.provisioned import ProvisionedAttestor
 from bettercompute.services.attestors.tpm import TpmAttestor
 from bettercompute.services.attestors.x509pop import X509PopAttestor
+from bettercompute.services.gateways import urls_for_nodes
 from bettercompute.services.installation import Installation, required_trust
 from bettercompute.services.issuing import IssuedIdentity, Issuer, Request, check_request
 from bettercompute.services.keys import KeySource
@@ -103,7 +104,8 @@ class JoinService:
                     transaction, outcome, csr, context=context, attestor=request.attestor, hardware=hardware
                 )
             signed_trust = self._issuer.trust_for(trust.signed_bundle, sealed_to=sealed_to)
-            return self._issuer.response_body(outcome, csr, signed_trust=signed_trust, now_ms=now_ms)
+            urls = await urls_for_nodes(transaction, self._issuer.installation.gateway_urls)
+            return self._issuer.response_body(outcome, csr, signed_trust=signed_trust, now_ms=now_ms, gateway_urls=urls)
 
         body = await self._database.retrying(work)
         return messages.JoinResponse(body=body, signature=self._issuer.sign(body, sealed_to=sealed_to))
@@ -118,7 +120,10 @@ class JoinService:
             proven = renew.check_renewal(request, csr, peer_chain=peer_chain, issuer=self._issuer, now_ms=now_ms)
             issued = await renew.renew(transaction, proven, issuer=self._issuer, now_ms=now_ms)
             trust = await required_trust(transaction)
-            return self._issuer.response_body(issued, csr, signed_trust=trust.signed_bundle, now_ms=now_ms)
+            urls = await urls_for_nodes(transaction, self._issuer.installation.gateway_urls)
+            return self._issuer.response_body(
+                issued, csr, signed_trust=trust.signed_bundle, now_ms=now_ms, gateway_urls=urls
+            )
 
         body = await self._database.retrying(work)
         return messages.RenewResponse(body=body, signature=self._issuer.sign(body))

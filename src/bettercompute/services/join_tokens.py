@@ -14,6 +14,7 @@ from bettercompute.pki import cloud_documents, join_token, rotation
 from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.rotation import KeyStage, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import gateways
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.store import tokens, trust
 from bettercompute.store.tokens import Token
@@ -66,10 +67,12 @@ async def create(
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
     endpoint = _with_current_keys(endpoint, await trust.keys(context.database))
+    urls = await gateways.urls_for_nodes(context.database, endpoint.gateway_urls)
     text = join_token.format_token(
         join_token.JoinToken(
             secret=secret,
-            gateway_urls=endpoint.gateway_urls,
+            # Released versions of bcd refuse a token with more. The answer to the join has the others.
+            gateway_urls=urls[: join_token.GATEWAY_URLS_MAX],
             serving_ca_pins=endpoint.serving_ca_pins,
             join_signing_key=endpoint.join_signing_key,
             join_encryption_key=endpoint.join_encryption_key,

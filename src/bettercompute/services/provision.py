@@ -14,6 +14,7 @@ from bettercompute.pki import certificates, identity_file
 from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.identity_file import IdentityRecord
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.gateways import urls_for_nodes
 from bettercompute.services.installation import Installation, required_trust
 from bettercompute.services.issuing import IssuedIdentity, Issuer, check_request, find_previous_identity
 from bettercompute.services.keys import KeySource
@@ -81,11 +82,14 @@ class ProvisionService:
                         "certificates and ends its session",
                     )
                 await self._record(transaction, issued, asked_by=asked_by)
-            return self._provisioned(issued, signed_trust=trust.signed_bundle, now_ms=now_ms)
+            urls = await urls_for_nodes(transaction, self._issuer.installation.gateway_urls)
+            return self._provisioned(issued, signed_trust=trust.signed_bundle, now_ms=now_ms, urls=urls)
 
         return await self._database.retrying(work)
 
-    def _provisioned(self, issued: IssuedIdentity, *, signed_trust: bytes, now_ms: int) -> ProvisionedNode:
+    def _provisioned(
+        self, issued: IssuedIdentity, *, signed_trust: bytes, now_ms: int, urls: tuple[str, ...]
+    ) -> ProvisionedNode:
         node = issued.node
         assert node.role is not None, "every certificate of ours states a role"
         record = IdentityRecord(
@@ -95,7 +99,7 @@ class ProvisionService:
             trust_domain=node.trust_domain,
             role=node.role,
             identity_generation=issued.identity_generation,
-            gateway_urls=self._issuer.installation.gateway_urls,
+            gateway_urls=urls,
             server_time_mark_ms=now_ms,
         )
         return ProvisionedNode(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
+from bettercompute.protocol.addresses import gateway_list
 from bettercompute.store import channels
 from bettercompute.store.database import Queries, Row, Transaction
 
@@ -175,10 +177,22 @@ async def retire(transaction: Transaction, *, name: str, expired_for_ms: int) ->
     return await transaction.fetch_one("leases.retire", name=name, expired_for_ms=expired_for_ms) is not None
 
 
+async def retire_abandoned(queries: Queries, *, expired_for_ms: int) -> list[str]:
+    """Retire the leases that expired more than `expired_for_ms` ago and hold no session. Return their names."""
+    return [row["name"] for row in await queries.fetch("leases.retire_abandoned", expired_for_ms=expired_for_ms)]
+
+
 async def list_all(queries: Queries, *, with_retired: bool = False) -> list[GatewayLease]:
     """Return all gateways, ordered by name."""
     rows = await queries.fetch("leases.list", with_retired=with_retired, name=None)
     return [_lease(row) for row in rows]
+
+
+def live_urls(gateways: Iterable[GatewayLease]) -> tuple[str, ...]:
+    """Return the addresses that nodes are sent. The oldest come first, so new rows cannot crowd them out."""
+    return gateway_list(
+        gateway.advertise_url for gateway in sorted(gateways, key=lambda lease: lease.started_at_ms) if gateway.live
+    )
 
 
 async def get(queries: Queries, *, name: str) -> GatewayLease | None:

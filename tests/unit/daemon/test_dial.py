@@ -94,6 +94,7 @@ async def test_during_a_rotation_the_second_pin_is_tried(tmp_path: Path) -> None
 
 async def test_other_failures_are_not_a_matter_of_pins(tmp_path: Path) -> None:
     bench = Bench(tmp_path, pins=("ab" * 32, "cd" * 32))
+    bench.settings = DialSettings(gateway_url=("https://gw-a:443",))
     bench.gateway.fail = DialFailed(DialKind.CONNECT, "gw: connection refused")
     with pytest.raises(DialFailed, match="connection refused"):
         await bench.link.open_stream(redial=NEW, attempt=0)

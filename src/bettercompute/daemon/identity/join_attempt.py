@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import structlog
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -22,6 +22,7 @@ from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.pki.identity import agent_role
 from bettercompute.pki.trust import Trust
 from bettercompute.protocol import messages, service
+from bettercompute.protocol.addresses import gateway_list
 from bettercompute.protocol.frames import decode_message, encode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason, Status, refuse
@@ -129,10 +130,13 @@ class JoinAttempt:
             try:
                 connection = await self._connect(url)
             except Unavailable as error:
-                unreachable = error
+                # One wrong address must not end the join while another gateway is only down for now.
+                if unreachable is None or not (isinstance(error, DialFailed) and error.kind in _BAD_GATEWAY):
+                    unreachable = error
                 continue
             try:
-                return await self._ask_gateway(connection)
+                answer = await self._ask_gateway(connection)
+                return replace(answer, answered_by=gateway_list([url])) if isinstance(answer, Issued) else answer
             finally:
                 connection.close()
                 # Closing TLS takes a round trip, and `bcd join` ends its event loop right after a refusal.

@@ -93,6 +93,8 @@ class Issued:
     gateway_urls: tuple[str, ...]
     server_time_ms: int
     serving_ca_pem: bytes | None = None
+    answered_by: tuple[str, ...] = ()
+    """The address that relayed the answer, if it is a gateway URL."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,6 +205,8 @@ class IdentityStore:
             if replacing is not None and (current is None or current.record.certificate_serial != replacing):
                 raise refuse(Reason.CONFLICT, "this node was given another identity meanwhile: that one is kept")
             identity = _build_identity(request.key, issued, current=current, machine=machine)
+            if current is not None and purpose is not RequestPurpose.JOIN:
+                identity = replace(identity, record=_carry_addresses(identity.record, current.record))
             self._write_identity(identity, serving_ca_pem=issued.serving_ca_pem)
             durable_files.remove_folder_with_files(self._disk, self._folder / purpose.value)
             self._disk.sync_folder(self._folder)
@@ -235,6 +239,12 @@ class IdentityStore:
             )
             self._write_record(raised, current=current)
             return raised
+
+    def learn_gateways(self, urls: tuple[str, ...]) -> None:
+        """Store the addresses that a gateway has listed."""
+        with self._lock:
+            current = self._load_required().record
+            self._write_record(current.having_learned(urls), current=current)
 
     def reset_clock(self, *, server_time_ms: int) -> IdentityRecord:
         """Set the high-water mark of server time, even backwards. Only for `bcd clock reset`."""
@@ -347,6 +357,7 @@ def _build_identity(
         role=node.role,
         identity_generation=issued.identity_generation,
         gateway_urls=issued.gateway_urls,
+        joined_urls=issued.answered_by,
         server_time_mark_ms=issued.server_time_ms,
         machine_id=machine.machine_id,
         dmi_uuid=machine.dmi_uuid,
@@ -354,6 +365,17 @@ def _build_identity(
     newest_trust = issued.trust if current is None else trust.newer_of(current.trust, issued.trust)
     with_marks = _carry_marks(record, node, current, newest_trust)
     return LoadedIdentity(record=with_marks, node=node, key=key, chain_der=issued.chain_der, trust=newest_trust)
+
+
+def _carry_addresses(record: IdentityRecord, current: IdentityRecord) -> IdentityRecord:
+    """Return `record` with the addresses of the identity that it renews. Only a join with a token resets them."""
+    return replace(
+        record,
+        # A provisioned identity, or one of an earlier release, does not say which address it joined by.
+        joined_urls=current.joined_urls or current.gateway_urls[:1],
+        learned_urls=current.learned_urls,
+        former_urls=current.former_urls,
+    )
 
 
 def _carry_marks(

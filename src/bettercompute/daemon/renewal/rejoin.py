@@ -91,7 +91,7 @@ async def rejoin(identity: LoadedIdentity, parts: RejoinParts) -> LoadedIdentity
         parts.identities.pending, RequestPurpose.REJOIN, label=record.certificate_serial, in_tpm=identity.in_tpm
     )
     route = Route(
-        gateway_urls=settings.gateway_url or record.gateway_urls,
+        gateway_urls=settings.gateway_url or tuple(dict.fromkeys((*record.known_urls, *record.former_urls))),
         serving_ca_pins=identity.trust.content.serving_ca_pins,
         join_signing_keys=identity.trust.content.join_signing_keys,
         server_name=settings.server_name or None,

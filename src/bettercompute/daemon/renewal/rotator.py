@@ -88,6 +88,7 @@ class IdentityRotator:
                 refused=lambda reason: driver.submit(RelayRefused(Relayed.IDENTITY, reason)),
             )
         )
+        link.on_learned = lambda urls: asyncio.to_thread(parts.identities.learn_gateways, urls)
         stream.on_certificate_expired = lambda: self._renewal.expired(link.serial)
         await self._renewal.run()
 

@@ -2,21 +2,25 @@
 
 `session.node.backoff` decides when to dial and whether to use the present connection. The identity is read from disk at
 each dial, so that the next dial uses a renewed certificate. URLs are tried in random order, each once before any is
-tried twice. See docs/daemon.md, "When it is not connected".
+tried twice. One dial goes through all of them, so the back-off applies only if none answers.
+See docs/daemon.md, "When it is not connected".
 """
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+
+import structlog
 
 from bettercompute.daemon.config import WebSocketSettings
 from bettercompute.daemon.identity.server_time import ReportedServerTime
 from bettercompute.daemon.identity.store import LoadedIdentity
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import service
+from bettercompute.protocol.addresses import gateway_list
 from bettercompute.protocol.statuses import ATTEMPT_METADATA
 from bettercompute.session.node.effects import Redial
 from bettercompute.transport import streams
@@ -24,6 +28,11 @@ from bettercompute.transport.streams import ClientCall, Connection, DialFailed, 
 from bettercompute.world import World
 
 Dial = Callable[[DialTarget], Awaitable[Connection]]
+
+_log = structlog.get_logger("bcd.session")
+
+# The timeout of a dial while other addresses are left, so that one that drops packets costs little.
+_NEXT_URL_AFTER_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +76,10 @@ class GatewayLink:
         """The serial of the certificate of the last dial."""
         self.serving_ca_pem = serving_ca_pem
         self.on_serving_ca: Callable[[bytes], None] = lambda _: None
+        self.on_learned: Callable[[tuple[str, ...]], Awaitable[None]] | None = None
+        """Stores the addresses that a gateway has listed."""
+        self._learned: tuple[str, ...] = ()
+        """The last list. It is kept here too, so that a node with a full disk still finds another gateway."""
         self._world = world
         self._identity = identity
         self._settings = settings
@@ -111,13 +124,24 @@ class GatewayLink:
             self.url = settings.websocket.url
             self.connection = self._by_websocket(identity, settings)
             return self.connection
-        self.url = self._next_url(settings.gateway_url or identity.record.gateway_urls)
-        self.connection = await (self._dial_with_tpm if identity.in_tpm else self._dial_pinned)(identity, settings)
+        self.connection = await self._dial_any(identity, settings)
         pem = self.connection.serving_ca_pem
         if pem is not None and pem != self.serving_ca_pem:
             self.serving_ca_pem = pem
             self.on_serving_ca(pem)
         return self.connection
+
+    async def learn(self, listed: Iterable[str]) -> None:
+        """Keep the addresses that the gateway has listed, unless the configuration says where to dial."""
+        settings = self._settings()
+        if settings.gateway_url or settings.websocket.url:
+            return
+        self._learned = gateway_list(listed)
+        if self.on_learned is not None:
+            try:
+                await self.on_learned(self._learned)
+            except (OSError, Refused) as error:
+                _log.warning("the gateways' addresses could not be stored: the next session retries", error=str(error))
 
     def leave(self) -> None:
         """Make the next call open a new connection. The current one closes after the last tunnel on it has ended.
@@ -161,21 +185,49 @@ class GatewayLink:
             world=self._world,
         )
 
-    async def _dial_with_tpm(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
+    async def _dial_any(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
+        """Dial one address after another until a gateway answers."""
+        record = identity.record.having_learned(self._learned)
+        urls = settings.gateway_url or record.known_urls
+        last_resort = () if settings.gateway_url else tuple(url for url in record.former_urls if url not in urls)
+        left = len({*urls, *last_resort})
+        dial = self._dial_with_tpm if identity.in_tpm else self._dial_pinned
+        for url in self._in_turn(urls, then=last_resort):
+            self.url = url
+            left -= 1
+            try:
+                return await dial(identity, settings, has_others=left > 0)
+            except DialFailed as failure:
+                # Every gateway refuses an expired certificate, and the session must see that to start a re-join.
+                if not left or failure.kind is DialKind.CERTIFICATE_EXPIRED:
+                    raise
+                _log.warning("trying the next gateway", why=failure.message, gateway=url, reason=failure.reason)
+        raise AssertionError("an identity names a gateway, and the failure of the last one is raised")
+
+    def _in_turn(self, urls: tuple[str, ...], *, then: tuple[str, ...]) -> Iterator[str]:
+        """Yield each URL once, continuing the current round."""
+        left = set(urls)
+        while left:
+            if (url := self._next_url(urls)) in left:
+                left.remove(url)
+                yield url
+        yield from dict.fromkeys(then)
+
+    async def _dial_with_tpm(self, identity: LoadedIdentity, settings: DialSettings, *, has_others: bool) -> Connection:
         """Dial with a key in the TPM. Each connection occupies a key slot, and a TPM may fit only two connections."""
         from bettercompute.daemon.identity import tpm, tpm_tls
 
         self.leave()
         try:
             await asyncio.to_thread(tpm_tls.prepare, identity.key)
-            return await self._dial_pinned(identity, settings)
+            return await self._dial_pinned(identity, settings, has_others=has_others)
         except (ssl.SSLError, Refused) as error:
             self.close()  # makes room for the next dial: the session matters more than tunnels on earlier connections
             if isinstance(error, Refused):
                 raise
             raise tpm.unusable(f"OpenSSL cannot load the node's key into it ({error}); bcd tries again") from error
 
-    async def _dial_pinned(self, identity: LoadedIdentity, settings: DialSettings) -> Connection:
+    async def _dial_pinned(self, identity: LoadedIdentity, settings: DialSettings, *, has_others: bool) -> Connection:
         """Try each pinned serving CA, the one in use first: during a rotation there are two."""
         mismatch: DialFailed | None = None
         for pin in identity.trust.content.serving_ca_pins:
@@ -188,7 +240,7 @@ class GatewayLink:
                 environment=settings.environment or {},
             )
             try:
-                return await self._dial(target)
+                return await self._dial(replace(target, timeout_s=_NEXT_URL_AFTER_S) if has_others else target)
             except DialFailed as failure:
                 if failure.kind is not DialKind.PIN_MISMATCH:
                     raise

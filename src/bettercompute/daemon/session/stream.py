@@ -232,6 +232,8 @@ class SessionStream:
                     self._on_welcome()
                     self._status.gateway_id = frame.welcome.gateway_id
                 await self._driver.submit_when_room(ServerFrameReceived(frame, self._world.clock.now_ms()))
+                if urls := frame.welcome.gateway_urls or frame.gateways.urls:
+                    await self._link.learn(urls)
         except BetterComputeError as error:
             log.warning("the session was lost", why=error.message, gateway=stream.url, reason=error.reason)
             if isinstance(error, ProtocolError):

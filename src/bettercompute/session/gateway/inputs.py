@@ -162,6 +162,13 @@ class DrainRequested:
     reason: str = "draining"
 
 
+@dataclass(frozen=True, slots=True)
+class GatewaysChanged:
+    """The addresses of the live gateways have changed."""
+
+    urls: tuple[str, ...]
+
+
 # Forced ends of the session
 
 
@@ -230,4 +237,5 @@ GatewayInput = (
     | WorkloadTokenAnswered
     | TunnelRequested
     | DrainRequested
+    | GatewaysChanged
 )

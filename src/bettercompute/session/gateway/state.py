@@ -63,6 +63,7 @@ class GatewaySession:
     awaits_new_journal: bool = False
     """Welcome said `new_journal`: nothing is sent before the daemon's next Hello."""
     closed: bool = False
+    learns_gateways: bool = False
 
 
 Outcome = tuple[GatewaySession, tuple[GatewayEffect, ...]]

@@ -10,7 +10,7 @@ from bettercompute.delivery import desired_state, lanes
 from bettercompute.delivery.desired_state import StoredSpec
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.capabilities import TUNNEL
+from bettercompute.protocol.capabilities import GATEWAY_LIST, TUNNEL
 from bettercompute.protocol.limits import MAX_RUNNING_COMMANDS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.validation import validate_for_store
@@ -57,6 +57,7 @@ def open_session(
     server_time_ms: int,
     now_ms: int,
     trust_version: int = 0,
+    gateway_urls: tuple[str, ...] = (),
 ) -> Outcome:
     """Return the session of a committed plan and its first frames: Welcome, Ack, DesiredState, replay, cancels.
 
@@ -69,7 +70,9 @@ def open_session(
         offered = spec_to_offer(plan, spec)
         # 0 if the spec could not be read or must not be sent unsigned, so that the poll for specs tries again.
         offered_generation = spec.generation if spec is not None and offered is not None else 0
-    frames = opening_frames(plan, offered=offered, trust=trust, server_time_ms=server_time_ms)
+    frames = opening_frames(
+        plan, offered=offered, trust=trust, server_time_ms=server_time_ms, gateway_urls=gateway_urls
+    )
     sent = dict(plan.replay.running)
     lane_states = {}
     for lane, granted in plan.lane_credits.items():
@@ -107,6 +110,7 @@ def open_session(
         trust_offered=0 if trust is None else trust_version,
         opens_tunnels=TUNNEL in plan.row.capabilities and not plan.upgrade_required,
         awaits_new_journal=plan.new_journal,
+        learns_gateways=GATEWAY_LIST in plan.row.capabilities,
     )
     return state, (*map(SendFrame, frames), PokeDispatch())
 
@@ -147,6 +151,9 @@ def _route(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Ou
             drain = messages.Drain(reconnect_after_ms=reconnect_after_ms, reason=reason)
             draining = fast_replace(state, drain_at_ms=now_ms + reconnect_after_ms)
             return draining, (SendFrame(messages.ServerFrame(drain=drain)),)
+        case inputs.GatewaysChanged(urls):
+            listing = messages.ServerFrame(gateways=messages.GatewayList(urls=urls))
+            return state, (SendFrame(listing),) if state.learns_gateways else ()
         case inputs.TunnelRequested(tunnel_id, ticket):
             request = messages.OpenTunnel(tunnel_id=tunnel_id, ticket=ticket)
             return state, (SendFrame(messages.ServerFrame(open_tunnel=request)),)

@@ -14,7 +14,12 @@ from bettercompute.session.gateway.hello_records import HelloPlan
 
 
 def opening_frames(
-    plan: HelloPlan, *, offered: Offer | None, trust: messages.SignedTrustBundle | None, server_time_ms: int
+    plan: HelloPlan,
+    *,
+    offered: Offer | None,
+    trust: messages.SignedTrustBundle | None,
+    server_time_ms: int,
+    gateway_urls: tuple[str, ...] = (),
 ) -> tuple[messages.ServerFrame, ...]:
     """Return the answer to a committed Hello."""
     welcome = messages.Welcome(
@@ -34,6 +39,7 @@ def opening_frames(
         gateway_id=plan.row.gateway_id,
         gateway_capabilities=plan.gateway_capabilities,
         new_journal=plan.new_journal,
+        gateway_urls=gateway_urls,
     )
     frames = [messages.ServerFrame(welcome=welcome)]
     if plan.results:

@@ -51,6 +51,16 @@ UPDATE leases SET retired_at = compute_now()
  WHERE name = :name AND retired_at IS NULL AND expires_at < compute_now() - ms(:expired_for_ms)
 RETURNING name;
 
+-- name: leases.retire_abandoned
+-- other: by the liveness controller; a dead gateway whose nodes have all moved to others
+WITH locked AS (
+  SELECT name FROM leases l
+   WHERE retired_at IS NULL AND expires_at < compute_now() - ms(:expired_for_ms)
+     AND NOT EXISTS (SELECT FROM node_sessions s WHERE s.gateway_id = l.name)
+   ORDER BY name FOR UPDATE)
+UPDATE leases l SET retired_at = compute_now() FROM locked WHERE l.name = locked.name
+RETURNING l.name;
+
 -- name: leases.list
 -- other: read
 SELECT name, to_ms(expires_at) AS expires_at_ms, advertise_url, internal_url, version, stream_count, stream_limit, tunnel_count,

@@ -219,6 +219,7 @@ class ServerFrame(_message.Message):
     REVOKED_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     WORKLOAD_TOKEN_FIELD_NUMBER: _builtins.int
+    GATEWAYS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def welcome(self) -> Global___Welcome:
         """The first frame, once."""
@@ -259,6 +260,10 @@ class ServerFrame(_message.Message):
     def workload_token(self) -> Global___WorkloadTokenResponse:
         """The answer to a workload_token_request."""
 
+    @_builtins.property
+    def gateways(self) -> Global___GatewayList:
+        """The live gateways have changed since Welcome. Sent only to a daemon whose Hello names `gateway-list`."""
+
     def __init__(
         self,
         *,
@@ -272,12 +277,13 @@ class ServerFrame(_message.Message):
         revoked: Global___RevocationNotice | None = ...,
         secret: Global___SecretResponse | None = ...,
         workload_token: Global___WorkloadTokenResponse | None = ...,
+        gateways: Global___GatewayList | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "gateways", b"gateways", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "cancel", b"cancel", "command", b"command", "desired", b"desired", "drain", b"drain", "frame", b"frame", "gateways", b"gateways", "open_tunnel", b"open_tunnel", "revoked", b"revoked", "secret", b"secret", "welcome", b"welcome", "workload_token", b"workload_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_frame: _TypeAlias = _typing.Literal["welcome", "command", "cancel", "desired", "ack", "open_tunnel", "drain", "revoked", "secret", "workload_token"]  # noqa: Y015
+    _WhichOneofReturnType_frame: _TypeAlias = _typing.Literal["welcome", "command", "cancel", "desired", "ack", "open_tunnel", "drain", "revoked", "secret", "workload_token", "gateways"]  # noqa: Y015
     _WhichOneofArgType_frame: _TypeAlias = _typing.Literal["frame", b"frame"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_frame) -> _WhichOneofReturnType_frame | None: ...
 
@@ -478,6 +484,7 @@ class Welcome(_message.Message):
     GATEWAY_ID_FIELD_NUMBER: _builtins.int
     GATEWAY_CAPABILITIES_FIELD_NUMBER: _builtins.int
     NEW_JOURNAL_FIELD_NUMBER: _builtins.int
+    GATEWAY_URLS_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     """Names this session."""
     epoch: _builtins.int
@@ -512,6 +519,10 @@ class Welcome(_message.Message):
     def gateway_capabilities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the gateway can do."""
 
+    @_builtins.property
+    def gateway_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses of the live gateways, as in GatewayList."""
+
     def __init__(
         self,
         *,
@@ -528,14 +539,39 @@ class Welcome(_message.Message):
         gateway_id: _builtins.str = ...,
         gateway_capabilities: _abc.Iterable[_builtins.str] | None = ...,
         new_journal: _builtins.bool = ...,
+        gateway_urls: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_event_seq", b"acked_event_seq", "epoch", b"epoch", "gateway_capabilities", b"gateway_capabilities", "gateway_id", b"gateway_id", "heartbeat_interval_ms", b"heartbeat_interval_ms", "lane_credits", b"lane_credits", "new_journal", b"new_journal", "protocol_version", b"protocol_version", "request_sections", b"request_sections", "server_time_ms", b"server_time_ms", "session_id", b"session_id", "trust", b"trust", "upgrade_required", b"upgrade_required"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_event_seq", b"acked_event_seq", "epoch", b"epoch", "gateway_capabilities", b"gateway_capabilities", "gateway_id", b"gateway_id", "gateway_urls", b"gateway_urls", "heartbeat_interval_ms", b"heartbeat_interval_ms", "lane_credits", b"lane_credits", "new_journal", b"new_journal", "protocol_version", b"protocol_version", "request_sections", b"request_sections", "server_time_ms", b"server_time_ms", "session_id", b"session_id", "trust", b"trust", "upgrade_required", b"upgrade_required"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Welcome: _TypeAlias = Welcome  # noqa: Y015
+
+@_typing.final
+class GatewayList(_message.Message):
+    """Where else the daemon can connect. It is not signed: keep the address that you joined by, and verify the pinned CA."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`https://HOST:PORT` of each live gateway, at most 16. Empty: keep the addresses that you have."""
+
+    def __init__(
+        self,
+        *,
+        urls: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["urls", b"urls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GatewayList: _TypeAlias = GatewayList  # noqa: Y015
 
 @_typing.final
 class LaneState(_message.Message):
