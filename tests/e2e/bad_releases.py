@@ -42,6 +42,8 @@ def running(statement: str) -> str:
 
 FAULTS = {
     "crashes": Fault("it exited 3 times", shell='case "$1" in node) exit 1 ;; esac'),
+    "ends-with-2-at-once": Fault("it exited 3 times", shell='case "$1" in node) exit 2 ;; esac'),
+    "ends-with-0-at-once": Fault("it exited 3 times", shell='case "$1" in node) exit 0 ;; esac'),
     "raises": Fault("no such part", running("raise RuntimeError('no such part')")),
     "ends-with-2": Fault("a key is missing", running("raise refuse(Reason.INVALID_CONFIG, 'a key is missing')")),
     "hangs": Fault("had no stable session", running("let_time_pass(); time.sleep(600)")),

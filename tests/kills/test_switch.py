@@ -17,9 +17,9 @@ from tests.e2e.bad_releases import FAULTS
 from tests.e2e.releases import START, make_release
 from tests.e2e.test_daemon_upgrade import KEY, SUCCEEDED, bcd, ended, idle_host  # noqa: F401 - fixtures
 
-SWEEP = 38
+SWEEP = 60
 SEEDS = range(1, SWEEP + 21)
-QUICK = (7, 35)
+QUICK = (7, 44)
 VICTIM = str(Path(__file__).with_name("switch_victim.py"))
 
 
@@ -30,12 +30,15 @@ def fatal_steps(seed):
     return random.Random(seed).sample(range(SWEEP // 2, SWEEP + 10), 4)
 
 
-async def outcome(host):
+async def outcome(host, release):
     """Return the end of the upgrade, and the session that told it. A session of a killed daemon falls silent."""
     following = asyncio.create_task(host.bcd.gateway.session())
     while True:
         session = await following
         session.welcome()
+        reported = {*session.hello.running_command_ids, *(done.command_id for done in session.hello.done_results)}
+        if "c1" not in reported:  # killed before the switch: a gateway delivers the command again
+            host.upgrade(session, release, "c1")
         following, end = map(asyncio.create_task, (host.bcd.gateway.session(), ended(session, "c1")))
         await asyncio.wait({following, end}, return_when=asyncio.FIRST_COMPLETED)
         if end.done() and end.exception() is None:
@@ -52,9 +55,10 @@ async def test_killed_in_the_switch(idle_host, tmp_path, seed):  # noqa: F811 - 
     host.supervisor.program = (sys.executable, "-I", "-c", START.format(version=__version__, spoil=arm))
     host.supervisor.start()
     first = await host.session(__version__)
-    host.upgrade(first, make_release("9.0.0", KEY, spoil=arm, script=FAULTS["crashes"].shell * crashes), "c1")
+    release = make_release("9.0.0", KEY, spoil=arm, script=FAULTS["crashes"].shell * crashes)
+    host.upgrade(first, release, "c1")
 
-    update, session = await outcome(host)
+    update, session = await outcome(host, release)
     (tmp_path / "fatal").write_text("")
     steps = (tmp_path / "steps").read_text().splitlines()
     killed_at = [steps[number - 1] for number in fatal if number <= len(steps)]
@@ -63,7 +67,7 @@ async def test_killed_in_the_switch(idle_host, tmp_path, seed):  # noqa: F811 - 
         assert not killed_at, f"an upgrade has more than {SWEEP} steps"
     upgraded = update.state == SUCCEEDED
     assert not (upgraded and crashes)
-    assert upgraded or update.reason in ("no-effect", "rolled-back"), killed_at
+    assert upgraded or update.reason == "rolled-back", killed_at
     version = "9.0.0" if upgraded else __version__
     assert session.hello.daemon_version == version, killed_at
     assert sum(place.is_dir() for place in host.releases.glob("*")) == upgraded, killed_at

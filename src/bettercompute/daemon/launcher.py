@@ -3,6 +3,7 @@
 Every `bcd` command begins here. `releases/switch.json` in the state folder names a release, and the installed `bcd`
 replaces itself with that release by `exec`. The process id stays, so systemd sees no restart. A new release is on
 trial. If it exits three times, or does not get a stable session in time, the previous version runs again.
+The program of a release is `daemon.guard`, which runs the release as its child.
 
 This module needs only the standard library. The installed `bcd` may be years older than the release that wrote
 `switch.json`, so fields may be added to that file, but never changed or removed.
@@ -56,6 +57,10 @@ class Launch:
     """The folder that holds all releases."""
     trial: bool = False
     """This process began as a release on trial."""
+    installed_command: Sequence[str] = ()
+    """Set by `daemon.guard`, whose `command` only ends this process: the command that started the installed `bcd`."""
+    failed_release: str = ""
+    """The folder of a release that does not start. This process runs in its place."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,6 +28,7 @@ from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, load_handlers
 from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity
+from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.daemon.inventory.capabilities import capabilities, drivers
 from bettercompute.daemon.inventory.facts import FactSettings
 from bettercompute.daemon.inventory.held import InventoryCache
@@ -36,7 +37,7 @@ from bettercompute.daemon.inventory.load import node_load
 from bettercompute.daemon.inventory.pressure import PressureMeter
 from bettercompute.daemon.journal import owner
 from bettercompute.daemon.journal.journal import Journal
-from bettercompute.daemon.journal.records import DropProcess, PutDocument
+from bettercompute.daemon.journal.records import DropProcess, NoteProcess, PutDocument, Write
 from bettercompute.daemon.releases import Releases
 from bettercompute.daemon.renewal.rotator import IdentityParts, IdentityRotator
 from bettercompute.daemon.session.attest import NodeAttestor
@@ -59,6 +60,7 @@ from bettercompute.daemon.tunnels.tunnels import TunnelParts, Tunnels
 from bettercompute.daemon.tunnels.used_tickets import USED_TICKETS_DOCUMENT, UsedTickets
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import DOWNGRADE, INSTALLED_PREFIX
 from bettercompute.protocol.kinds import KINDS, encode_result
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session.node import clock as session_clock
@@ -165,6 +167,7 @@ class NodeRuntime:
         self._status_server = StatusServer(self._state_dir, self.status)
         self._tasks: list[asyncio.Task[None]] = []
         self._pending_writes: set[asyncio.Future[None]] = set()
+        self._busy_units: set[str] = set()
 
     # Lifecycle.
 
@@ -325,6 +328,7 @@ class NodeRuntime:
             pinned_version=lambda: self.spec.daemon.pinned_version,
             connection=lambda: None if self._stream is None else self._stream.connection,
             drivers=lambda: {} if self._drivers is None else self._drivers.links,
+            other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
         handlers = self._parts.handlers
         return Executor(
@@ -333,6 +337,7 @@ class NodeRuntime:
                 journal=self._journal,
                 space=space,
                 sign=attestor.update,
+                signing_blocks=lambda: isinstance(self.identity.present.key, TpmKey),
                 report=self.driver.submit,
                 busy=self.driver.is_busy,
                 secret=self._secret,
@@ -444,6 +449,9 @@ class NodeRuntime:
             self.conditions.set("JournalReplaced", holds=True, reason="damaged", message=why)
         if warning := machine.volatile_state_warning(self._parts.config.value, role=self.identity.present.record.role):
             self.conditions.set("StateInMemory", holds=True, reason="memory-file-system", message=warning)
+        if (releases := self._parts.releases) is not None and (failed := releases.started.failed_release):
+            why = f"release {failed} does not start, so {__version__} runs in its place: see the log, and upgrade again"
+            self.conditions.set("ReleaseFailed", holds=True, reason="rolled-back", message=why)
 
     async def _end_upgrade(self, releases: Releases, command_id: str) -> None:
         """Complete the upgrade command once this version has held a session for long enough."""
@@ -482,8 +490,13 @@ class NodeRuntime:
     def _advertised(self) -> Advertised:
         """Return what the node announces in Hello, the first message of its next session."""
         sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
+        names = capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url))
+        if (releases := self._parts.releases) is not None:
+            names.append(DOWNGRADE)
+            if releases.started.version != __version__:
+                names.append(INSTALLED_PREFIX + releases.started.version)
         return Advertised(
-            capabilities=tuple(capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url))),
+            capabilities=tuple(sorted(names)),
             drivers=(*drivers(sections), *(() if self._drivers is None else self._drivers.manifests)),
             inventory_hashes=self.inventory.hashes,
             observed_generation=spec.observed_generation,
@@ -515,6 +528,10 @@ class NodeRuntime:
         from bettercompute.daemon.units.runner import UnitRunner
         from bettercompute.daemon.units.unit import UnitParts
 
+        async def record_program(write: Write) -> None:
+            (self._busy_units.add if isinstance(write, NoteProcess) else self._busy_units.discard)(name)
+            await self._journal.write(write)
+
         parts = UnitParts(
             world=self._parts.world,
             node_id=self.identity.present.record.node_id,
@@ -523,7 +540,7 @@ class NodeRuntime:
             run_program=Programs(
                 command_id=f"host.{name}",
                 space=process_space(self._boot_id),
-                write=self._journal.write,
+                write=record_program,
                 cancelled=asyncio.Event(),
                 interruptible=False,
             ),

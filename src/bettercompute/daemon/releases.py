@@ -12,8 +12,10 @@ import errno
 import gzip
 import json
 import os
+import shlex
 import shutil
 import signal
+import sys
 import tarfile
 import zlib
 from collections.abc import Callable
@@ -23,7 +25,7 @@ from typing import Final
 
 import structlog
 
-from bettercompute.daemon import launcher
+from bettercompute.daemon import guard, launcher
 from bettercompute.daemon.journal import records
 from bettercompute.daemon.launcher import ERROR_FILE, RELEASES_FOLDER, Launch, Switch, Trial
 from bettercompute.errors import Refused
@@ -75,6 +77,8 @@ class Releases:
         self.switched = asyncio.Event()
         """Set when the daemon must end, so that the release in `switch.json` runs."""
         self._clock = clock
+        self._release = started.release
+        self._installed_command = started.installed_command or started.command
 
     @property
     def on_trial(self) -> bool:
@@ -104,12 +108,34 @@ class Releases:
         self.folder.mkdir(mode=0o700, exist_ok=True)
         self._remove_unused(launcher.read_switch(self.folder))
         disk = os.statvfs(self.folder)
+        if disk.f_flag & os.ST_NOEXEC:
+            raise ReleaseRefused(
+                "noexec",
+                f"{self.folder} is on a file system mounted noexec, so no release can run there: remount it with "
+                "exec, or move state_dir",
+            )
         free_bytes, needed_bytes = disk.f_bavail * disk.f_frsize, ROOM_FACTOR * size_bytes
         if free_bytes < needed_bytes:
             raise ReleaseRefused(
                 "no-space", f"{self.folder} has {free_bytes} bytes free, and {needed_bytes} are needed: free some space"
             )
         release_dir.mkdir(mode=0o700)
+
+    def link_installed(self, release_dir: Path) -> None:
+        """Make a release that runs the `bcd` installed by hand, so that it is checked and tried like any other."""
+        command = self._installed_command
+        _write_program(release_dir, shlex.join(command[: len(command) - len(sys.argv[1:])]))
+        manifest = {"version": self.started.version, "platform": PLATFORM, "journal_format": records.FORMAT}
+        (release_dir / MANIFEST_FILE).write_text(json.dumps(manifest), encoding="utf-8")
+        _sync(release_dir)
+
+    def add_guard(self, release_dir: Path) -> None:
+        """Make `daemon.guard` the program of a folder that has a release in its subfolder `FILES_FOLDER`."""
+        copy = shutil.copyfile(guard.__file__, release_dir / "guard.py")
+        _sync(copy)
+        _write_program(release_dir, f'{shlex.quote(self._installed_command[0])} -I -S "${{0%/bin/bcd}}/{copy.name}"')
+        _sync(release_dir)
+        _sync(self.folder)
 
     def remove(self, release_dir: Path) -> None:
         """Remove a release that was refused."""
@@ -145,7 +171,7 @@ class Releases:
             Switch(
                 installed=self.started.build,
                 release=release_dir.name,
-                before=self.started.release,
+                before=self._release,
                 trial=Trial(
                     command_id=command_id, version=version, timeout_ms=timeout_ms, ends_at_ms=now_ms + timeout_ms
                 ),
@@ -174,15 +200,33 @@ class Releases:
         switch = launcher.read_switch(self.folder)
         if switch is None:
             return False
+        if not self.started.installed_command:
+            switch = replace(switch, release=self._guarded_copy())
         try:
             launcher.write_switch(self.folder, replace(switch, trial=None))
         except OSError as error:
             log.warning("the end of an upgrade's trial cannot be stored yet", why=error.strerror)
             return False
         signal.setitimer(signal.ITIMER_REAL, 0)
+        self._release = switch.release
         self._remove_unused(switch)
         log.info("the upgrade is complete", release=switch.release)
         return True
+
+    def _guarded_copy(self) -> str:
+        """Return the folder for later starts of this release, which a `bcd` without a guard has unpacked."""
+        copy = self.folder / f"{self.started.release}-guarded"
+        shutil.rmtree(copy, ignore_errors=True)
+        try:
+            files = copy / guard.FILES_FOLDER
+            shutil.copytree(self.folder / self.started.release, files, symlinks=True, copy_function=os.link)
+            for folder, _, _ in os.walk(files):
+                _sync(Path(folder))
+            self.add_guard(copy)
+        except OSError as error:
+            log.warning("this release runs without a guard", why=str(error)[:MAX_SENTENCE_CHARS])
+            return self.started.release
+        return copy.name
 
     def _failure(self, switch: Switch, trial: Trial) -> str:
         if switch.installed != self.started.build:
@@ -257,6 +301,16 @@ def refusal_of(error: OSError) -> ReleaseRefused:
     if error.errno in _NO_ROOM:
         return ReleaseRefused("no-space", "the disk became full: free some space")
     return ReleaseRefused("bad-disk", f"{error.filename or 'the release'} cannot be written: {error.strerror or error}")
+
+
+def _write_program(release_dir: Path, command: str) -> None:
+    """Store a `bin/bcd` that executes a shell command with its own arguments."""
+    program = release_dir / "bin/bcd"
+    program.parent.mkdir()
+    program.write_bytes(os.fsencode(f'#!/bin/sh\nexec {command} "$@"\n'))
+    program.chmod(0o700)
+    _sync(program)
+    _sync(program.parent)
 
 
 def _sync(path: Path) -> None:

@@ -114,7 +114,8 @@ def _settle_by_evidence(command: CommandInFlight, kind: CommandKind | None, reco
         boot_changed = reconnect.boot_id != command.sent_boot_id if command.sent_boot_id else reconnect.boot_changed
         if not reconnect.doubtful and _proof_holds(command, kind, reconnect, boot_changed=boot_changed):
             return Settled(rule=Rule.SELF_TERMINATING, end=_end(command, Move.SUCCEED, reason="", message=""))
-        if boot_changed:
+        # The journal tells the node whether an upgrade had switched before the reboot.
+        if boot_changed and (kind.proof is not Proof.DAEMON_VERSION or reconnect.journal_changed or reconnect.doubtful):
             message = f"the node was rebooted, but this does not prove {command.kind} ({_expected_proof(kind)})"
             return Settled(rule=Rule.SELF_TERMINATING, end=_end(command, Move.FAIL, reason=NOT_PROVEN, message=message))
         if reconnect.journal_changed:

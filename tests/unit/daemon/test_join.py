@@ -255,6 +255,14 @@ async def test_a_lost_answer_is_asked_for_again_after_a_restart(store, slept):
     assert len({request.csr for request in plane.requests}) == 1
 
 
+async def test_a_copy_of_a_failed_join_on_another_machine_makes_its_own_key(store, slept):
+    plane = ControlPlane(replies=[asyncio.CancelledError()])
+    with pytest.raises(asyncio.CancelledError):
+        await joined(store, plane)
+    await joined(IdentityStore(store.state_dir), plane, machine=replace(SETTINGS.machine, machine_id="m2"))
+    assert len({request.csr for request in plane.requests}) == 2
+
+
 async def test_a_deferral_is_waited_out_with_the_same_request(store, slept):
     plane = ControlPlane()
 

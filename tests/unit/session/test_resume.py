@@ -108,7 +108,10 @@ def oracle(case):
         (case.cancel and case.journal_changed, "cancelled:cancelled"),
         (case.cancel, "cancel"),
         (rule_5 and effect_seen and not case.doubtful, "succeeded:"),
-        (rule_5 and case.boot_changed, "failed:not-proven"),
+        (
+            rule_5 and case.boot_changed and (case.flavour != "upgrade" or case.journal_changed or case.doubtful),
+            "failed:not-proven",
+        ),
         (rule_5 and case.journal_changed, "failed:journal-lost"),
         (rule_6, "failed:journal-lost"),
         (kind.self_terminating and case.attempt >= 3, "failed:attempts-exhausted"),
@@ -221,7 +224,7 @@ def case_of(flavour):
             "a cancel was requested, and the node reconnected with a new journal that lacks the command",
         ),
         (
-            {"flavour": "upgrade", "boot_changed": True},
+            {"flavour": "upgrade", "boot_changed": True, "journal_changed": True},
             resume.NOT_PROVEN,
             f"the node was rebooted, but this does not prove upgrade ({Proof.DAEMON_VERSION.value})",
         ),

@@ -41,6 +41,8 @@ class ExecutorParts:
     """Resolves a secret reference that is part of a signed command."""
     busy: Callable[[], bool] = lambda: False
     """Returns whether the session has so many queued inputs that progress reports should wait."""
+    signing_blocks: Callable[[], bool] = lambda: False
+    """Returns whether `sign` waits for a device, such as a TPM, and so must run in a thread."""
 
 
 @dataclass(slots=True, kw_only=True)

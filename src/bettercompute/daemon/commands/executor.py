@@ -9,7 +9,8 @@ nothing: the next process recovers the unfinished commands.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 import structlog
 
@@ -71,7 +72,8 @@ class Executor:
         command = {"command_id": execution.command_id, "kind": execution.kind}
         log.info("command begins", **command, attempt=execution.attempt)
         try:
-            finished = await self._run_handler(execution)
+            finish = await self._run_handler(execution)
+            finished = await asyncio.to_thread(finish) if self._parts.signing_blocks() else finish()
             execution.reporter.flush()
         except Exception as error:
             # The handler has ended. Signing its result or reporting its last progress failed.
@@ -87,33 +89,40 @@ class Executor:
         )
         self._parts.report(finished)
 
-    async def _run_handler(self, execution: CommandExecution) -> HandlerFinished:
+    async def _run_handler(self, execution: CommandExecution) -> Callable[[], HandlerFinished]:
+        """Run the command, and return the function that makes and signs its report."""
         handler = self._handlers.get(execution.kind)
         if handler is None:
-            return execution.failed("unsupported", f"{execution.kind} is not implemented in any release of bcd yet")
+            return partial(
+                execution.failed, "unsupported", f"{execution.kind} is not implemented in any release of bcd yet"
+            )
         try:
             execution.payload = unpack_payload(execution.command_kind, execution.body)
         except BetterComputeError as error:
-            return execution.failed("invalid-payload", error.message)
+            return partial(execution.failed, "invalid-payload", error.message)
         timeout_ms = execution.body.timeout_ms
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 result = await handler.run(execution)
         except TimeoutError:
-            return execution.failed("timeout", f"the command exceeded its timeout of {timeout_ms} ms and was stopped")
+            return partial(
+                execution.failed, "timeout", f"the command exceeded its timeout of {timeout_ms} ms and was stopped"
+            )
         except HandlerCancelled:
-            return execution.was_cancelled()
+            return execution.was_cancelled
         except HandlerFailed as error:
-            return execution.failed(error.reason, error.message, result=error.result)
+            return partial(execution.failed, error.reason, error.message, result=error.result)
         except asyncio.CancelledError:
             if self._closing:
                 raise
-            return execution.failed("interrupted", "the handler was cancelled unexpectedly")
+            return partial(execution.failed, "interrupted", "the handler was cancelled unexpectedly")
         except Exception as error:
             log.exception("a handler raised an unexpected error", command_id=execution.command_id, kind=execution.kind)
-            return execution.failed("handler-fault", f"{type(error).__name__}: {error}")
+            return partial(execution.failed, "handler-fault", f"{type(error).__name__}: {error}")
         if len(result) > MAX_COMMAND_BODY_BYTES:
-            return execution.failed(
-                "result-too-large", f"the result has {len(result)} bytes, at most {MAX_COMMAND_BODY_BYTES} are allowed"
+            return partial(
+                execution.failed,
+                "result-too-large",
+                f"the result has {len(result)} bytes, at most {MAX_COMMAND_BODY_BYTES} are allowed",
             )
-        return execution.succeeded(result)
+        return partial(execution.succeeded, result)

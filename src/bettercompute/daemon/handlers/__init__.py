@@ -251,6 +251,8 @@ class HandlerDependencies:
     """The connection to the gateway."""
     drivers: Callable[[], Mapping[str, InvocableDriver]] = dict
     """The configured drivers, by name."""
+    other_work: Callable[[], Sequence[str]] = tuple
+    """Names the open tunnels and the units that run a program. A restart of the daemon would cut them off."""
 
 
 def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from bettercompute import __version__
+from bettercompute.daemon.guard import FILES_FOLDER
 from bettercompute.daemon.handlers import (
     Handler,
     HandlerCancelled,
@@ -23,6 +24,7 @@ from bettercompute.daemon.handlers import (
     HandlerDependencies,
     HandlerFailed,
 )
+from bettercompute.daemon.handlers._waiting import wait_until_idle
 from bettercompute.daemon.releases import ARCHIVE_FILE, ReleaseRefused, Releases, refusal_of, unpack
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki import keyfiles, signatures
@@ -58,6 +60,7 @@ class DaemonUpgrade:
     def __init__(self, dependencies: HandlerDependencies, *, kind: str = UPGRADE_KIND) -> None:
         self.kind = kind
         self._authority = dependencies.authority
+        self._other_work = dependencies.other_work
         self._releases = dependencies.releases
         self._pinned_version = dependencies.pinned_version
         self._connection = dependencies.connection
@@ -99,8 +102,10 @@ class DaemonUpgrade:
                 "this host does not accept releases: list the public signing keys in [update] release_keys of bcd's "
                 "configuration",
             )
-        _check_signature(payload, paths)
         version = payload.target_version
+        # The version installed by hand is on the disk, and needs neither a file nor a signature.
+        if payload.sha256 or self._releases is None or version != self._releases.started.version:
+            _check_signature(payload, paths)
         try:
             release_order(version)
         except ValueError as error:
@@ -125,13 +130,24 @@ class DaemonUpgrade:
         folder = releases.folder / f"{version}-{self._ids.random_bytes(4).hex()}"
         try:
             await _in_thread(lambda _: releases.make_folder(folder, size_bytes=payload.size_bytes))
-            await self._fetch(context, payload, folder / ARCHIVE_FILE)
-            await context.progress(f"unpacking {version}")
-            await _in_thread(lambda stop: unpack(folder, stopped=stop.is_set))
+            files = folder / FILES_FOLDER
+            await _in_thread(lambda _: files.mkdir())
+            if payload.sha256:
+                await self._fetch(context, payload, files / ARCHIVE_FILE)
+                await context.progress(f"unpacking {version}")
+                await _in_thread(lambda stop: unpack(files, stopped=stop.is_set))
+            else:
+                await _in_thread(lambda _: releases.link_installed(files))
             minimum = context.config.value.update.version_min
-            await _in_thread(lambda _: releases.check_manifest(folder, version=version, minimum=minimum))
+            await _in_thread(lambda _: releases.check_manifest(files, version=version, minimum=minimum))
+            await _in_thread(lambda _: releases.add_guard(folder))
             await _check_program(context, folder, version=version, config_path=releases.config_path)
-            await _wait_for_unrepeatable(context, until=until)
+            await wait_until_idle(
+                context,
+                lambda: [*(f"command {other}" for other in context.unrepeatable_running()), *self._other_work()],
+                until=until,
+                cure="upgrade when that has ended, or with a longer timeout",
+            )
             releases.switch_to(folder, version=version, command_id=context.command_id, timeout_ms=context.timeout_ms)
         except BaseException as error:
             await _in_thread(lambda _: releases.remove(folder))
@@ -237,24 +253,6 @@ async def _check_program(context: HandlerContext, folder: Path, *, version: str,
         raise ReleaseRefused(
             "bad-release", f"the program is version {reported_version}, and the release says {version}"
         )
-
-
-async def _wait_for_unrepeatable(context: HandlerContext, *, until: float) -> None:
-    """Wait for the commands that are unsafe to retry, because a restart would leave their outcome unknown."""
-    blocking_id = ""
-    try:
-        async with asyncio.timeout_at(until):
-            while command_ids := context.unrepeatable_running():
-                if command_ids[0] != blocking_id:
-                    blocking_id = command_ids[0]
-                    await context.progress(f"waiting for command {blocking_id}, which must not be repeated")
-                await _pause(context, 0.5)
-    except TimeoutError:
-        raise ReleaseRefused(
-            "inhibited", f"command {blocking_id} is still running and must not be repeated: upgrade after it finishes"
-        ) from None
-    if context.cancelled.is_set():
-        raise HandlerCancelled
 
 
 async def _pause(context: HandlerContext, seconds: float) -> None:

@@ -8,13 +8,16 @@ failed.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
 
 from bettercompute.daemon.handlers import (
     Handler,
     HandlerCancelled,
     HandlerContext,
+    HandlerDependencies,
     HandlerFailed,
 )
+from bettercompute.daemon.handlers._waiting import wait_until_idle
 from bettercompute.daemon.inventory.capabilities import can_reboot
 from bettercompute.protocol import messages
 
@@ -24,12 +27,17 @@ REQUEST_TIMEOUT_MS = 120_000
 REASON_MAX_CHARS = 256
 _ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 _STDERR_BYTES = 4_096
+# Short, because the wait holds a slot of the control lane.
+_OTHER_WORK_WAIT_S = 30.0
 
 
 class NodeReboot:
     """Reboots through systemd, or with the configured command."""
 
     kind = "node.reboot"
+
+    def __init__(self, other_work: Callable[[], Sequence[str]] = tuple) -> None:
+        self._other_work = other_work
 
     async def run(self, context: HandlerContext) -> bytes:
         """Request the reboot. Never returns normally."""
@@ -43,8 +51,11 @@ class NodeReboot:
         if payload.delay_ms:
             await context.progress(f"rebooting in {payload.delay_ms} ms")
             await _wait(context, payload.delay_ms)
-            # Check again for commands that have started meanwhile.
-            _check_not_inhibited(context, force=payload.force)
+        if not payload.force:
+            until = asyncio.get_running_loop().time() + min(_OTHER_WORK_WAIT_S, context.timeout_ms / 2000)
+            await wait_until_idle(context, self._other_work, until=until, cure="wait for that, or reboot with force")
+        # Check again for commands that have started meanwhile.
+        _check_not_inhibited(context, force=payload.force)
         if context.cancelled.is_set():
             raise HandlerCancelled
         await context.progress("rebooting")
@@ -53,6 +64,11 @@ class NodeReboot:
 
 
 HANDLER: Handler = NodeReboot()
+
+
+def create_handler(dependencies: HandlerDependencies) -> Handler:
+    """Return the handler of this module's kind."""
+    return NodeReboot(dependencies.other_work)
 
 
 def _check_not_inhibited(context: HandlerContext, *, force: bool) -> None:

@@ -88,11 +88,10 @@ async def join(
     check_role(settings.role)
     attestor = _checked_attestor(settings, token)
     current_trust = await asyncio.to_thread(_current_trust, store, rejoin=settings.rejoin)
-    label = join_token.secret_sha256(token.secret)
-    if token.secret == join_token.NO_SECRET:
-        # A join that fails while an image is built leaves its key in the image. Tie the key to this machine, so that
-        # clones of the image do not share it.
-        label += settings.machine.dmi_uuid or settings.machine.machine_id or ""
+    # A join that fails while an image is built leaves its key in the image. Tie the key to this machine, so that clones
+    # of the image do not share it. Containers share a DMI uuid, and careless images a machine id.
+    machine = settings.machine
+    label = f"{join_token.secret_sha256(token.secret)}{machine.dmi_uuid or ''}{machine.machine_id or ''}"
     request = await asyncio.to_thread(store.pending, RequestPurpose.JOIN, label=label, in_tpm=attestor == evidence.TPM)
     proof = await _evidence(settings, token, request, tpm=store.tpm, clock=world.clock)
     route = Route(

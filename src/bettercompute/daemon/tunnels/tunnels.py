@@ -79,6 +79,11 @@ class Tunnels:
         self._tunnels[task] = tunnel
         task.add_done_callback(self._tunnels.pop)
 
+    def names(self) -> list[str]:
+        """Name each open tunnel for an operator."""
+        tickets = [tunnel.ticket for tunnel in self._tunnels.values()]
+        return [f"tunnel {ticket.tunnel_id} ({ticket.request.op} by {ticket.opened_by})" for ticket in tickets]
+
     def end_all(self, reason: TunnelReason) -> None:
         """End the programs and connections of all tunnels, and tell the other ends why."""
         for tunnel in self._tunnels.values():

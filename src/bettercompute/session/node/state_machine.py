@@ -14,6 +14,7 @@ from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
 from bettercompute.protocol.statuses import Status
+from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session import resume
 from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import clock, commands, heartbeat, inputs, refusals, updates
@@ -109,6 +110,8 @@ def start(
                 continue
             if verdict is AtStart.NO_EFFECT and upgrade.failure:
                 reason, message = resume.ROLLED_BACK, upgrade.failure
+        elif verdict is AtStart.NO_EFFECT and entry.kind == UPGRADE_KIND:
+            continue  # it had not switched yet, so it runs when it is delivered again
         update = updates.end_update(state, entry, final_state, reason=reason, message=message, now_ms=now_ms)
         state, write = updates.journal_end(state, entry, update)
         effects.append(write)

@@ -214,9 +214,7 @@ def test_a_new_version_takes_its_command_over():
     ("version", "upgrade", "ended"),
     [
         ("1.0.0", None, (CommandState.SUCCEEDED, "", "")),
-        ("2.0.0", None, (CommandState.FAILED, "no-effect", "it was started")),
         ("2.0.0", PendingUpgrade(command_id="up", failure="it hung"), (CommandState.FAILED, "rolled-back", "it hung")),
-        ("2.0.0", PendingUpgrade(command_id="other", failure="it hung"), (CommandState.FAILED, "no-effect", "it was")),
     ],
 )
 def test_how_an_upgrade_ends_that_this_version_is_not_on_trial_for(version, upgrade, ended):
@@ -224,6 +222,12 @@ def test_how_an_upgrade_ends_that_this_version_is_not_on_trial_for(version, upgr
     update = messages.CommandUpdate.FromString(done[0].update)
     assert (done[0].state, update.reason) == ended[:2]
     assert update.message.startswith(ended[2])
+
+
+@pytest.mark.parametrize("upgrade", [None, PendingUpgrade(command_id="other", failure="it hung")])
+def test_an_upgrade_that_had_not_switched_stays_open(upgrade):
+    _, done = booted(upgrade_to("2.0.0"), upgrade=upgrade)
+    assert kinds(done) == ["WaitThenDial"]
 
 
 # Hello and its nonces

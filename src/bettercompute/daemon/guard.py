@@ -1,0 +1,190 @@
+"""The guard: the parent process of a release, which keeps the way back open whatever the release does.
+
+systemd does not restart `bcd` after exit codes 0 and 2, and no upgrade replaces a host's unit or its installed
+launcher. So the version that unpacks a release puts a copy of this file in front of it, and the Python of the installed
+`bcd` runs that copy. It needs only the standard library. See docs/daemon.md, "The way back".
+
+A start has failed if the daemon ends by itself, soon, and without a session. A daemon that cannot reach its control
+plane keeps dialing, so an outage fails no start.
+"""
+
+import contextlib
+import ctypes
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+__all__ = ["FILES_FOLDER"]
+
+FILES_FOLDER: Final = "files"
+"""The folder beside the guard that holds the release itself."""
+
+_FAILED_STARTS_FILE: Final = "failed-starts"
+_FAILED_STARTS_MAX: Final = 3
+_STARTED_AFTER_S: Final = 600
+# systemd stops a service that is not ready after 90 s.
+_HUNG_AFTER_S: Final = 80
+_HANDOVER_VARIABLE: Final = "BCD_LAUNCHED"
+_STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+# systemd's watchdog sends SIGABRT.
+_FORWARDED_SIGNALS: Final = _STOP_SIGNALS | {signal.SIGHUP, signal.SIGABRT}
+_SIGNALS: Final = _FORWARDED_SIGNALS | {signal.SIGALRM, signal.SIGCHLD}
+_NOT_RESTARTED: Final = frozenset({0, 2, -signal.SIGHUP, -signal.SIGINT, -signal.SIGTERM, -signal.SIGPIPE})
+_PR_SET_PDEATHSIG: Final = 1
+
+
+@dataclass(slots=True)
+class _Run:
+    """What the guard has seen of the daemon."""
+
+    code: int = 0
+    ready: bool = False
+    connected: bool = False
+    stopped: bool = False
+
+
+def _main(home: Path, arguments: list[str]) -> NoReturn:
+    launch = json.loads(os.environ.get(_HANDOVER_VARIABLE, "{}"))
+    program = [str(home / FILES_FOLDER / "bin/bcd"), *arguments]
+    if launch.get("pid") != os.getpid():  # not started by the launcher
+        os.execv(program[0], program)  # noqa: S606 - no shell
+    switch, failed_starts, installed = _switch(home), _failed_starts(home), launch["command"]
+    falls_back = failed_starts >= _FAILED_STARTS_MAX
+    if falls_back:
+        # A failed upgrade since then has replaced the record of this release's predecessor.
+        before = switch.get("before", "") if switch.get("release") == home.name else ""
+        folder = home.parent / before
+        folder = folder / FILES_FOLDER if (folder / FILES_FOLDER).is_dir() else folder
+        program = [str(folder / "bin/bcd"), *arguments] if before else installed
+        launch |= {"release": before, "failed_release": home.name}
+    if arguments[:1] != ["node"] or {"-h", "--help"} & set(arguments):
+        os.execve(program[0], program, {**os.environ, _HANDOVER_VARIABLE: json.dumps(launch)})  # noqa: S606
+    if falls_back:
+        sys.stderr.write(f"release {home.name} failed to start {failed_starts} times: running the previous version\n")
+    # To switch releases, the daemon executes `command`. That only ends it, and the launcher replaces the guard instead.
+    launch |= {"command": ["/bin/sh", "-c", ":"], "installed_command": installed}
+    started_s = time.monotonic()
+    run = _supervise(home, program, launch, resets=not falls_back)
+    ran_s = time.monotonic() - started_s
+    if not run.stopped and _switch(home).get("release") != switch.get("release"):
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        os.execve(installed[0], installed, {k: v for k, v in os.environ.items() if k != _HANDOVER_VARIABLE})  # noqa: S606
+    hung = "NOTIFY_SOCKET" in os.environ and not run.ready and ran_s >= _HUNG_AFTER_S
+    failed = not run.connected and ran_s < _STARTED_AFTER_S and (hung or not run.stopped)
+    on_trial = _on_trial(home)  # the launcher counts these starts
+    if falls_back and failed:
+        # Neither version starts, so the host is at fault. Once it is repaired, the release must run again.
+        _store_failed_starts(home, 0)
+    elif not falls_back and not on_trial and (failed or run.connected):
+        _store_failed_starts(home, failed_starts + 1 if failed else 0)
+    if run.code == -signal.SIGKILL:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if run.code in _NOT_RESTARTED:
+        must_restart = not run.stopped and not falls_back and (on_trial or failed)
+        sys.exit(1 if must_restart else max(run.code, 0))
+    sys.exit(run.code if run.code > 0 else 128 - run.code)
+
+
+def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets: bool) -> _Run:
+    """Run the daemon to its end. Pass signals to it, and its notifications to systemd, which accepts only ours."""
+    notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    notifications.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+    notifications.bind(f"\0bcd-guard-{os.urandom(8).hex()}")
+    notifications.setblocking(False)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    child = _spawn(program, launch, notify_socket="@" + notifications.getsockname()[1:].decode())
+    signals, wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(wakeup)
+    for number in _SIGNALS:
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    run = _Run()
+    while True:
+        readable, _, _ = select.select([signals, notifications], [], [])
+        for received in os.read(signals, 256) if signals in readable else b"":
+            run.stopped |= received in _STOP_SIGNALS
+            if received in _FORWARDED_SIGNALS:
+                os.kill(child, received)
+            elif received == signal.SIGALRM and _on_trial(home):  # the release may have cancelled its own timer
+                os.kill(child, signal.SIGKILL)
+        for message in _relay(notifications, sender=child):
+            run.ready |= message.startswith(b"READY=1")
+            if message.startswith(b"STATUS=connected") and not run.connected:
+                run.connected = True
+                if resets:
+                    _store_failed_starts(home, 0)
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:  # as process 1 of a container, the guard inherits orphans
+            if ended[0] == child:
+                signal.setitimer(signal.ITIMER_REAL, 0)
+                run.code = os.waitstatus_to_exitcode(ended[1])
+                return run
+
+
+def _spawn(program: list[str], launch: dict[str, Any], *, notify_socket: str) -> int:
+    """Start the daemon with the trial's timer. It dies with the guard."""
+    guard, (trial_left_s, _) = os.getpid(), signal.getitimer(signal.ITIMER_REAL)
+    if child := os.fork():
+        return child
+    try:
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() == guard:
+            signal.setitimer(signal.ITIMER_REAL, trial_left_s)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+            handover = json.dumps({**launch, "pid": os.getpid()})
+            os.execve(program[0], program, {**os.environ, _HANDOVER_VARIABLE: handover, "NOTIFY_SOCKET": notify_socket})  # noqa: S606
+    except OSError as error:
+        os.write(2, f"error: {program[0]} cannot be executed: {error.strerror}\n".encode(errors="replace"))
+    finally:
+        os._exit(1)
+
+
+def _relay(notifications: socket.socket, *, sender: int) -> list[bytes]:
+    """Pass the daemon's waiting notifications on to systemd, and return them. Any process can write to the socket."""
+    messages = []
+    with contextlib.suppress(BlockingIOError):
+        for _ in range(256):
+            message, credentials, _, _ = notifications.recvmsg(4096, socket.CMSG_SPACE(12))
+            if credentials and int.from_bytes(credentials[0][2][:4], sys.byteorder) == sender:
+                messages.append(message)
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+            for message in messages:
+                systemd.sendto(message, "\0" + address[1:] if address.startswith("@") else address)
+    return messages
+
+
+def _switch(home: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads((home.parent / "switch.json").read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def _on_trial(home: Path) -> bool:
+    switch = _switch(home)
+    return switch.get("release") == home.name and switch.get("trial") is not None
+
+
+def _failed_starts(home: Path) -> int:
+    try:
+        return (home / _FAILED_STARTS_FILE).stat().st_size
+    except OSError:
+        return 0
+
+
+def _store_failed_starts(home: Path, count: int) -> None:
+    """Store the count as the size of a sparse file, which needs no room on a full disk."""
+    if count != _failed_starts(home):
+        with contextlib.suppress(OSError), (home / _FAILED_STARTS_FILE).open("ab") as file:
+            file.truncate(count)
+
+
+if __name__ == "__main__":
+    _main(Path(__file__).parent, sys.argv[1:])

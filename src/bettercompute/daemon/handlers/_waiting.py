@@ -1,0 +1,35 @@
+"""Wait for the work that a restart of the daemon would cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
+
+__all__ = ["wait_until_idle"]
+
+_POLL_S: Final = 0.5
+_NAMED_MAX: Final = 3
+
+
+async def wait_until_idle(
+    context: HandlerContext, running: Callable[[], Sequence[str]], *, until: float, cure: str
+) -> None:
+    """Return once `running` names nothing. Fail as `inhibited` at `until`, a time on the event loop's clock."""
+    reported = ""
+    while not context.cancelled.is_set():
+        if not (work := running()):
+            return
+        names = ", ".join(work[:_NAMED_MAX]) + (f" and {len(work) - _NAMED_MAX} more" if work[_NAMED_MAX:] else "")
+        if asyncio.get_running_loop().time() >= until:
+            raise HandlerFailed("inhibited", f"it would interrupt {names}: {cure}")
+        if names != reported:
+            reported = names
+            await context.progress(f"waiting for {names}")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_POLL_S):
+                await context.cancelled.wait()
+    raise HandlerCancelled

@@ -1,0 +1,63 @@
+"""Real `bcd` processes: the ways back from a release that has passed its trial, and an upgrade that begins again."""
+
+import json
+
+from bettercompute import __version__
+from bettercompute.protocol import messages
+from tests.e2e.releases import make_release
+from tests.e2e.test_daemon_upgrade import KEY, SUCCEEDED, bcd, ended, host, idle_host  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - the fixtures above
+
+
+async def upgraded(host, **changes):
+    host.upgrade(await host.session(__version__), make_release("9.0.0", KEY, **changes), "c1")
+    session = await host.session("9.0.0")
+    assert (await ended(session, "c1")).state == SUCCEEDED
+    return session
+
+
+async def test_the_version_before_replaces_a_release_that_does_not_start_again(host, tmp_path):
+    await upgraded(host, script=f'[ "$1" != node ] || mkdir {tmp_path}/started || exit 2')
+    host.supervisor.process.kill()
+    await host.session(__version__)
+    assert host.supervisor.ends[1:] == [1, 1, 1]
+    status = json.loads((await host.bcd.run("status", "--json"))[1])
+    assert "ReleaseFailed" in [condition["type"] for condition in status["conditions"]]
+
+
+async def test_a_fault_of_the_host_leaves_it_at_its_release(host):
+    await upgraded(host)
+    config = host.bcd.config.read_text()
+    host.bcd.config.write_text(config + "no_such_key = 1\n")
+    host.supervisor.process.kill()
+    await host.supervisor.task
+    assert host.supervisor.ends[1:] == [1, 1, 1, 2]
+    host.bcd.config.write_text(config)
+    host.supervisor.start()
+    assert (await host.bcd.gateway.session()).hello.daemon_version == "9.0.0"
+
+
+async def test_the_installed_version_needs_no_release_and_need_not_know_downgrades(host):
+    forget = "from bettercompute.session import resume\nresume.at_start.__kwdefaults__['kinds'] = {k: v for k, v in resume.KINDS.items() if k != 'daemon.downgrade'}"  # noqa: E501
+    session = await upgraded(host)
+    assert {"downgrade", f"installed.{__version__}"} <= set(session.hello.capabilities)
+    kind = {"kind": "daemon.downgrade", "lane": messages.LANE_BULK, "timeout_ms": 600_000}
+    older = make_release("8.0.0", KEY, spoil=forget)
+    host.bcd.gateway.releases[older.sha256] = older.data
+    session.command("c2", payload=older.payload(), **kind)
+    session = await host.session("8.0.0")
+    assert (await ended(session, "c2")).state == SUCCEEDED
+    session.command("c3", payload=messages.DaemonUpgradePayload(target_version="7.0.0"), **kind)
+    assert (await ended(session, "c3")).reason == "bad-signature"
+    session.command("c4", payload=messages.DaemonUpgradePayload(target_version=__version__), **kind)
+    assert (await ended(await host.session(__version__), "c4")).state == SUCCEEDED
+
+
+async def test_an_upgrade_begins_again_if_bcd_was_killed_before_the_switch(host, tmp_path):
+    release = make_release("9.0.0", KEY, script=f"mkdir {tmp_path}/checked 2>/dev/null && kill -KILL $PPID && exit")
+    host.upgrade(await host.session(__version__), release, "c1")
+    session = await host.session(__version__)
+    assert not session.hello.done_results
+    host.upgrade(session, release, "c1")
+    assert (await ended(await host.session("9.0.0"), "c1")).state == SUCCEEDED
