@@ -14,9 +14,13 @@ SYSTEM = {
         "e2e",
         "kills",
         "tpm",
-        # These start programs: the command line, PostgreSQL servers of their own, linters.
-        "security/test_hostile_gateway_process.py",
-        "tidy/test_tools.py",
+        # These check the repository and the test tools, not the product.
+        "tidy",
+        "unit/testing",
+        # These start programs or several servers.
+        "contract/gateway/test_handover.py",
+        "unit/api/test_scripts.py",
+        "unit/api/test_tunnels.py",
         "unit/cli/test_copy.py",
         "unit/cli/test_exec.py",
         "unit/cli/test_forward.py",
@@ -31,12 +35,15 @@ SYSTEM = {
         "unit/store/test_connecting.py",
         "unit/store/test_embedded.py",
         "unit/store/test_embedded_keeper.py",
-        "unit/testing/test_bench_smoke.py",
-        # These cut the power at every write, or search through faults and races.
+        # These cut the power at every write, or search through attacks, faults, races and versions.
+        "fuzz",
+        "security",
         "contract/gateway/test_contention.py",
+        "contract/gateway/test_skew_matrix.py",
         "sim/test_herd.py",
         "sim/test_seeds.py",
         "unit/daemon/test_identity.py",
+        "unit/services/test_bcd_joins.py",
         "unit/services/test_rotation_files.py",
         "unit/session/test_conversation_properties.py",
     )
@@ -65,4 +72,4 @@ def left_out(config: pytest.Config) -> list[str]:
     if config.getoption("suite") != "quick":
         return []
     count = sum(suite_of(path) == "system" for path in TESTS.rglob("test_*.py"))
-    return [f"not run: {count} files with real processes, kills, the browser and hosts; `make test-system` runs them"]
+    return [f"not run: the {count} files of `make test-system` (processes, kills, browser, hosts, attacks, lint)"]

@@ -1,4 +1,4 @@
-"""Each kind of bad release halts a real rollout after its canary. `test_fleet_upgrade.py` has one in `make test`."""
+"""Each kind of bad release halts a real rollout after its canary. `test_fleet_upgrade.py` has one that is not long."""
 
 import pytest
 

@@ -38,7 +38,7 @@ GOOD_CLIENTS = 10
 PROBE_EVERY_S = 0.1
 ATTACKERS = {"half-open": (400, 10_000), "slowloris": (40, 1_000), "never-read": (8, 64), "zero-window": (5, 20)}
 ATTACKERS_ELSE = (8, 64)
-"""How many connections attack at once: in `make test`, and in full."""
+"""How many connections attack at once: in `make test-system`, and in full."""
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""kill -9 of everything, everywhere: seeded runs, of which `make test` does a few and `make test-long` over a thousand.
+"""kill -9 of everything, everywhere: seeded runs, a few in `make test-system` and over a thousand in `make test-long`.
 
 A failing seed is named by its assertion; a part of the seeds is run alone by `pytest -m long -k daemons-0`.
 """
