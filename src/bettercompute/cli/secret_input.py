@@ -67,6 +67,8 @@ def _oddity(value: bytes) -> str:
     except UnicodeDecodeError:
         return "is not UTF-8, and its bytes are stored as they are; if it is text, save it as UTF-8"
     if "\n" in text.rstrip("\r\n"):
+        if "\n" not in text.strip():
+            return "has blank lines beside its one line, which are stored too"
         return f"has a Windows line ending, {cure}" if "\r\n" in text else ""
     if text.endswith(("\r", "\n")):
         return f"ends with a line break, {cure}"

@@ -44,6 +44,7 @@ def store(monkeypatch):
         (b"word\n", b"word", ""),
         (b"word\r\n\r\n", b"word", ""),
         (b"word \r\n", b"word ", "ends with a space"),
+        (b"word\n  \n", b"word\n  \n", "blank lines"),
         (KEY, KEY, ""),
         (KEY.replace(b"\n", b"\r\n"), KEY, "Unix line endings"),
         ("w\xf6rd\r\n".encode("utf-8-sig"), "w\xf6rd".encode(), "byte-order mark"),
