@@ -239,6 +239,11 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
     body = request_body(run_options) | change
     client = output.run(lambda: ApiClient.from_environment(api))
     rollout = output.run(lambda: begin_rollout(client, body, run_options))
+    if rollout["version"] and rollout["approvals_required"]:
+        output.note(
+            f"APPROVAL_REQUIRED: {rollout['version']} is a downgrade for some of these nodes, and approvers must sign "
+            f"before any node gets it: better-compute approve {rollout['rollout_id']}"
+        )
     if not detach:
         _finish(client, output.run(lambda: follow_own_rollout(client, rollout, quiet=json)), json=json)
     elif json:

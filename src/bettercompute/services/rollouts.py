@@ -22,7 +22,7 @@ from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
 from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.protocol.versions import DOWNGRADE_KIND, RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.rollouts.pace import OPEN, WATCH_MS, RolloutState
 from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import (
@@ -34,7 +34,7 @@ from bettercompute.rollouts.workflows import (
     WorkflowType,
     section_snapshot,
 )
-from bettercompute.services import releases, scripts
+from bettercompute.services import scripts, upgrades
 from bettercompute.services.access import check_login
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands import cancel as cancelling
@@ -119,6 +119,8 @@ class _Plan:
     """Approvers must sign its commands."""
     unchanged: frozenset[str] = frozenset()
     """These nodes have the change already. They are skipped at once, so that nothing waits for an offline one."""
+    payloads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """The payload of each node that gets a command, in a downgrade that approvers must sign."""
 
 
 async def begin(context: ServiceContext, request: RolloutRequest) -> str:
@@ -416,7 +418,7 @@ async def _lock_older(transaction: Transaction, request: RolloutRequest) -> list
     """Lock the rollouts that this one may supersede, so that they change no node that it finds up to date."""
     if request.spec is not None:
         return await superseding.lock(transaction, kind="")
-    if request.version or kind_named(request.kind).name == UPGRADE_KIND:
+    if request.version or kind_named(request.kind).name in RELEASE_KINDS:
         return await superseding.lock(transaction, kind=UPGRADE_KIND)
     return []
 
@@ -433,7 +435,7 @@ async def _supersede(
     node_ids, message = [node.node_id for node in plan.nodes], f"superseded by rollout {rollout_id}"
     if plan.type is WorkflowType.SPEC:
         await supersede_parts(transaction, older, node_ids=node_ids, parts=_parts(request), message=message)
-    elif plan.kind == UPGRADE_KIND:
+    elif plan.kind in RELEASE_KINDS:
         version = request.version or str(request.payload.get("target_version"))
         await supersede_upgrades(
             context, transaction, older, node_ids=node_ids, version=version, asked_by=request.asked_by, message=message
@@ -517,13 +519,14 @@ async def _plan_upgrade(transaction: Transaction, request: RolloutRequest) -> _P
     nodes = await choose(transaction, kind, request.targets)
     node_ids = [node.node_id for node in nodes]
     unchanged = await rollouts.at_version(transaction, node_ids=node_ids, version=request.version)
-    await releases.check_platforms(transaction, version=request.version, node_ids=sorted(set(node_ids) - unchanged))
+    signed = await upgrades.plan(transaction, version=request.version, node_ids=sorted(set(node_ids) - unchanged))
     return _Plan(
         type=WorkflowType.UPGRADE,
-        kind=kind.name,
+        kind=DOWNGRADE_KIND if signed else kind.name,
         nodes=nodes,
         timeout_ms=request.timeout_ms or kind.timeout_ms,
-        needs_approval=False,  # upgrades need no approval: hosts require a release key's signature instead
+        needs_approval=bool(signed),
+        payloads=signed,
         unchanged=unchanged,
     )
 
@@ -563,7 +566,10 @@ async def _hold_commands(
         return {}
     run = replace(
         _command_request(request),
-        targets=Targets(node_ids=[node.node_id for node in plan.nodes]),
+        kind=plan.kind,
+        payloads_by_node=plan.payloads,
+        unbatched=False,
+        targets=Targets(node_ids=[node.node_id for node in plan.nodes if node.node_id not in plan.unchanged]),
         not_before_in_ms=request.not_before_in_ms,
         # Sign the latest possible deadline: it cannot be extended later, and connected nodes must still get their turn.
         # The controller cancels the commands of offline nodes, and unapproved ones, at the rollout's own deadline.

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from bettercompute.protocol import messages
 from bettercompute.protocol.limits import KIB
-from bettercompute.protocol.versions import RELEASE_KINDS
+from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.store.database import Queries, Transaction
 
 # Half an HTTP/2 flow-control window, so that a piece does not hold up session frames on the same connection for long.
@@ -39,6 +40,35 @@ class Piece:
 
     data: bytes
     last: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Daemon:
+    """A node's `bcd`, as of its last Hello."""
+
+    node_id: str
+    version: str
+    capabilities: Sequence[str]
+    upgrading_to: Sequence[str]
+    """The versions of its unfinished `daemon.upgrade` commands."""
+
+
+async def daemons(queries: Queries, *, node_ids: Sequence[str]) -> list[Daemon]:
+    """Return the daemons of these nodes."""
+    return [
+        Daemon(
+            node_id=row["node_id"],
+            version=row["daemon_version"] or "",
+            capabilities=row["capabilities"],
+            upgrading_to=[
+                messages.DaemonUpgradePayload.FromString(
+                    messages.CommandBody.FromString(body).payload.value
+                ).target_version
+                for body in row["bodies"]
+            ],
+        )
+        for row in await queries.fetch("releases.daemons", node_ids=list(node_ids), kind=UPGRADE_KIND)
+    ]
 
 
 async def lock(transaction: Transaction) -> None:

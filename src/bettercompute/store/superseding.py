@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from bettercompute.protocol.versions import RELEASE_KINDS
 from bettercompute.store import rollouts
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import StoredRollout
@@ -23,7 +24,7 @@ class Superseded:
 
 async def lock(transaction: Transaction, *, kind: str, node_id: str | None = None) -> list[StoredRollout]:
     """Lock the rollouts of a command kind that can still start a node. Spec rollouts have the empty kind."""
-    rows = await transaction.fetch("superseding.lock", kind=kind, node_id=node_id)
+    rows = await transaction.fetch("superseding.lock", kinds=_rivals(kind), node_id=node_id)
     return await rollouts.get(transaction, rollout_ids=[row["rollout_id"] for row in rows]) if rows else []
 
 
@@ -56,5 +57,12 @@ async def mark(
 
 async def upgrade_commands(queries: Queries, *, kind: str, node_ids: Sequence[str], version: str) -> list[str]:
     """Return the unfinished commands that take these nodes to a version other than `version`."""
-    rows = await queries.fetch("superseding.upgrade_commands", kind=kind, node_ids=list(node_ids), version=version)
+    rows = await queries.fetch(
+        "superseding.upgrade_commands", kinds=_rivals(kind), node_ids=list(node_ids), version=version
+    )
     return [row["command_id"] for row in rows]
+
+
+def _rivals(kind: str) -> list[str]:
+    """Return the kinds that a decision of this kind replaces. Upgrades and downgrades replace each other."""
+    return sorted(RELEASE_KINDS) if kind in RELEASE_KINDS else [kind]

@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from bettercompute.pki.intent import IntentSigner
@@ -20,7 +20,8 @@ from bettercompute.protocol.frames import encode_message
 from bettercompute.protocol.kinds import KINDS, CommandKind, pack_payload
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_COMMAND_BODY_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import scripts
+from bettercompute.protocol.versions import UPGRADE_KIND
+from bettercompute.services import downgrades, scripts
 from bettercompute.services.approvals import quorum
 from bettercompute.services.commands import payloads
 from bettercompute.services.commands.targets import Targets as Targets  # noqa: PLC0414 - requests are made with it
@@ -68,6 +69,10 @@ class EnqueueRequest:
     """The account on a node that `asked_by` may run programs as. Scripts need one."""
     stepwise: bool = False
     """Create all commands now, but hold each until `runs.release_step` releases it or `runs.stop_run` cancels it."""
+    payloads_by_node: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """Payloads that replace `payload` for single nodes. Only for `bcd`, whose release depends on the node."""
+    replaces_approved: bool = False
+    """The commands take the place of approved ones in the batch `batch_id`. No route may set this."""
 
     @property
     def name(self) -> str:
@@ -148,7 +153,7 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     nodes = await choose(queries, kind, request.targets)
     _check_size(payload, nodes_count=len(nodes))
     approvers = await quorum.approvers_for(queries, kind, unbatched=request.unbatched)
-    if request.batch_id is not None and not request.begins_batch:
+    if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:
         await _check_batch(queries, kind, asked_by=request.asked_by, batch_id=request.batch_id)
         await quorum.refuse_adding(queries, batch_id=request.batch_id, approvers=approvers)
     if request.stepwise:
@@ -206,6 +211,8 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
     await check_references(
         context, transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes], caller=request
     )
+    if plan.kind.name == UPGRADE_KIND and not request.replaces_approved:
+        await downgrades.check_upgrade(transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes])
     batch_id = request.batch_id or context.world.ids.uuid7()
     new_commands = await _new_commands(context, transaction, request, plan, batch_id=batch_id)
     if plan.approvers is not None or request.stepwise:
@@ -252,7 +259,7 @@ async def _new_commands(
     )
     seqs = await commands.allocate_seqs(transaction, count=len(plan.nodes))
     return [
-        template.command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
+        template.of_node(node.node_id).command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
         for node, seq in zip(plan.nodes, seqs, strict=True)
     ]
 
@@ -268,6 +275,13 @@ class _CommandTemplate:
     trust_domain: str
     now_ms: int
     signer: IntentSigner | None
+
+    def of_node(self, node_id: str) -> _CommandTemplate:
+        """Return the template with this node's own payload, if it has one."""
+        if (own := self.request.payloads_by_node.get(node_id)) is None:
+            return self
+        packed = pack_payload(payloads.read(self.kind, own))
+        return replace(self, payload=packed, request=replace(self.request, payload=own))
 
     def command(self, *, command_id: str, node_id: str, seq: int) -> NewCommand:
         """Return the command for one node, signed."""

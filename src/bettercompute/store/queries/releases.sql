@@ -33,3 +33,10 @@ SELECT p.data, NOT EXISTS (SELECT FROM release_pieces n WHERE n.sha256 = p.sha25
 -- other: read by a gateway
 SELECT EXISTS (SELECT FROM commands WHERE node_id = :node_id AND state IN (2, 3, 4) AND kind = ANY (:kinds::text[]))
        AS upgrading;
+
+-- name: releases.daemons
+-- other: read before an upgrade; each node's version, and its first unfinished commands of this kind
+SELECT s.node_id, s.daemon_version, s.capabilities,
+       ARRAY(SELECT c.body FROM commands c
+              WHERE c.node_id = s.node_id AND c.state IN (1, 2, 3, 4) AND c.kind = :kind ORDER BY c.id LIMIT 4) AS bodies
+  FROM node_sessions s WHERE s.node_id = ANY (:node_ids::text[]) ORDER BY s.node_id;

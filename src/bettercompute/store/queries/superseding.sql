@@ -3,7 +3,7 @@
 -- name: superseding.lock
 -- other: waits for the controller's steps; without `node_id`, locks every such rollout that can still start a node
 SELECT r.rollout_id FROM rollouts r
- WHERE (r.ended_at IS NULL OR r.state = 'failed') AND r.kind = :kind
+ WHERE (r.ended_at IS NULL OR r.state = 'failed') AND r.kind = ANY (:kinds::text[])
    AND (:node_id::text IS NULL
         OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.subject = :node_id))
  ORDER BY r.rollout_id FOR NO KEY UPDATE OF r;
@@ -22,5 +22,6 @@ RETURNING w.workflow_id, w.state, w.command_id, w.superseded_by;
 -- name: superseding.upgrade_commands
 -- other: read; the unfinished upgrades of these nodes to another version
 SELECT c.id AS command_id FROM commands c
- WHERE c.node_id = ANY (:node_ids::text[]) AND (c.state = 1 OR c.state IN (2, 3, 4)) AND c.kind = :kind
+ WHERE c.node_id = ANY (:node_ids::text[]) AND (c.state = 1 OR c.state IN (2, 3, 4))
+   AND c.kind = ANY (:kinds::text[])
    AND coalesce(c.payload ->> 'target_version', c.payload ->> 'targetVersion') IS DISTINCT FROM :version;

@@ -1,0 +1,151 @@
+"""The commands of a rollout of `bcd`: the release that each node gets, and whether approvers must sign.
+
+If the version is a downgrade for any node, approvers sign a `daemon.downgrade` for all nodes, because any of them may
+change its version before its turn. See docs/rollouts.md, "Upgrade bcd".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from bettercompute import telemetry
+from bettercompute.delivery.commands import CommandState
+from bettercompute.protocol.capabilities import DOWNGRADE, INSTALLED_PREFIX
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.versions import DOWNGRADE_KIND, UPGRADE_KIND, is_older
+from bettercompute.rollouts.workflows import SENT_WITHIN_MS, WorkflowState
+from bettercompute.services import downgrades, releases
+from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import approvers, commands, rollouts
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.releases import Daemon, daemons
+from bettercompute.store.rollouts import EndedNode, ReadyNode, StartedNode, StoredRollout
+from bettercompute.text.quoting import shown
+
+__all__ = ["plan", "start"]
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """The payload of each node that can get the version, and the reason why each other node cannot."""
+
+    payloads: dict[str, dict[str, Any]]
+    unavailable: dict[str, str]
+
+
+async def plan(queries: Queries, *, version: str, node_ids: Sequence[str]) -> Mapping[str, Mapping[str, Any]]:
+    """Return the payload of each node if approvers must sign, or else nothing. Refuse a version that is missing."""
+    found = await daemons(queries, node_ids=node_ids)
+    if fetching := _fetching(found, version=version, node_ids=node_ids):
+        await releases.check_platforms(queries, version=version, node_ids=fetching)
+    versions = {other for daemon in found for other in (daemon.version, *daemon.upgrading_to)}
+    if not any(is_older(version, than=other) for other in versions) or not await downgrades.need_approval(queries):
+        return {}
+    choice = await _choose(queries, found, version=version, node_ids=node_ids)
+    for node_id, why in choice.unavailable.items():
+        raise refuse(Reason.CONFLICT, f"approvers sign the release of each node, and for {node_id}, {why}")
+    return choice.payloads
+
+
+async def start(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+) -> list[StartedNode]:
+    """Send the commands of these nodes. If some cannot get the version, fail those and start none."""
+    if rollout.held:
+        return await _start_approved(context, transaction, rollout, nodes)
+    version, node_ids = rollout.version, [node.subject for node in nodes]
+    found = await daemons(transaction, node_ids=node_ids)
+    choice = await _choose(transaction, found, version=version, node_ids=node_ids)
+    failures = {node_id: ("no-release", why) for node_id, why in choice.unavailable.items()}
+    if await downgrades.need_approval(transaction):
+        for daemon in found:
+            if is_older(version, than=daemon.version):
+                failures[daemon.node_id] = ("approval-required", downgrades.describe_unapproved(daemon, version))
+    if failures:
+        failed = [
+            EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason=failure[0], message=failure[1])
+            for node in nodes
+            if (failure := failures.get(node.subject))
+        ]
+        await rollouts.end_workflows(transaction, rollout, failed)
+        return []  # the next step decides whether these failures halt the rollout
+    # A run of `daemon.upgrade` has one payload. The nodes that need another follow in the next step.
+    payload = choice.payloads[node_ids[0]]
+    alike = [node for node in nodes if choice.payloads[node.subject] == payload]
+    request = replace(_request(rollout, [node.subject for node in alike]), payload=payload)
+    made = {command.node_id: command.id for command in (await enqueue_in(context, transaction, request)).commands}
+    return [StartedNode(workflow_id=node.workflow_id, command_id=made[node.subject]) for node in alike]
+
+
+async def _start_approved(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+) -> list[StartedNode]:
+    """Release approved commands. A daemon without `daemon.downgrade` gets the approved payload as `daemon.upgrade`."""
+    command_ids = {node.subject: node.command_id or "" for node in nodes}
+    older_ids = [command_ids[node.subject] for node in nodes if DOWNGRADE not in node.capabilities]
+    replaced = [
+        command
+        for command in await commands.get_many(transaction, command_ids=older_ids)
+        if command.kind == DOWNGRADE_KIND and command.state is CommandState.PENDING
+    ]
+    if replaced:
+        request = replace(
+            _request(rollout, [command.node_id for command in replaced]),
+            payloads_by_node={command.node_id: command.payload for command in replaced},
+            not_after_in_ms=max(1, replaced[0].not_after_ms - rollout.now_ms),
+            replaces_approved=True,
+        )
+        made = await enqueue_in(context, transaction, request)
+        command_ids |= {command.node_id: command.id for command in made.commands}
+        await commands.request_cancel(
+            transaction,
+            command_ids=[command.command_id for command in replaced],
+            requested_by=rollout.created_by,
+            reason=f"sent as {UPGRADE_KIND}, because the node's bcd lacks {DOWNGRADE_KIND}",
+            draw_id=context.world.ids.uuid7,
+            event_type=telemetry.EVENT_COMMAND_FINISHED,
+        )
+    await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=list(command_ids.values()))
+    return [StartedNode(workflow_id=node.workflow_id, command_id=command_ids[node.subject]) for node in nodes]
+
+
+def _request(rollout: StoredRollout, node_ids: Sequence[str]) -> EnqueueRequest:
+    return EnqueueRequest(
+        kind=UPGRADE_KIND,
+        targets=Targets(node_ids=node_ids),
+        asked_by=rollout.created_by,
+        timeout_ms=rollout.timeout_ms,
+        # A node that disconnects now must not start the command hours later.
+        not_after_in_ms=SENT_WITHIN_MS,
+        batch_id=rollout.rollout_id,
+        begins_batch=not rollout.begun,
+    )
+
+
+def _fetching(found: Sequence[Daemon], *, version: str, node_ids: Sequence[str]) -> list[str]:
+    """Return the nodes that need a release, because this is not the version that was installed on them by hand."""
+    installed = {daemon.node_id for daemon in found if INSTALLED_PREFIX + version in daemon.capabilities}
+    return [node_id for node_id in node_ids if node_id not in installed]
+
+
+async def _choose(queries: Queries, found: Sequence[Daemon], *, version: str, node_ids: Sequence[str]) -> _Choice:
+    choice = _Choice({node_id: {"target_version": version} for node_id in node_ids}, {})
+    if not (fetching := _fetching(found, version=version, node_ids=node_ids)):
+        return choice
+    available = await releases.of_version(queries, version)
+    platforms = await releases.platforms_of(queries, fetching)
+    for node_id in fetching:
+        platform = platforms.get(node_id)
+        if (release := releases.release_for(platform, available)) is not None:
+            choice.payloads[node_id] = releases.payload_of(release)
+        else:
+            del choice.payloads[node_id]
+            choice.unavailable[node_id] = (
+                "the node has not reported its architecture: run inventory.refresh on it"
+                if platform is None
+                else f"{version} has no release for {shown(platform)}: `better-compute releases add` adds one"
+            )
+    return choice
