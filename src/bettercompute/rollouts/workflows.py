@@ -131,7 +131,8 @@ def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, 
     # Match by field number: a daemon does not know the name of a section that it does not support.
     by_field_number = {state.field_number: state for state in report.sections if state.generation >= generation}
     states = [
-        by_field_number.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[section_of(name)].number) for name in sections
+        _state_of_part(name, by_field_number.get(messages.NodeSpec.DESCRIPTOR.fields_by_name[section_of(name)].number))
+        for name in sections
     ]
     for state in states:
         if state is not None and state.convergence in _NOT_CONVERGING:
@@ -144,6 +145,17 @@ def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, 
             state is not None and state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states
         )
     )
+
+
+def _state_of_part(part: str, state: messages.SectionState | None) -> messages.SectionState | None:
+    """Leave the failures of other units out of the state of huge pages.
+
+    A daemon reserves the pages before it reports, and names their failures first. Other units work in the background,
+    so a report that does not name them proves nothing about them.
+    """
+    if part == "host.huge_pages" and state is not None and state.message.startswith(("telemetry: ", "k8s_join: ")):
+        return messages.SectionState(convergence=messages.SECTION_CONVERGENCE_CONVERGED)
+    return state
 
 
 def overdue_after_ms(*, timeout_ms: int, held: bool) -> int:
