@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from bettercompute.api.schemas import message_json
 from bettercompute.api.validation_errors import SENTENCES_MAX
 from bettercompute.delivery.spec_generations import SECTIONS
-from bettercompute.delivery.spec_parts import PARTS, UNITS
+from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.delivery.spec_values import faults
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -46,9 +46,9 @@ def read_parts(given: Mapping[str, Any]) -> dict[str, messages.NodeSpec | None]:
         section, dot, unit = name.partition(".")
         require_known(section)
         if name not in PARTS:
-            raise _invalid_spec(
-                f"{shown(name)} cannot be set alone: set all of {section}, or one of {', '.join(UNITS)}"
-            )
+            others = ", ".join(part for part in PARTS if part.startswith(f"{section}."))
+            cure = f"set all of {section}" + (f", or one of {others}" if others else "")
+            raise _invalid_spec(f"{shown(name)} cannot be set alone: {cure}")
         parts[name] = None if value is None else read_section(section, {unit: value} if dot else value)
     return parts
 

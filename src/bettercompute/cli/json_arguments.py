@@ -26,6 +26,15 @@ def read_object(text: str, *, name: str, limit_bytes: int, null: bool = False, a
     return value
 
 
+def read_spec_part(text: str, *, section: str | None, limit_bytes: int, null: bool = False) -> Any:
+    """Parse the value for `--section`. A single setting takes a word or a number too, which the API converts."""
+    section = section or ""
+    is_json = text in {"-", "null"} or text.lstrip().startswith(("@", "{", "["))
+    if section.startswith(("daemon.", "access.")) and not is_json:
+        return text.removeprefix('"').removesuffix('"')
+    return read_object(text, name="the spec", limit_bytes=limit_bytes, null=null, array="." in section)
+
+
 def _content(text: str, *, limit_bytes: int) -> str:
     if text == "-":
         data = sys.stdin.buffer.read(limit_bytes + 1)

@@ -13,7 +13,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.durations import parse_duration_ms
-from bettercompute.cli.json_arguments import read_object
+from bettercompute.cli.json_arguments import read_object, read_spec_part
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.spec_diff import SpecChange, differences, print_differences
 from bettercompute.cli.tables import Column
@@ -45,7 +45,7 @@ def set_spec(
     node_id: str,
     spec: Annotated[str, typer.Argument(help="JSON, @FILE, or - for standard input. With --section: null removes it.")],
     section: Annotated[
-        str | None, typer.Option(help="Set only this section, or a unit such as host.telemetry.")
+        str | None, typer.Option(help="Set only this section, or a part such as host.telemetry or daemon.log_level.")
     ] = None,
     expect: Annotated[
         int | None, typer.Option(min=0, help="Refuse unless the node is at this generation. Default: the current one.")
@@ -59,9 +59,7 @@ def set_spec(
     json: Json = False,
 ) -> None:
     """Set the desired state of a node: the whole spec, or one section with --section."""
-    value = read_object(
-        spec, name="the spec", limit_bytes=SPEC_BYTES_MAX, null=section is not None, array="." in (section or "")
-    )
+    value = read_spec_part(spec, section=section, limit_bytes=SPEC_BYTES_MAX, null=section is not None)
     wait_ms = None if wait is None else parse_duration_ms(wait, option="--wait")
     client = output.run(lambda: ApiClient.from_environment(api))
     before = output.run(lambda: client.get(_path(node_id)))

@@ -1,6 +1,6 @@
-"""The parts of a spec that can be set alone: a section, or one unit of `host`, such as `host.telemetry`.
+"""The parts of a spec that can be set alone: a section, a unit of `host`, or a setting of `daemon` or `access`.
 
-The units are independent and differ from node to node, so a rollout of one must leave the others unchanged.
+Units and settings are independent and differ between nodes, so a rollout of one must leave the others unchanged.
 """
 
 from __future__ import annotations
@@ -10,7 +10,12 @@ from typing import Final
 from bettercompute.protocol import messages
 
 UNITS: Final = tuple(f"host.{field.name}" for field in messages.HostSection.DESCRIPTOR.fields)
-PARTS: Final = (*messages.NodeSpec.DESCRIPTOR.fields_by_name, *UNITS)
+PARTS: Final = (
+    *messages.NodeSpec.DESCRIPTOR.fields_by_name,
+    *UNITS,
+    *(f"daemon.{field.name}" for field in messages.DaemonSection.DESCRIPTOR.fields),
+    *(f"access.{field.name}" for field in messages.AccessSection.DESCRIPTOR.fields),
+)
 
 
 def section_of(part: str) -> str:
@@ -26,8 +31,9 @@ def replace_part(spec: messages.NodeSpec, part: str, *, source: messages.NodeSpe
         if source is not None:
             getattr(spec, section).CopyFrom(getattr(source, section))
         return
-    if spec.HasField("host"):
-        spec.host.ClearField(unit)  # type: ignore[arg-type]  # as above
+    content = getattr(spec, section)
+    if spec.HasField(section):  # type: ignore[arg-type]  # as above
+        content.ClearField(unit)
     if source is not None:
-        spec.host.SetInParent()
-        spec.host.MergeFrom(messages.HostSection(**{unit: getattr(source.host, unit)}))
+        content.SetInParent()
+        content.MergeFrom(type(content)(**{unit: getattr(getattr(source, section), unit)}))
