@@ -6,6 +6,7 @@ from prometheus_client import CollectorRegistry
 
 from bettercompute import telemetry
 from bettercompute.controllers.attestation import verdict_counter
+from bettercompute.controllers.fleet_metrics import fleet_gauges
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.protocol.statuses import STATUS_OF, Reason
 from docs.generators.markdown import code, generated, table
@@ -117,6 +118,7 @@ def metrics_and_events() -> str:
     """Return docs/reference/metrics.md."""
     worker = CollectorRegistry()
     verdict_counter(worker)
+    fleet_gauges(worker)
     rows = []
     for role, registry in (("gateway", GatewayMetrics().registry), ("worker", worker)):
         for family in registry.collect():
@@ -147,6 +149,8 @@ def _labels(family: str) -> str:
     """A metric with labels has no sample before its first use, so those are named here."""
     known = {
         telemetry.METRIC_ATTESTATIONS: ("what", "verdict"),
+        telemetry.METRIC_NODES: ("state",),
+        telemetry.METRIC_CERTIFICATE_LEFT: ("what",),
         telemetry.METRIC_GATEWAY_CLOSES: ("reason",),
         telemetry.METRIC_GATEWAY_HANDED_OVER: ("reason",),
         telemetry.METRIC_GATEWAY_REFUSALS: ("method", "reason"),

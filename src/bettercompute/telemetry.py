@@ -24,6 +24,8 @@ EVENT_REPORT_NOT_ATTESTED = "security.node.report-not-attested"
 
 # Metrics of a worker (`/metrics`).
 METRIC_ATTESTATIONS = "better_compute_attestations"
+METRIC_NODES = "better_compute_nodes"
+METRIC_CERTIFICATE_LEFT = "better_compute_certificate_left_seconds"
 
 # Metrics of a gateway (`/metrics`).
 METRIC_GATEWAY_SESSIONS = "better_compute_gateway_sessions"

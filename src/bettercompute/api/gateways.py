@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
@@ -47,6 +47,14 @@ class GatewayDetail(GatewayShape):
     """The ids of the connected nodes. The list may be truncated; `nodes` is the full count."""
     refuses: bool
     """The gateway is draining and refuses new sessions."""
+    arrived: int = 0
+    """How many of the nodes that it held when the drain began are connected to another gateway."""
+    missing: int = 0
+    """How many of those nodes are connected nowhere. Locked and revoked nodes are not counted."""
+    missing_node_ids: list[str] = Field(default_factory=list)
+    """The ids of the missing nodes. The list may be truncated."""
+    old_daemon_node_ids: list[str] = Field(default_factory=list)
+    """The missing nodes whose daemon is too old to learn the addresses of gateways. The list may be truncated."""
 
 
 @router.get("")
@@ -83,7 +91,17 @@ async def undo_drain(
 
 async def _detail(context: ApiContext, lease: GatewayLease) -> GatewayDetail:
     connected = await leases.held(context.database, name=lease.name)
-    return GatewayDetail(**_fields(lease), nodes=connected.nodes, node_ids=list(connected.names), refuses=lease.refuses)
+    moved = await leases.arrivals(context.database, name=lease.name)
+    return GatewayDetail(
+        **_fields(lease),
+        nodes=connected.nodes,
+        node_ids=list(connected.names),
+        refuses=lease.refuses,
+        arrived=moved.arrived,
+        missing=moved.missing,
+        missing_node_ids=moved.names,
+        old_daemon_node_ids=moved.old_daemons,
+    )
 
 
 def _fields(lease: GatewayLease) -> dict[str, Any]:

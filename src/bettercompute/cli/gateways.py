@@ -23,6 +23,8 @@ POLL_S = 0.5
 LINE_EVERY_S = 5.0
 # The most nodes that a message lists by name.
 NAMED_MAX = 20
+# How long to wait for the next node to arrive elsewhere: longer than a daemon's longest back-off.
+_ARRIVAL_S = 75.0
 _NO_OTHER_GATEWAY = "no other gateway takes sessions"
 
 
@@ -57,12 +59,12 @@ def list_gateways(api: Api = None, json: Json = False, wide: Wide = False) -> No
 def drain(
     gateway_id: Annotated[str, typer.Argument(help="The gateway's id, as `gateway list` shows it.")],
     undo: Annotated[bool, typer.Option("--undo", help="Let it take sessions again, and do not wait.")] = False,
-    timeout: Annotated[str, typer.Option(help="How long to wait until it holds no session.")] = "10m",
+    timeout: Annotated[str, typer.Option(help="How long to wait until its nodes have moved.")] = "10m",
     force: confirmation.Force = False,
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Move a gateway's sessions to the others and wait until it has none. Exit code 1 if some remain.
+    """Move a gateway's sessions to the others and wait until they arrive. Exit code 1 if some remain or do not arrive.
 
     It takes no new session from now on, until it is stopped or the drain is undone. Running commands continue.
     """
@@ -83,8 +85,11 @@ def drain(
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
     if is_last_gateway:
         output.note(f"{_NO_OTHER_GATEWAY}: these nodes stay offline until another starts")
+    deadline = time.monotonic() + timeout_s
     try:
         gateway = output.run(lambda: _wait_until_empty(client, gateway, timeout_s=timeout_s, json=json))
+        if _is_drained(gateway) and not is_last_gateway:
+            gateway = output.run(lambda: _wait_for_arrivals(client, gateway, deadline=deadline))
     except typer.Exit as stopped:
         if stopped.exit_code == 130:
             output.note(
@@ -94,7 +99,12 @@ def drain(
     if not _is_drained(gateway):
         _say(gateway, "remains", _describe_remaining(gateway, timeout=timeout), json=json)
         raise typer.Exit(output.EXIT_FAILED)
+    if gateway.get("missing") and not is_last_gateway:
+        _say(gateway, "missing", _describe_missing(gateway), json=json)
+        raise typer.Exit(output.EXIT_FAILED)
     sentence = f"{gateway_id} holds no session: it may be stopped"
+    if arrived := gateway.get("arrived"):
+        sentence = f"{output.pluralize(arrived, 'node')} arrived at other gateways; {sentence}"
     if tunnels := _tunnels(gateway):
         sentence += f", which cuts {tunnels}"
     _say(gateway, "drained", sentence, json=json)
@@ -129,11 +139,41 @@ def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, timeout_s: 
     return gateway
 
 
+def _wait_for_arrivals(client: ApiClient, gateway: dict[str, Any], *, deadline: float) -> dict[str, Any]:
+    """Wait until all nodes that left are connected elsewhere, or no more arrive. Return the gateway's last status."""
+    fewest, progress_at = gateway.get("missing", 0), time.monotonic()
+    while gateway.get("missing") and time.monotonic() < min(deadline, progress_at + _ARRIVAL_S):
+        time.sleep(POLL_S)
+        gateway = client.get(path_of("gateways", gateway["gateway_id"]))
+        if gateway["missing"] < fewest:
+            fewest, progress_at = gateway["missing"], time.monotonic()
+    return gateway
+
+
+def _describe_missing(gateway: dict[str, Any]) -> str:
+    """Name the nodes that left the gateway and are connected nowhere, and the likely cause."""
+    missing, gateway_id = gateway["missing"], gateway["gateway_id"]
+    lines = [
+        f"{gateway['arrived']} of {gateway['arrived'] + missing} nodes of {gateway_id} arrived at other gateways",
+        f"offline: {_first_names(gateway['missing_node_ids'])}",
+    ]
+    if old := gateway["old_daemon_node_ids"]:
+        lines.append(f"an old bcd that may know only this gateway's address runs on {_first_names(old)}: upgrade it")
+    if len(old) < missing:
+        lines.append("`bcd status` on a node says why: a firewall, or an address in its own configuration")
+    lines.append(f"to let them come back: better-compute gateway drain {gateway_id} --undo")
+    return "\n".join(lines)
+
+
+def _first_names(node_ids: list[str]) -> str:
+    return ", ".join(node_ids[:NAMED_MAX]) + (", ..." if len(node_ids) > NAMED_MAX else "")
+
+
 def _describe_remaining(gateway: dict[str, Any], *, timeout: str) -> str:
     """Explain why a drain is incomplete."""
     if not gateway["nodes"]:
         return f"{gateway['gateway_id']} has not seen the drain after {timeout}: it has lost contact with the database"
-    names = ", ".join(gateway["node_ids"][:NAMED_MAX]) + (", ..." if gateway["nodes"] > NAMED_MAX else "")
+    names = _first_names(gateway["node_ids"])
     if gateway["retired_at"] is not None:
         return f"{gateway['gateway_id']} stopped while it held {gateway['nodes']} sessions, which reconnect: {names}"
     sentence = f"{gateway['gateway_id']} still holds {gateway['nodes']} sessions after {timeout}: {names}"
@@ -145,7 +185,7 @@ def _describe_remaining(gateway: dict[str, Any], *, timeout: str) -> str:
 def _say(gateway: dict[str, Any], event: str, sentence: str, *, json: bool) -> None:
     if json:
         output.print_json({"event": event, **gateway})
-    elif event == "remains":
+    elif event in {"remains", "missing"}:
         output.console.print(sentence, style="red", markup=False)
     else:
         output.console.print(sentence, markup=False)

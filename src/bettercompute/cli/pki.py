@@ -64,10 +64,16 @@ def issue_gateway(
         typer.Option("--out", help="A folder for a gateway on another host: all files that it needs, no CA's key."),
     ] = None,
     json: Json = False,
+    drop_advertised: Annotated[
+        bool,
+        typer.Option("--drop-advertised", help="Drop a name although a live gateway advertises it to nodes."),
+    ] = False,
 ) -> None:
     """Create a gateway's key and certificate. A running gateway uses them at its next connection."""
     from bettercompute.pki import certificates
     from bettercompute.pki.keyfiles import KeyFolder
+    from bettercompute.server.advertised_names import refuse_dropping_advertised
+    from bettercompute.server.config import load
     from bettercompute.server.internal_tls import names_of
     from bettercompute.services import pki_setup
     from bettercompute.system import system_world
@@ -83,6 +89,12 @@ def issue_gateway(
     wanted_names = san or current_names
     if not wanted_names:
         output.fail("--san is missing: give the name or address that nodes dial", code=output.EXIT_USAGE)
+    if not drop_advertised and not set(current_names) <= set(wanted_names):
+        output.run(
+            lambda: refuse_dropping_advertised(
+                load(config), key_folder=keys.folder, current=current_names, wanted=wanted_names
+            )
+        )
     leaf = output.run(lambda: pki_setup.issue_gateway(keys, names=wanted_names, world=system_world(), out=bundle))
     names = names_of(leaf)
     facts = {

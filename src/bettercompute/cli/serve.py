@@ -41,7 +41,7 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     from bettercompute.server.gateway_port import with_gateway_port
     from bettercompute.server.keys import check_installation
     from bettercompute.server.logs import configure
-    from bettercompute.server.postgres import database
+    from bettercompute.server.postgres import database, require_shared
 
     if log_level not in {"debug", "info", "warning", "error"}:
         output.fail(f"--log-level {log_level}: one of debug, info, warning, error", code=output.EXIT_USAGE)
@@ -51,6 +51,8 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     roles = frozenset(Role(name) for name in names) if names else ALL_ROLES
     config = load(config_path)
     configure(level=log_level)
+    if Role.API not in roles:
+        require_shared(config, has_gateway=Role.GATEWAY in roles)
     if needs_service_keys(roles, config):
         # Check the keys before creating the database, so that the user learns at once which command to run.
         needs_certificate = Role.GATEWAY in roles or not config.gateway.advertise_url

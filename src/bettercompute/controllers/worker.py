@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+
+from cryptography import x509
 from prometheus_client import CollectorRegistry
 
 from bettercompute.controllers import attestation, node_spec, outbox, rollouts
 from bettercompute.controllers.attestation import AttestationController
 from bettercompute.controllers.expiry import ExpiryController
+from bettercompute.controllers.fleet_metrics import FleetMetricsController
 from bettercompute.controllers.inventory_labels import InventoryLabelsController
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.controllers.loop import Controller, ControllerSet
@@ -36,6 +40,7 @@ class Worker:
         registry: CollectorRegistry | None = None,
         trust_domain: str | None = None,
         allowed_references: tuple[str, ...] = (),
+        authorities: Callable[[], Mapping[str, x509.Certificate]] = dict,
     ) -> None:
         """`holder` names this process in the database. Without `trust_domain` it runs no rollouts."""
         rollout_controllers: list[Controller] = []
@@ -48,6 +53,9 @@ class Worker:
                 allowed_references=allowed_references,
             )
             rollout_controllers.append(RolloutController(context))
+        metrics = (
+            [] if registry is None else [FleetMetricsController(database, registry=registry, authorities=authorities)]
+        )
         self.controllers = ControllerSet(
             [
                 *rollout_controllers,
@@ -58,6 +66,7 @@ class Worker:
                 AttestationController(database, world=world, registry=registry, trust_domain=trust_domain),
                 InventoryLabelsController(database),
                 RetentionController(database, keep=keep),
+                *metrics,
             ],
             world=world,
         )

@@ -53,6 +53,21 @@ def plain_host(host: str) -> str:
     return host.lower().partition("%")[0].removesuffix(".")
 
 
+def is_named(url: str, names: Iterable[str]) -> bool:
+    """Return whether a certificate with these names is valid for a gateway URL. `*` stands for one DNS label."""
+    parts = _URL.fullmatch(url)
+    if parts is None:
+        return False
+    host = _canonical(parts["ipv6"] or parts["host"])
+    matching = {host} if parts["ipv6"] or _is_ipv4(host) else {host, f"*.{host.partition('.')[2]}"}
+    return not matching.isdisjoint(map(_canonical, names))
+
+
+def _canonical(name: str) -> str:
+    host = plain_host(name)
+    return str(IPv6Address(host)) if _is_ipv6(host) else host
+
+
 def host_of_url(host: str) -> str:
     """Convert a URL's host for the resolver: `%25` before an IPv6 address's interface becomes `%` (RFC 6874)."""
     return host.replace("%25", "%", 1) if ":" in host else host

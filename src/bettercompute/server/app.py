@@ -33,7 +33,7 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.health import Check, create_health_app, process_registry
-from bettercompute.server.host_checks import held_certificates
+from bettercompute.server.host_checks import held_authorities, held_certificates
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.internal_client import RemoteServices
 from bettercompute.server.internal_server import CONNECTIONS_MAX, CallerProtocol, create_internal_app
@@ -337,6 +337,7 @@ def _start_worker(
         database,
         world=world,
         holder=worker_name,
+        authorities=lambda: held_authorities(config, signs=signing is not None),
         keep=RetentionRule(commands_ms=retention_ms, outbox_ms=retention_ms, events_ms=retention_ms),
         signing=signing,
         registry=registry,

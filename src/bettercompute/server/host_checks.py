@@ -11,6 +11,7 @@ from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates, keyfiles
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.internal_tls import names_of
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
 from bettercompute.services.doctor.service import DoctorService
 from bettercompute.store.database import Database
@@ -23,23 +24,27 @@ SLOTS = ("", "-next")
 
 
 def make_doctor(
-    config: ServerConfig, *, database: Database, dsn: str, signs: bool | None = None, world: World
+    config: ServerConfig,
+    *,
+    database: Database,
+    dsn: str,
+    signs: bool | None = None,
+    world: World,
+    gateway_urls: tuple[str, ...] = (),
 ) -> DoctorService:
     """Return the `doctor` of this installation, with the facts of this host.
 
     `signs` says whether command signing is on. None: it is on only if the configuration says `true`.
     """
-    folder = KeyFolder(config.pki_path)
-    names = [keyfiles.SERVING_CA, keyfiles.NODE_CA]
-    if signs or (signs is None and config.pki.command_signing is True):
-        names += [keyfiles.COMMAND_ROOT, keyfiles.WORKER]
+    signing = config.pki.command_signing is True if signs is None else signs
     return DoctorService(
         DoctorContext(
             database=database,
             dsn=dsn,
             world=world,
-            authorities=lambda: _certificates(folder, names),
+            authorities=lambda: held_authorities(config, signs=signing),
             disk=lambda: _disk_space(config),
+            gateway_urls=gateway_urls,
         )
     )
 
@@ -68,10 +73,16 @@ def _describe(secrets: ServerSecrets) -> HeldCertificates:
         serving_not_after_ms=certificates.not_after_ms(leaf),
         serving_ca_sha256=certificates.spki_sha256(issuers[-1]) if issuers else None,
         node_cas_sha256=tuple(map(certificates.spki_sha256, node_cas)),
+        serving_names=names_of(leaf),
     )
 
 
-def _certificates(folder: KeyFolder, names: list[str]) -> Mapping[str, x509.Certificate]:
+def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.Certificate]:
+    """Return the issuing and signing certificates in this host's key folder, by file name."""
+    folder = KeyFolder(config.pki_path)
+    names = [keyfiles.SERVING_CA, keyfiles.NODE_CA]
+    if signs:
+        names += [keyfiles.COMMAND_ROOT, keyfiles.WORKER]
     stems = [name + slot for name in names for slot in SLOTS]
     return {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
 

@@ -52,7 +52,14 @@ def start_api(
         world=world,
         finished=finished,
         registry=registry,
-        doctor=make_doctor(config, database=joining.database, dsn=dsn, signs=installation.command_signing, world=world),
+        doctor=make_doctor(
+            config,
+            database=joining.database,
+            dsn=dsn,
+            signs=installation.command_signing,
+            world=world,
+            gateway_urls=installation.gateway_urls,
+        ),
         join_endpoint=JoinEndpoint(
             gateway_urls=installation.gateway_urls,
             serving_ca_pins=(keys.read().serving_ca_pin,),

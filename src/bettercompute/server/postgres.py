@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from bettercompute.pki import keyfiles
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.keys import check_writable
@@ -17,6 +18,24 @@ def describe(config: ServerConfig, facts: Facts) -> str:
     if config.database.dsn:
         return f"database {facts.name} on {facts.server.host}:{facts.server.port}"
     return f"the embedded database in {config.state_path / 'postgres'}"
+
+
+def require_shared(config: ServerConfig, *, has_gateway: bool) -> None:
+    """Refuse to start an empty embedded database for a process without the API that belongs to another server."""
+    if config.database.dsn or config.internal.host or embedded.find_running(config.state_path / "postgres"):
+        return
+    keys = keyfiles.KeyFolder(config.pki_path).names()
+    if has_gateway and config.gateway.services_url:
+        sign = "gateway.services_url is set"
+    elif keyfiles.WORKER in keys and keyfiles.NODE_CA not in keys:
+        sign = f"{config.pki_path} holds only a worker's keys"
+    else:
+        return
+    raise refuse(
+        Reason.INVALID_CONFIG,
+        f"database.dsn is not set, but {sign}, so this process belongs to another server: set dsn under [database] to "
+        "the database that the api uses",
+    )
 
 
 @contextlib.contextmanager

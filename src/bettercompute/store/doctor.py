@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from bettercompute.protocol.capabilities import GATEWAY_LIST
 from bettercompute.store.database import Queries
 
 NAMED_MAX = 100
@@ -35,6 +36,8 @@ class GatewayHealth:
     clock_offset_ms: int | None
     revocations_age_ms: int | None
     serving_left_ms: int | None
+    advertise_url: str = ""
+    serving_names: Sequence[str] | None = None
 
     @property
     def live(self) -> bool:
@@ -49,6 +52,15 @@ class AffectedNode:
     node_id: str
     about: str = ""
     """Details for this node, if any."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Presence:
+    """The nodes that should be connected: they have been before, and are neither locked nor revoked."""
+
+    expected: int
+    offline: int
+    unreachable: Sequence[AffectedNode]
 
 
 async def server(queries: Queries) -> DatabaseHealth:
@@ -124,3 +136,21 @@ async def other_set(queries: Queries, *, epoch: int | None, sha256: bytes | None
     """Return the connected nodes whose approver set is not the given one, each with its trust bundle's version."""
     rows = await queries.fetch("doctor.other_set", epoch=epoch, sha256=sha256, named_max=NAMED_MAX + 1)
     return [(AffectedNode(node_id=row["node_id"]), row["trust_version"]) for row in rows]
+
+
+async def nodes_by_state(queries: Queries) -> dict[str, int]:
+    """Return the number of nodes in each state that has any."""
+    return {row["state"]: row["nodes"] for row in await queries.fetch("doctor.nodes_by_state")}
+
+
+async def presence(queries: Queries) -> Presence:
+    """Return how many of the nodes that should be connected are not."""
+    [row] = await queries.fetch("doctor.presence", named_max=NAMED_MAX + 1)
+    unreachable = [AffectedNode(node_id=node_id) for node_id in row["unreachable"]]
+    return Presence(expected=row["expected"], offline=row["offline"], unreachable=unreachable)
+
+
+async def not_told(queries: Queries, *, urls: Sequence[str]) -> list[AffectedNode]:
+    """Return the connected nodes whose old daemon has not been sent all of these addresses."""
+    rows = await queries.fetch("doctor.not_told", urls=list(urls), learns=GATEWAY_LIST, named_max=NAMED_MAX + 1)
+    return [AffectedNode(node_id=row["node_id"]) for row in rows]

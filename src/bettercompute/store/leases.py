@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from bettercompute.protocol.addresses import gateway_list
+from bettercompute.protocol.capabilities import GATEWAY_LIST
 from bettercompute.store import channels
 from bettercompute.store.database import Queries, Row, Transaction
 
@@ -37,6 +38,7 @@ class HeldCertificates:
     serving_ca_sha256: str | None
     """None if the chain does not contain the CA."""
     node_cas_sha256: tuple[str, ...]
+    serving_names: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +72,19 @@ class GatewayNodes:
     nodes: int
     names: tuple[str, ...]
     """The first `HELD_NAMES_MAX` of them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Arrivals:
+    """Where the nodes are that have left a gateway since it was asked to drain."""
+
+    arrived: int
+    """Connected to another gateway."""
+    missing: int
+    names: list[str]
+    """The first `HELD_NAMES_MAX` of the missing nodes."""
+    old_daemons: list[str]
+    """The first `HELD_NAMES_MAX` of the missing nodes whose daemon does not learn the addresses of gateways."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +158,7 @@ async def renew(
         serving_not_after_ms=None if certificates is None else certificates.serving_not_after_ms,
         serving_ca_sha256=None if certificates is None else certificates.serving_ca_sha256,
         node_cas_sha256=None if certificates is None else list(certificates.node_cas_sha256),
+        serving_names=None if certificates is None else certificates.serving_names,
     )
     return None if row is None else RenewedLease(drain_requested_by=row["drain_requested_by"], timeline=row["timeline"])
 
@@ -216,6 +232,12 @@ async def held(queries: Queries, *, name: str) -> GatewayNodes:
     row = await queries.fetch_one("leases.held", name=name, names_max=HELD_NAMES_MAX)
     assert row is not None, "an aggregate returns one row"
     return GatewayNodes(nodes=row["nodes"], names=tuple(row["names"]))
+
+
+async def arrivals(queries: Queries, *, name: str) -> Arrivals:
+    """Return where the nodes of a draining gateway have gone."""
+    [row] = await queries.fetch("leases.arrivals", name=name, learns=GATEWAY_LIST, names_max=HELD_NAMES_MAX)
+    return Arrivals(**{field: row[field] for field in Arrivals.__dataclass_fields__})
 
 
 async def delete_retired(queries: Queries, *, retired_for_ms: int) -> int:

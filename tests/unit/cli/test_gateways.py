@@ -114,3 +114,12 @@ def test_undo_does_not_wait(monkeypatch):
     done = drain(monkeypatch, api, "--undo")
     assert (done.exit_code, api.asked) == (0, ["DELETE /v1/gateways/gw-1/drain"])
     assert done.stdout == "gw-1 takes sessions again\n"
+
+
+def test_nodes_that_do_not_arrive_fail_the_drain_unless_there_is_nowhere_to_go(monkeypatch):
+    lost = {"arrived": 1, "missing": 2, "missing_node_ids": ["a", "b"], "old_daemon_node_ids": ["b"]}
+    done = drain(monkeypatch, ScriptedApi([0], **lost), "--timeout", "20ms")
+    assert done.exit_code == 1
+    assert "1 of 3 nodes of gw-1 arrived at other gateways\noffline: a, b\n" in done.stdout
+    assert "runs on b: upgrade it" in done.stdout
+    assert drain(monkeypatch, ScriptedApi([0], others=0, **lost)).exit_code == 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import structlog
 
@@ -19,6 +19,7 @@ from bettercompute.daemon.session.driver import Driver
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import GATEWAY_LIST
 from bettercompute.protocol.frames import ProtocolError, decode_message, encode_message
 from bettercompute.protocol.limits import HELLO_NONCE_BYTES
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Reason, Status, parse_pushback
@@ -208,7 +209,10 @@ class SessionStream:
     def _begin(self, stream: Stream) -> None:
         self._stream = stream
         leaf = stream.connection.server_certificate
-        self._driver.advertise(self._advertised(), self._authority())
+        advertised = self._advertised()
+        self._driver.advertise(
+            replace(advertised, capabilities=(*advertised.capabilities, GATEWAY_LIST)), self._authority()
+        )
         self._driver.submit(
             Dialed(
                 fresh_nonce=self._world.ids.random_bytes(HELLO_NONCE_BYTES),

@@ -57,6 +57,8 @@ class DoctorContext:
     """Returns the issuing and signing certificates that are on disk now, by file name."""
     disk: Callable[[], DiskSpace]
     """Returns the total and free space of the file system that holds this process's state."""
+    gateway_urls: tuple[str, ...] = ()
+    """The configured addresses, which every join string contains."""
 
 
 @dataclass(frozen=True, slots=True)

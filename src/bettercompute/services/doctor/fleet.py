@@ -22,6 +22,21 @@ DISKS = ("JournalFull", "JournalDiskFull")
 REFUSALS = ("TrustBundleRefused", "ApproverSetRefused", "SpecRefused")
 
 
+async def check_connected(context: DoctorContext) -> Finding:
+    """Whether nodes are connected at all. The other checks of nodes find nothing in a fleet that is cut off."""
+    nodes = await doctor.presence(context.database)
+    cure = "`bcd status` on a node says why it is not connected; forget nodes that are gone for good (`nodes forget`)"
+    if nodes.offline * 2 > nodes.expected:
+        return failed(
+            f"most nodes are offline: {nodes.offline} of {nodes.expected}",
+            cure=f"see `gateway list` and the checks of gateways; {cure}",
+            nodes=nodes.unreachable,
+        )
+    if nodes.unreachable:
+        return warning(f"{count_of(nodes.unreachable)} unreachable", cure=cure, nodes=nodes.unreachable)
+    return ok(f"{nodes.expected - nodes.offline} of {nodes.expected} connected")
+
+
 async def check_certificates(context: DoctorContext) -> Finding:
     """Whether connected nodes renew their certificates."""
     return evaluate_certificates(await doctor.expiring(context.database, within_ms=EXPIRING_WITHIN_MS))

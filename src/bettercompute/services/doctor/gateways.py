@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from bettercompute.protocol.addresses import GATEWAY_LIST_MAX, is_named
 from bettercompute.services.doctor.dates import evaluate_lifetime
-from bettercompute.services.doctor.finding import DoctorContext, Finding, Level, failed, ok, warning
-from bettercompute.store import doctor
+from bettercompute.services.doctor.finding import DoctorContext, Finding, Level, count_of, failed, ok, warning
+from bettercompute.store import doctor, leases
 from bettercompute.store.doctor import GatewayHealth
 
 # Generous limits: only TLS uses the gateway's own clock. Everything else uses the database's time.
@@ -99,6 +100,37 @@ def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
         life_ms=SERVING_LIFE_MS,
         cure="`better-compute pki issue-gateway --san NAME --out DIR`, then copy DIR there: no restart is needed",
     )
+
+
+async def check_addresses(context: DoctorContext) -> Finding:
+    """Whether nodes know the address of every gateway, and find a certificate for it there."""
+    live = [gateway for gateway in await doctor.gateways(context.database) if gateway.live]
+    cure = "add the name: `better-compute pki issue-gateway --san PRESENT_NAME --san NAME`, or correct advertise_url"
+    for gateway in live:
+        if gateway.serving_names is not None and not is_named(gateway.advertise_url, gateway.serving_names):
+            return failed(
+                f"{gateway.name} advertises {gateway.advertise_url}, but its certificate is for "
+                f"{_names(gateway.serving_names)}: nodes cannot connect there",
+                cure=cure,
+            )
+    known = await leases.list_all(context.database, with_retired=True)
+    # An address that some gateway has advertised is not misnamed while that gateway is merely down.
+    for url in set(context.gateway_urls) - {lease.advertise_url for lease in known}:
+        if live and all(one.serving_names is not None and not is_named(url, one.serving_names) for one in live):
+            return failed(f"join strings contain {url}, but no live gateway has a certificate for it", cure=cure)
+    urls = leases.live_urls(known)
+    if unlisted := [gateway.name for gateway in live if gateway.advertise_url not in urls]:
+        return warning(
+            f"no node is told about {_names(unlisted)}: nodes get at most {GATEWAY_LIST_MAX} addresses",
+            cure="put gateways behind a load balancer, and set their advertise_url to it",
+        )
+    if len(urls) > 1 and (old := await doctor.not_told(context.database, urls=urls)):
+        return warning(
+            f"{count_of(old)} with an old bcd that has not been told about every gateway",
+            cure="upgrade bcd, or wait until they renew their certificates, before you drain a gateway",
+            nodes=old,
+        )
+    return ok(f"nodes are told {_names(urls)}" if urls else "no gateway is live")
 
 
 def _evaluate_worst(

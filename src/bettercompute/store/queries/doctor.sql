@@ -9,7 +9,7 @@ SELECT to_ms(compute_now()) AS now_ms, to_ms(database_now()) - to_ms(compute_now
 -- other: read; a handful of rows
 SELECT name, to_ms(compute_now()) - to_ms(expires_at) AS expired_for_ms, draining OR drain_requested_at IS NOT NULL AS draining,
        to_ms(compute_now()) - to_ms(started_at) AS age_ms, clock_offset_ms, revocations_age_ms,
-       to_ms(serving_not_after) - to_ms(compute_now()) AS serving_left_ms
+       to_ms(serving_not_after) - to_ms(compute_now()) AS serving_left_ms, advertise_url, serving_names
   FROM leases WHERE retired_at IS NULL
  ORDER BY name;
 
@@ -70,4 +70,23 @@ SELECT s.node_id FROM node_sessions s
 SELECT s.node_id, s.trust_version FROM node_sessions s
  WHERE s.gateway_id IS NOT NULL
    AND (s.approver_set_epoch IS DISTINCT FROM :epoch::bigint OR s.approver_set_sha256 IS DISTINCT FROM :sha256::bytea)
+ ORDER BY s.node_id LIMIT :named_max;
+
+-- name: doctor.nodes_by_state
+-- other: read; one scan of the nodes, for metrics
+SELECT state, count(*) AS nodes FROM nodes GROUP BY state;
+
+-- name: doctor.presence
+-- other: read; one scan of the nodes that have connected before and may connect now
+SELECT count(*) AS expected, count(*) FILTER (WHERE state <> 'connected') AS offline,
+       coalesce((array_agg(node_id ORDER BY node_id) FILTER (WHERE state = 'unreachable'))[1:(:named_max::int)], '{}') AS unreachable
+  FROM nodes
+ WHERE state <> 'joined' AND revoked_at IS NULL AND (locked_at IS NULL OR locked_until <= compute_now());
+
+-- name: doctor.not_told
+-- other: read; connected daemons that learn addresses only with a certificate, and got theirs before the newest address
+SELECT s.node_id FROM node_sessions s JOIN node_certs c ON c.serial = s.cert_serial
+ WHERE s.gateway_id IS NOT NULL AND NOT s.signed_only AND :learns::text <> ALL (s.capabilities)
+   AND c.issued_at < (SELECT max(since) FROM (SELECT min(started_at) AS since FROM leases
+                                               WHERE advertise_url = ANY (:urls::text[]) GROUP BY advertise_url) firsts)
  ORDER BY s.node_id LIMIT :named_max;

@@ -17,7 +17,8 @@ UPDATE leases
    SET expires_at = compute_now() + ms(:lifetime_ms), renewed_at = compute_now(), stream_count = :stream_count, tunnel_count = :tunnel_count,
        draining = :draining, clock_offset_ms = :wall_ms::bigint - to_ms(compute_now()),
        revocations_age_ms = :revocations_age_ms, serving_not_after = at_ms(:serving_not_after_ms::bigint),
-       serving_ca_sha256 = :serving_ca_sha256, node_cas_sha256 = :node_cas_sha256::text[]
+       serving_ca_sha256 = :serving_ca_sha256, node_cas_sha256 = :node_cas_sha256::text[],
+       serving_names = :serving_names::text[]
  WHERE name = :name AND token = :token AND retired_at IS NULL
 RETURNING drain_requested_by, database_timeline() AS timeline;
 
@@ -35,13 +36,14 @@ RETURNING name;
 -- other: an operator's request, which the gateway gets at its next renewal; keeps the first operator and time
 UPDATE leases
    SET drain_requested_at = coalesce(drain_requested_at, compute_now()),
-       drain_requested_by = coalesce(drain_requested_by, :requested_by)
+       drain_requested_by = coalesce(drain_requested_by, :requested_by),
+       drained_nodes = ARRAY (SELECT unnest(drained_nodes) UNION SELECT node_id FROM node_sessions WHERE gateway_id = :name)
  WHERE name = :name AND retired_at IS NULL
 RETURNING name, pg_notify(:channel, name) AS notified;
 
 -- name: leases.undo_drain
 -- other: an operator's request, which the gateway gets at its next renewal
-UPDATE leases SET drain_requested_at = NULL, drain_requested_by = NULL
+UPDATE leases SET drain_requested_at = NULL, drain_requested_by = NULL, drained_nodes = NULL
  WHERE name = :name AND retired_at IS NULL
 RETURNING name, pg_notify(:channel, name) AS notified;
 
@@ -82,6 +84,20 @@ SELECT l.name AS gateway_id, l.advertise_url, l.internal_url
 SELECT count(*) AS nodes, coalesce((array_agg(node_id ORDER BY node_id))[1:(:names_max::int)], '{}') AS names
   FROM node_sessions
  WHERE gateway_id = :name;
+
+-- name: leases.arrivals
+-- other: read; where the nodes are that a gateway held when it was asked to drain, except those that may not connect
+WITH drained AS (
+  SELECT s.node_id, s.gateway_id IS NOT NULL AS arrived, :learns::text = ANY (s.capabilities) AS learns
+    FROM node_sessions s JOIN nodes n ON n.node_id = s.node_id
+   WHERE s.node_id IN (SELECT unnest(drained_nodes) FROM leases WHERE name = :name)
+     AND s.gateway_id IS DISTINCT FROM :name AND n.revoked_at IS NULL AND n.quarantined_at IS NULL
+     AND (n.locked_at IS NULL OR n.locked_until <= compute_now()))
+SELECT count(*) FILTER (WHERE arrived) AS arrived, count(*) FILTER (WHERE NOT arrived) AS missing,
+       coalesce((array_agg(node_id ORDER BY node_id) FILTER (WHERE NOT arrived))[1:(:names_max::int)], '{}') AS names,
+       coalesce((array_agg(node_id ORDER BY node_id) FILTER (WHERE NOT arrived AND NOT learns))[1:(:names_max::int)], '{}')
+         AS old_daemons
+  FROM drained;
 
 -- name: leases.delete_retired
 -- other: retention
