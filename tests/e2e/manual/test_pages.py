@@ -161,10 +161,17 @@ def test_extending(page):
     page.run("hello.py", meanwhile=refresh)
 
 
-@plays("install.md", commands=3)
+@plays("install.md", commands=1)
 def test_install(page):
     dsn = page.start_stack().ready["database"]
     page.write("etc/better-compute/config.toml", f'state_dir = "{page.folder}/tmp/fleet"\n[database]\ndsn = "{dsn}"')
+    page.play()
+
+
+@plays("high-availability.md", commands=2)
+def test_high_availability(page):
+    page.start_stack()
+    page.instead["gw1.example.com"] = "127.0.0.1"
     page.play()
     assert list(page.folder.glob("gw2/*.key"))
 
