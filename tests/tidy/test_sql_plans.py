@@ -16,6 +16,7 @@ NODES = 100_000
 COMMANDS = 1_000_000
 # Tables that grow neither with the fleet nor with work nor with time, with what they grow with. All others are large.
 SMALL = {
+    "identity_allowance": "ten rows at most",
     "leases": "gateways",
     "controller_runs": "controllers",
     "outbox_publisher": "nothing: one row",
