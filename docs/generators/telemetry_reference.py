@@ -32,6 +32,7 @@ WHAT_TO_DO = {
     Reason.DATABASE: "check the database",
     Reason.UNAVAILABLE: "try again; the message names the part that is away",
     Reason.HEARTBEAT_TIMEOUT: "check the network between node and gateway if it repeats",
+    Reason.JOURNAL_ROLLED_BACK: "the daemon must connect with a new journal id; bcd does so by itself",
     Reason.STREAMS: "add a gateway if it lasts",
     Reason.HANDSHAKES: RETRY,
     Reason.HELLOS: RETRY,

@@ -56,6 +56,7 @@ class Reason(StrEnum):
     DATABASE = "database"
     UNAVAILABLE = "unavailable"
     HEARTBEAT_TIMEOUT = "heartbeat-timeout"
+    JOURNAL_ROLLED_BACK = "journal-rolled-back"
     # The gateway is full.
     STREAMS = "streams"
     HANDSHAKES = "handshakes"
@@ -121,6 +122,7 @@ _REASONS_BY_STATUS: Mapping[Status, tuple[Reason, ...]] = {
         Reason.DATABASE,
         Reason.UNAVAILABLE,
         Reason.HEARTBEAT_TIMEOUT,
+        Reason.JOURNAL_ROLLED_BACK,
     ),
     Status.RESOURCE_EXHAUSTED: (
         Reason.STREAMS,

@@ -62,6 +62,7 @@ class GatewaySession:
     opens_tunnels: bool = False
     awaits_new_journal: bool = False
     """Welcome said `new_journal`: nothing is sent before the daemon's next Hello."""
+    opened_at_ms: int = 0
     closed: bool = False
     learns_gateways: bool = False
 

@@ -45,6 +45,9 @@ __all__ = [
 DRAIN_GRACE_MS = 10_000
 """How long a draining daemon may stay past its reconnect time before the gateway ends the stream."""
 
+_NEW_JOURNAL_GRACE_MS = 10_000
+"""How long a daemon may stay after Welcome said `new_journal`. Its session looks healthy, but carries no command."""
+
 CANCELS_SENT_MAX = MAX_RUNNING_COMMANDS
 """How many sent cancels a session remembers: more than a node ever has commands in flight."""
 
@@ -110,6 +113,7 @@ def open_session(
         trust_offered=0 if trust is None else trust_version,
         opens_tunnels=TUNNEL in plan.row.capabilities and not plan.upgrade_required,
         awaits_new_journal=plan.new_journal,
+        opened_at_ms=now_ms,
         learns_gateways=GATEWAY_LIST in plan.row.capabilities,
     )
     return state, (*map(SendFrame, frames), PokeDispatch())
@@ -253,6 +257,11 @@ def _on_tick(state: GatewaySession, *, now_ms: int) -> tuple[GatewayEffect, ...]
     if cause is not None:
         silence_ms = now_ms - state.last_heard_ms
         return (closing.close(cause, f"no frame for {silence_ms} ms, three heartbeat intervals"),)
+    if state.awaits_new_journal and now_ms >= state.opened_at_ms + _NEW_JOURNAL_GRACE_MS:
+        raise refuse(
+            Reason.JOURNAL_ROLLED_BACK,
+            "the journal is older than what this node has reported: connect again with a new journal_id",
+        )
     if state.drain_at_ms is not None and now_ms >= state.drain_at_ms + DRAIN_GRACE_MS:
         return (closing.close(Cause.DRAINED, "asked to reconnect elsewhere; dial another gateway"),)
     return ()
