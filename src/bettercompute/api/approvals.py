@@ -40,6 +40,8 @@ class PaceShape(BaseModel):
     canaries: int
     soak_ms: int
     window: str
+    pause_ms: int = 0
+    watch_ms: int = 0
 
 
 class ApprovalShape(BaseModel):
@@ -203,5 +205,7 @@ def _pace(rollout: StoredRollout) -> PaceShape:
         max_failures=rollout.failures_max,
         canaries=rollout.canaries,
         soak_ms=rollout.soak_ms,
+        pause_ms=rollout.pause_ms,
+        watch_ms=rollout.watch_ms,
         window=rollout.hours,
     )

@@ -179,6 +179,8 @@ def _describe_pace(pending: dict[str, Any]) -> dict[str, str]:
         "halts": f"after more than {output.pluralize(failures, 'failure')}" if failures else "at the first failure",
         "canaries": f"{pace['canaries']} first{soak}" if pace["canaries"] else "none",
         "window": pace["window"] or "any time",
+        "pause": f"{format_duration(pace['pause_ms'])} between nodes" if pace.get("pause_ms") else "none",
+        "watch": f"{format_duration(pace['watch_ms'])} after each node" if pace.get("watch_ms") else "none",
     }
 
 

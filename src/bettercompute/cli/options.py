@@ -41,7 +41,12 @@ Canary = Annotated[
         "--canary", metavar="N|P%|LABELS", help="These nodes go first. If one fails, the others do not start."
     ),
 ]
-Soak = Annotated[str | None, typer.Option("--soak", help="Wait this long after the canaries, e.g. 30m.")]
+Soak = Annotated[str | None, typer.Option("--soak", help="Watch the canaries this long first, e.g. 30m.")]
+Pause = Annotated[str | None, typer.Option("--pause", help="Wait this long after a node before the next, e.g. 1m.")]
+Watch = Annotated[
+    str | None,
+    typer.Option("--watch", help="A node that disconnects this soon after its change keeps its place. Default: 5m."),
+]
 Window = Annotated[
     str | None,
     typer.Option("--window", metavar="HOURS", help="Start nodes only during 'Mon-Fri 22:00-05:00 Europe/Berlin'."),

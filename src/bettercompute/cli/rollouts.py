@@ -160,6 +160,17 @@ def cancel(rollout: Rollout, api: Api = None, json: Json = False) -> None:
 
 
 @app.command()
+def exclude(
+    rollout: Rollout,
+    node: Annotated[str, typer.Argument(metavar="NODE", help="Its id.")],
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Take a node out of a rollout. A waiting node is skipped, and one that has succeeded is not watched further."""
+    _change(rollout, "exclude", {"node_id": node}, api=api, json=json)
+
+
+@app.command()
 def spec(
     value: Annotated[str, typer.Argument(metavar="SPEC", help="JSON, @FILE, or - for standard input.")],
     section: Annotated[
@@ -179,6 +190,8 @@ def spec(
     detach: options.Detach = False,
     api: Api = None,
     json: Json = False,
+    pause: options.Pause = None,
+    watch: options.Watch = None,
 ) -> None:
     """Set sections of the spec on many nodes. Nodes that have them already are skipped; other sections stay."""
     content = read_object(value, name="the spec", limit_bytes=SPEC_BYTES_MAX, array="." in (section or ""))
@@ -190,6 +203,8 @@ def spec(
         max_failures=max_failures,
         canary=canary,
         soak=soak,
+        pause=pause,
+        watch=watch,
         window=window,
         not_after=not_after,
     )
@@ -217,6 +232,8 @@ def upgrade(
     detach: options.Detach = False,
     api: Api = None,
     json: Json = False,
+    pause: options.Pause = None,
+    watch: options.Watch = None,
 ) -> None:
     """Upgrade bcd on many nodes. It skips nodes that already run the version, are pinned or have no release keys."""
     run_options = RunOptions(
@@ -227,6 +244,8 @@ def upgrade(
         max_failures=max_failures,
         canary=canary,
         soak=soak,
+        pause=pause,
+        watch=watch,
         window=window,
         timeout=timeout,
         not_before=not_before,
@@ -287,6 +306,10 @@ def _print(client: ApiClient, rollout: dict[str, Any]) -> None:
     output.console.print(output.one_line(_headline(rollout)), markup=False)
     if rollout["state"] not in FINAL_STATES:
         output.console.print(output.one_line(_describe_next(client, rollout)), markup=False)
+    if offline := rollout.get("offline_after_change"):
+        output.console.print(f"{fold(offline)}: offline since the change", style="yellow", markup=False)
+    if error := rollout.get("step_error"):
+        output.console.print(output.one_line(f"its next step keeps failing: {error}"), style="red", markup=False)
 
 
 def _headline(rollout: dict[str, Any]) -> str:
@@ -308,12 +331,14 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
     match rollout["waits_for"]:
         case "approval":
             when = f"when approvers have signed: better-compute approve {rollout_id}"
-        case "not-before":
+        case "changed-nodes":
+            when = "when the nodes that disconnected after their change are back, or have failed"
+        case "not-before" | "pause":
             when = moment
         case "window":
             when = f"{moment}, when the window opens" if moment else "never: the window does not open for long enough"
         case "soak":
-            when = f"{moment}, if the canaries are still connected"
+            when = f"{moment}, if the canaries stay healthy"
         case "canaries" if not rollout["nodes"]["running"]:
             when = "when a canary connects"
         case "nodes" if not rollout["nodes"]["running"]:

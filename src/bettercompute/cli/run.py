@@ -66,6 +66,8 @@ class RunOptions:
     max_failures: str | None = None
     canary: str | None = None
     soak: str | None = None
+    pause: str | None = None
+    watch: str | None = None
     window: str | None = None
     unbatched: bool = False
     """Skip approval. This counts against each node's hourly allowance of unapproved destructive commands."""
@@ -77,7 +79,8 @@ class RunOptions:
     @property
     def is_rollout(self) -> bool:
         """Return whether the run needs a rollout, rather than starting all nodes at once."""
-        return any(option is not None for option in (self.max_concurrency, self.canary, self.soak, self.window))
+        limits = (self.max_concurrency, self.canary, self.soak, self.pause, self.watch, self.window)
+        return any(option is not None for option in limits)
 
     @property
     def deadline(self) -> str:
@@ -122,6 +125,8 @@ def run(
     api: Api = None,
     json: Json = False,
     no_detach: Annotated[bool, typer.Option("--no-detach", hidden=True)] = False,  # the first release had it
+    pause: options.Pause = None,
+    watch: options.Watch = None,
 ) -> None:
     """Run a command on nodes and wait for all results. Exit code 0 only if all succeeded."""
     run_options = RunOptions(
@@ -135,6 +140,8 @@ def run(
         max_failures=max_failures,
         canary=canary,
         soak=soak,
+        pause=pause,
+        watch=watch,
         window=window,
         unbatched=unbatched,
         dry_run=dry_run,
@@ -229,7 +236,7 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
     """Start a rollout with these options. Retrying after a lost response does not create a second one."""
     request = body | {
         "max_failures": run_options.max_failures or "0",
-        "max_concurrency": run_options.max_concurrency or "100%",
+        "max_concurrency": run_options.max_concurrency or ("100%" if run_options.pause is None else "1"),
     }
     if run_options.not_after is None:
         request = _without(request, "not_after_ms")  # its default depends on the window
@@ -238,8 +245,12 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
         for name, text in (("canary", run_options.canary), ("window", run_options.window))
         if text is not None
     }
-    if run_options.soak is not None:
-        request["soak_ms"] = parse_duration_ms(run_options.soak, option="--soak", at_most_ms=MAX_NOT_AFTER_MS)
+    for name, text in (("soak", run_options.soak), ("pause", run_options.pause), ("watch", run_options.watch)):
+        if text is not None:
+            off = name != "soak" and text.strip() in {"0", "0s"}
+            request[f"{name}_ms"] = (
+                0 if off else parse_duration_ms(text, option=f"--{name}", at_most_ms=MAX_NOT_AFTER_MS)
+            )
     key = system_world().ids.uuid7()
     rollout: dict[str, Any] = retry_unavailable(
         lambda: selector_hints.post(client, "/v1/rollouts", request, idempotency_key=key),
@@ -280,10 +291,11 @@ def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: R
         run_options.detach
         or run_options.max_concurrency is None
         or (run_options.canary, run_options.soak, run_options.window) != (None,) * 3
+        or (run_options.pause, run_options.watch) != (None,) * 2
     ):
         output.fail(
             "the control plane runs an older release, which has no rollouts: upgrade it, or use --max-concurrency "
-            "without --canary, --soak, --window and --detach",
+            "without --canary, --soak, --pause, --watch, --window and --detach",
             code=output.EXIT_USAGE,
         )
     preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))

@@ -108,6 +108,8 @@ def script(
     yes: confirmation.Yes = False,
     api: Api = None,
     json: Json = False,
+    pause: options.Pause = None,
+    watch: options.Watch = None,
 ) -> None:
     """Run a program or a script on nodes, and print what it wrote; identical outputs are printed once.
 
@@ -132,6 +134,8 @@ def script(
         max_failures=max_failures,
         canary=canary,
         soak=soak,
+        pause=pause,
+        watch=watch,
         window=window,
         unbatched=unbatched,
         dry_run=dry_run,

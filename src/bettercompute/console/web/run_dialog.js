@@ -133,6 +133,7 @@ class RunForm {
         field(LABELS.max_failures, values, "max_failures", { placeholder: "0" }),
         field("Canaries first", values, "canary", { placeholder: "1, 5% or ring=0" }),
         field("Then wait", values, "soak", { placeholder: "e.g. 10m" }),
+        field("Pause between nodes", values, "pause", { placeholder: "e.g. 1m" }),
       ),
       h("details", null, h("summary", null, "Schedule and reason"), this.#schedule()),
       this.#notes(),

@@ -60,6 +60,8 @@ function rolloutView(rollout) {
     facts({
       pace: run.counts.total > 1 && pace(rollout),
       window: rollout.window,
+      "offline after the change": rollout.offline_after_change?.length > 0 && nodeLinks(rollout.offline_after_change),
+      "next step keeps failing": rollout.step_error,
       why: rollout.why,
       "away nodes": isOpen && !rollout.approvals_required && run.counts.away &&
         ["are waited for until ", time(rollout.not_after)],
@@ -119,7 +121,8 @@ function nextStep({ waits_for, waits_until, approvals_required }, nodes) {
       `${counted(approvals_required, "approver")} must agree`,
     );
   }
-  if (["not-before", "window", "soak"].includes(waits_for) && waits_until) return ["at ", time(waits_until)];
+  if (["not-before", "window", "soak", "pause"].includes(waits_for) && waits_until) return ["at ", time(waits_until)];
+  if (waits_for === "changed-nodes") return "when the nodes that disconnected after their change are back";
   if (waits_for === "canaries") return "when the canaries have succeeded";
   if (running.length) return `when ${running.length > 1 ? "one of " : ""}${listed(running, 2)} has ended`;
   return waits_for === "nodes" ? "when a waiting node can be asked" : "in a moment";

@@ -8,7 +8,7 @@ import { lasting } from "./words.js";
 /** @typedef {Record<string, any>} Values */
 
 const TEXTS = ["max_concurrency", "max_failures", "canary", "window"];
-const DURATIONS = ["soak", "timeout", "not_before", "not_after"];
+const DURATIONS = ["soak", "pause", "timeout", "not_before", "not_after"];
 // Linux takes 128 KiB in one argument.
 const NODES_PER_ARGUMENT = 400;
 

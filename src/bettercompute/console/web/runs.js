@@ -55,7 +55,7 @@ export const tally = ({ counts }) =>
     .join(" · ");
 
 /** @param {any} limits of a rollout */
-export const pace = ({ max_concurrency, max_failures, canaries, soak_ms }) =>
+export const pace = ({ max_concurrency, max_failures, canaries, soak_ms, pause_ms, watch_ms }) =>
   [
     `${number(max_concurrency)} at once`,
     max_failures ? `halts after more than ${counted(max_failures, "failure")}` : "halts at the first failure",
@@ -63,6 +63,8 @@ export const pace = ({ max_concurrency, max_failures, canaries, soak_ms }) =>
     `${number(canaries)} ${canaries === 1 ? "canary" : "canaries"} first${
       soak_ms ? `, then wait ${lasting(soak_ms)}` : ""
     }`,
+    pause_ms && `${lasting(pause_ms)} between nodes`,
+    watch_ms && `each node is watched for ${lasting(watch_ms)}`,
   ].filter(Boolean).join(" · ");
 
 /** @param {Run} run */

@@ -1,4 +1,4 @@
-"""Invariants of rollouts: every node gets its command exactly once, and the concurrency limit is never exceeded.
+"""Invariants of rollouts: each node gets its command once, the limits hold, and the newest decision stands.
 
 They check the commands and what nodes have started, not the controller's own records. They expect a database that loses
 no commit, and an operator who does not retry failed nodes.
@@ -14,6 +14,9 @@ from bettercompute.testing.sim.interceptors import FrameRules
 from bettercompute.testing.sim.invariants import TERMINAL_FROM, Violations
 from bettercompute.testing.sim.ledger import Ledger, RowChange, Values
 
+# The reason that a spec has in its history if an operator has set it to overrule the rollouts.
+OVERRULED = "overrules the rollouts"
+
 
 class RolloutRules:
     """Checks each transaction that starts work on a node or ends a rollout."""
@@ -22,6 +25,10 @@ class RolloutRules:
         self._ledger = ledger
         self._violations = violations
         self._frames = frames
+        self.cut_off: set[tuple[str, str]] = set()
+        """The rollout and the node, for each node that is cut off now because of its step."""
+        self._newest: dict[str, str] = {}
+        """For each node, the reason that the newest decision on its spec has in the history."""
 
     def judge(self, client: str, changes: Sequence[RowChange]) -> None:
         """Check one transaction. `client` is the name of the process."""
@@ -35,6 +42,10 @@ class RolloutRules:
                         self._violations.add(
                             rule, f"{client} dispatched to {change.new['node_id']} for {rollout}: {text}"
                         )
+            elif change.table == "workflows" and change.old is None:
+                self._note_plan(change.new)
+            elif change.table == "node_specs" and change.old is None:
+                self._check_spec(client, change.new)
             elif change.table == "rollouts" and change.became("ended_at"):
                 for rule, text in self._check_end(change.new):
                     self._violations.add(rule, f"{client} ended {change.new}: {text}")
@@ -45,6 +56,30 @@ class RolloutRules:
             if rollout["ended_at"] is None:
                 yield "every rollout ends", f"{rollout}: {Counter(node['state'] for node in self._nodes(rollout))}"
 
+    def _note_plan(self, node: Values) -> None:
+        rollout = self._ledger.row("rollouts", node["rollout_id"])
+        if rollout is not None and rollout["type"] == "spec":
+            self._newest[node["subject"]] = f"rollout {node['rollout_id']}"
+
+    def _check_spec(self, client: str, spec: Values) -> None:
+        """All decisions set the same section, so only the newest may be published. The last one is the node's end."""
+        node_id, why = spec["node_id"], spec["why"]
+        if why == OVERRULED:
+            self._newest[node_id] = why
+        elif why.startswith("rollout ") and why != self._newest.get(node_id):
+            text = f"{client} published {spec}, but the newest decision is: {self._newest.get(node_id)}"
+            self._violations.add("no node ends on a withdrawn value", text)
+
+    def _lost(self, rollout: Values) -> list[str]:
+        """Return the nodes that the rollout has cut off, as far as the control plane can know, unless forgiven."""
+        return [
+            node["subject"]
+            for node in self._nodes(rollout)
+            if (rollout["rollout_id"], node["subject"]) in self.cut_off
+            and not node["forgiven"]
+            and (self._ledger.row("nodes", node["subject"]) or {}).get("state") != "connected"
+        ]
+
     def _check_dispatch(self, rollout: Values, command: Values) -> Iterator[tuple[str, str]]:
         if rollout["state"] != "running":
             yield "only a running rollout dispatches", f"it is {rollout['state']}"
@@ -54,6 +89,9 @@ class RolloutRules:
         active = [row["node_id"] for row in self._commands(rollout) if _is_active(row)]
         if len(active) > rollout["at_once"]:
             yield "the concurrency limit is never exceeded", f"{active} are active"
+        # Each active node may be the next to be lost.
+        elif len(lost := self._lost(rollout)) + len(active) > rollout["at_once"] + rollout["failures_max"]:
+            yield "no rollout loses more nodes than its limits allow", f"{lost} are lost, and {active} are active"
         if len(attempts := self._attempts(rollout, command["node_id"])) > 1:
             yield "no node gets the command twice", str(attempts)
 
@@ -63,6 +101,9 @@ class RolloutRules:
         self._frames.met.update(
             "rollout-turn-missed" for row in self._commands(rollout) if self._expired_unstarted(row)
         )
+        if rollout["type"] == "spec":
+            self._frames.met.update("rollout-superseded" for n in self._nodes(rollout) if n["reason"] == "superseded")
+            return
         for node in self._nodes(rollout):
             attempts = self._attempts(rollout, node["subject"])
             if len(attempts) > 1:  # a command that seemed to have expired has begun after all

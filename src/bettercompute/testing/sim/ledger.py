@@ -63,8 +63,9 @@ WATCHED = (
     WatchedTable("node_event_gaps", ("node_id", "journal_id", "first_seq"), ("last_seq",)),
     WatchedTable("leases", ("name",), ("draining",), ("expires_at", "retired_at")),
     WatchedTable("node_certs", ("serial",), ("node_id",), ("revoked_at", "superseded_at", "not_after")),
-    WatchedTable("rollouts", ("rollout_id",), ("state", "at_once", "failures_max"), ("ended_at",)),
+    WatchedTable("rollouts", ("rollout_id",), ("type", "state", "at_once", "failures_max"), ("ended_at",)),
     WatchedTable("workflows", ("rollout_id", "subject"), ("state", "reason", "command_id", "forgiven")),
+    WatchedTable("node_specs", ("node_id", "generation"), ("why",)),
 )
 _BY_TABLE = {watched.table: watched for watched in WATCHED}
 

@@ -1,24 +1,84 @@
-"""The operator of a simulation's rollouts: begins them, pauses some, and resumes those that have stopped."""
+"""The operator of a simulation's rollouts: begins, pauses, overtakes and resumes them. Some cut their nodes off."""
 
 from __future__ import annotations
 
 import asyncio
 
 from bettercompute.errors import BetterComputeError
-from bettercompute.services import rollouts
+from bettercompute.protocol import messages
+from bettercompute.services import rollouts, specs
 from bettercompute.services.commands.targets import Targets
+from bettercompute.testing.sim.check_rollouts import OVERRULED
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
+from bettercompute.testing.sim.network import Direction
 
 # One command kind that is safe to retry after a crash, and one that is not.
 KINDS = ("inventory.refresh", "gpu.reset")
 PAUSE_SHARE = 0.3
 RESUME_EVERY_S = 15
+# The share of the rollouts of `gpu.reset` that cut off each node after its step, and for how long.
+_HARMFUL_SHARE = 0.6
+_CUT_OFF_S = (20, 60)
+# There are few values, so that a newer rollout often finds a node up to date for which an older one still has plans.
+_STATUS_INTERVALS_MS = (60_000, 70_000)
 
 
 async def begin_for_ever(context: SimulationContext) -> None:
     """Begin rollouts over all nodes. They overlap, and so compete for nodes."""
+    if context.scenario.work.rollout_every_s:
+        harmful: set[str] = set()
+        await asyncio.gather(_begin_commands(context, harmful), _harm(context, harmful), _overtake(context))
+
+
+async def _overtake(context: SimulationContext) -> None:
+    """Set one section again and again, by rollouts and on single nodes."""
+    rng = context.rng
+    while True:
+        await asyncio.sleep(rng.uniform(0, context.scenario.work.rollout_every_s))
+        spec = messages.NodeSpec(daemon=messages.DaemonSection(status_interval_ms=rng.choice(_STATUS_INTERVALS_MS)))
+        request = rollouts.RolloutRequest(spec=spec, targets=Targets(node_ids=None), asked_by=OPERATOR, pause_ms=5_000)
+        try:
+            if rng.random() < 0.6:
+                context.log(f"rollout {await rollouts.begin(context.services, request)} of a spec begins")
+            else:
+                await _overrule(context, rng.choice(context.nodes).node_id)
+        except BetterComputeError as error:
+            context.log(f"a spec was not set: {error.message}")
+
+
+async def _overrule(context: SimulationContext, node_id: str) -> None:
+    spec = messages.NodeSpec(daemon=messages.DaemonSection(status_interval_ms=context.rng.randrange(100_000, 600_000)))
+    await specs.set_spec(
+        context.services, node_id=node_id, edit=lambda _: spec, issued_by=OPERATOR, why=OVERRULED, parts=["daemon"]
+    )
+
+
+async def _harm(context: SimulationContext, harmful: set[str]) -> None:
+    """Cut off each node of a harmful rollout just after its step has succeeded, as a bad firewall rule does."""
+    harmed = set()
+    while True:
+        await asyncio.sleep(1)
+        for key, row in sorted(context.ledger.rows["workflows"].items()):
+            if row["rollout_id"] in harmful and row["state"] == "succeeded" and key not in harmed:
+                harmed.add(key)
+                context.operator_process.spawn(_cut_off(context, *key))
+
+
+async def _cut_off(context: SimulationContext, rollout_id: str, node_id: str) -> None:
+    ways = [Direction(node_id, host.name, up) for host in context.gateways for up in (True, False)]
+    context.log(f"{node_id} is cut off by rollout {rollout_id}")
+    context.frames.met["rollout-cut-off-node"] += 1
+    context.rollouts.cut_off.add((rollout_id, node_id))
+    context.network.cut(host=node_id)
+    context.network.block(ways)
+    await asyncio.sleep(context.rng.uniform(*_CUT_OFF_S))
+    context.network.unblock(ways)
+    context.rollouts.cut_off.remove((rollout_id, node_id))
+
+
+async def _begin_commands(context: SimulationContext, harmful: set[str]) -> None:
     every_s, rng = context.scenario.work.rollout_every_s, context.rng
-    while every_s:
+    while True:
         request = rollouts.RolloutRequest(
             kind=rng.choice(KINDS),
             targets=Targets(node_ids=None),
@@ -30,6 +90,8 @@ async def begin_for_ever(context: SimulationContext) -> None:
         try:
             rollout_id = await rollouts.begin(context.services, request)
             context.log(f"rollout {rollout_id} of {request.kind} begins")
+            if request.kind == "gpu.reset" and rng.random() < _HARMFUL_SHARE:
+                harmful.add(rollout_id)
             if rng.random() < PAUSE_SHARE:
                 await asyncio.sleep(rng.uniform(0, RESUME_EVERY_S))
                 await rollouts.pause(context.services, rollout_id=rollout_id, asked_by=OPERATOR)
