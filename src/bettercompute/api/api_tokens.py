@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Query
+from fastapi.responses import JSONResponse
 from pydantic import AfterValidator, BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
@@ -87,10 +89,17 @@ async def list_api_tokens(context: Context, _: Admin) -> list[ApiTokenShape]:
     return [_shape(token) for token in await api_tokens.list_all(context.database)]
 
 
-@router.delete("/{name}", status_code=204)
-async def revoke(name: Id, context: Context, caller: Admin) -> None:
-    """Revoke a token. It is refused from the next request on."""
-    await services.revoke(context, name=name, revoked_by=caller.name)
+@router.delete("/{name}", status_code=204, response_model=None, responses={200: {"model": services.RevokedToken}})
+async def revoke(
+    name: Id,
+    context: Context,
+    caller: Admin,
+    keep_work: Annotated[bool, Query(description="Keep its unsent commands and unused join tokens.")] = False,
+    report: Annotated[bool, Query(description="Answer 200 with what was cancelled, instead of 204.")] = False,
+) -> JSONResponse | None:
+    """Revoke a token, with its unsent commands and unused join tokens. It is refused from the next request on."""
+    revoked = await services.revoke(context, name=name, revoked_by=caller.name, keep_work=keep_work)
+    return JSONResponse(asdict(revoked)) if report else None
 
 
 def _shape(token: ApiToken) -> ApiTokenShape:

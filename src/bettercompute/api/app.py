@@ -42,6 +42,7 @@ from bettercompute.api.certificates import router as certificates_router
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.doctor import router as doctor_router
 from bettercompute.api.node_events import router as node_events_router
+from bettercompute.api.refused_attempts import RefusedAttempts
 from bettercompute.store import controller_runs
 
 router = APIRouter()
@@ -79,6 +80,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app.state.context = context
     app.state.batches = batches.BatchBoard(context)
     app.state.fleet = fleet.FleetCopy(context)
+    app.state.refused_attempts = RefusedAttempts(context)
     app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
 
     async def admit(authorization: str) -> Principal:

@@ -2,25 +2,35 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends
-from pydantic import BaseModel
+from fastapi import APIRouter, Depends, Query
+from pydantic import AwareDatetime, BaseModel
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Text
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
+from bettercompute.services import scripts
 from bettercompute.store import audit
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.audit import Entry
+from bettercompute.text.quoting import shown
+
+_PAST_TENSES = {
+    "add": "added", "approve": "approved", "begin": "began", "cancel": "cancelled", "create": "created",
+    "delete": "deleted", "drain": "drained", "end": "ended", "forget": "forgot", "join": "admitted",
+    "label": "labelled", "lock": "locked", "pause": "paused", "provision": "provisioned", "refuse": "refused",
+    "remove": "removed", "resume": "resumed", "revoke": "revoked", "set": "set", "unlock": "unlocked",
+}  # fmt: skip
 
 router = APIRouter(prefix="/v1/audit", tags=["audit"])
 
 
 class AuditShape(BaseModel):
-    """An audit entry. For tunnels, `details` is null unless the caller's token may log in to nodes."""
+    """An audit entry. What was run in a tunnel or a script is shown only to a token that may run it."""
 
     id: str
     at: str | None
@@ -31,6 +41,8 @@ class AuditShape(BaseModel):
     outcome: str
     """`done`, or the reason of the refusal."""
     details: dict[str, Any] | None
+    text: str = ""
+    """The entry as a sentence."""
 
 
 @router.get("")
@@ -42,10 +54,20 @@ async def list_audit(
     actor: Text | None = None,
     action: Text | None = None,
     target: Text | None = None,
+    since: Annotated[AwareDatetime | None, Query(description="Only entries since this time.")] = None,
+    until: Annotated[AwareDatetime | None, Query(description="Only entries before this time.")] = None,
 ) -> Page[AuditShape]:
-    """List audit entries, the newest first. A target is written as `node/web-7`."""
+    """List audit entries, the newest first. The target `node/web-7` also finds the runs that include the node."""
     page = await audit.list_page(
-        context.database, before=after or audit.NEWEST, page_size=limit, actor=actor, action=action, target=target
+        context.database,
+        before=after or audit.NEWEST,
+        page_size=limit,
+        actor=actor,
+        action=action,
+        target=target,
+        node_id=target.removeprefix("node/") if target and target.startswith("node/") else None,
+        since_ms=None if since is None else int(since.timestamp() * 1000),
+        until_ms=None if until is None else int(until.timestamp() * 1000),
     )
     return Page(
         items=[
@@ -58,6 +80,7 @@ async def list_audit(
                 why=entry.why,
                 outcome=entry.outcome,
                 details=details_for(entry, caller),
+                text=_sentence(entry, details_for(entry, caller) or {}),
             )
             for entry in page
         ],
@@ -68,7 +91,38 @@ async def list_audit(
 def details_for(entry: Entry, caller: Principal) -> dict[str, Any] | None:
     """Return the details of an entry that the caller may see. For a tunnel they include the program and arguments."""
     is_shown = caller.login > Login.NONE or not entry.action.startswith("tunnel.")
-    return dict(entry.details) if is_shown else None
+    details = dict(entry.details)
+    if entry.action == "command.run" and not scripts.is_shown(details.get("kind", ""), login=caller.login):
+        details.pop("payload", None)
+    return details if is_shown else None
+
+
+def _sentence(entry: Entry, details: dict[str, Any]) -> str:
+    """Say who did what to what, from the details that the caller may see."""
+    noun, _, name = entry.target.partition("/")
+    subject, _, verb = entry.action.rpartition(".")
+    if entry.action == "command.run":
+        named, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
+        more = f" and {count - len(named):,} more" if count > len(named) else ""
+        nodes = ", ".join(named) + more if named else f"{count:,} node{'' if count == 1 else 's'}"
+        said = f"ran {details.get('kind', 'a command')}{_program(details.get('payload', {}))} on {nodes}"
+    elif entry.action == "tunnel.open":
+        said = f"opened a tunnel to {name}{_program(details)}"
+    elif entry.action == "spec.set":
+        said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
+    elif entry.action == "request.refused":
+        said = f"tried {details['request']}"
+    elif subject == noun and verb in _PAST_TENSES:
+        said = f"{_PAST_TENSES[verb]} {noun} {name}"
+    else:
+        said = f"did {entry.action} on {entry.target}"
+    outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
+    return f"{entry.actor} {said}{f' ({entry.why})' if entry.why else ''}{outcome}"
+
+
+def _program(fields: dict[str, Any]) -> str:
+    program = fields.get("script") or fields.get("argv")
+    return f" {shown(shlex.join(program) if isinstance(program, list) else program)}" if program else ""
 
 
 def describe_entry(entry: Entry) -> str:

@@ -31,7 +31,7 @@ from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.event_sentences import describe_event
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason
-from bettercompute.store import channels, outbox
+from bettercompute.store import api_tokens, channels, outbox
 from bettercompute.store.outbox import PublishedEvent
 
 # The most concurrent event streams per process. Each may buffer one page.
@@ -114,7 +114,7 @@ async def list_events(
         begin = last_event_id if last_event_id is not None else after
         if since is not None:
             begin = max(begin or 0, first - 1)
-        return _subscribe(context, begin if begin is not None else bounds.last_position, event_filter)
+        return _subscribe(context, begin if begin is not None else bounds.last_position, event_filter, caller)
     first = max(first, bounds.first_position or bounds.last_position + 1)
     last = bounds.last_position
     if newest_first:
@@ -155,7 +155,7 @@ async def _visible_events(
     return of_node if in_scope is None else [event for event in of_node if event.node_id in in_scope]
 
 
-def _subscribe(context: ApiContext, after: int, event_filter: EventFilter) -> Response:
+def _subscribe(context: ApiContext, after: int, event_filter: EventFilter, caller: Principal) -> Response:
     if context.finished.subscribers >= SUBSCRIBERS_MAX:
         return problem(
             HTTPStatus.SERVICE_UNAVAILABLE,
@@ -163,7 +163,7 @@ def _subscribe(context: ApiContext, after: int, event_filter: EventFilter) -> Re
             reason=Reason.OVERLOADED,
             headers={"retry-after": "60"},
         )
-    return EventStream(follow(context, after=after, wanted=event_filter))
+    return EventStream(follow(context, after=after, wanted=event_filter, caller=caller))
 
 
 class EventStream(StreamingResponse):
@@ -203,8 +203,10 @@ async def _keep_all(page: Sequence[PublishedEvent]) -> list[PublishedEvent]:
     return list(page)
 
 
-async def follow(context: ApiContext, *, after: int, wanted: EventFilter = _keep_all) -> AsyncGenerator[str, None]:
-    """Yield server-sent events after a position, filtered by `wanted`, for an hour at most."""
+async def follow(
+    context: ApiContext, *, after: int, wanted: EventFilter = _keep_all, caller: Principal | None = None
+) -> AsyncGenerator[str, None]:
+    """Yield server-sent events after a position, filtered by `wanted`, for an hour at most, while `caller` may act."""
     context.finished.subscribers += 1
     try:
         first = (await outbox.bounds(context.database)).first_position
@@ -223,6 +225,10 @@ async def follow(context: ApiContext, *, after: int, wanted: EventFilter = _keep
             shapes = [(event, _shape(event).model_dump()) for event in await wanted(page)]
             now_s = asyncio.get_running_loop().time()
             if shapes:
+                if caller is not None and not await api_tokens.still_allowed(
+                    context.database, name=caller.name, session_id=caller.session_id
+                ):
+                    return
                 yield "".join(_frame(event.type, shape, position=event.position) for event, shape in shapes)
                 idle_since_s = now_s
             elif now_s - idle_since_s > KEEP_ALIVE_S:

@@ -81,6 +81,9 @@ def install(app: FastAPI) -> None:
 
     async def own_error(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, BetterComputeError)
+        attempts = getattr(request.app.state, "refused_attempts", None)
+        if attempts is not None and error.status == Status.PERMISSION_DENIED:
+            await attempts.record(request, error)
         return answer(error, path=request.url.path)
 
     async def validation(_: Request, error: Exception) -> JSONResponse:

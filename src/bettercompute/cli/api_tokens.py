@@ -96,10 +96,25 @@ def list_tokens(api: Api = None, json: Json = False, wide: Wide = False) -> None
 
 
 @app.command()
-def revoke(name: str, api: Api = None) -> None:
-    """Revoke an API token. It is refused from the next request on."""
-    output.run(lambda: ApiClient.from_environment(api).delete(path_of("api-tokens", name)))
+def revoke(
+    name: str,
+    api: Api = None,
+    keep_work: Annotated[
+        bool, typer.Option("--keep-work", help="Keep its unsent commands and unused join tokens, as in a rotation.")
+    ] = False,
+) -> None:
+    """Revoke an API token, with its unsent commands and unused join tokens. Its tunnels end and its rollouts pause."""
+    query = {"report": "true", "keep_work": str(keep_work).lower()}
+    revoked = output.run(lambda: ApiClient.from_environment(api).delete(path_of("api-tokens", name), **query))
     output.console.print(f"{name}: revoked", markup=False)
+    if revoked is None:  # an older control plane cancels nothing
+        return
+    output.note(
+        f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
+        f"{revoked['join_tokens_revoked']}. Specs that it has set stay: see `better-compute audit --actor {name}`"
+    )
+    if revoked["api_tokens_left"]:
+        output.note(f"API tokens that it has created are not revoked: {', '.join(revoked['api_tokens_left'])}")
 
 
 def _login(token: dict[str, object]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from itertools import islice
 from typing import Annotated
 
@@ -11,7 +12,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
-from bettercompute.cli.times import local
+from bettercompute.cli.times import local, parse_past
 
 # The default of --limit.
 SHOWN = 50
@@ -27,21 +28,40 @@ def audit(
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
+    since: Annotated[str | None, typer.Option(help="Only entries since then: 1h, 10:00, 2026-12-24.")] = None,
+    until: Annotated[str | None, typer.Option(help="Only entries before then, written like --since.")] = None,
 ) -> None:
     """List who changed what, the newest first."""
     if target is not None and "/" not in target:
         target = f"node/{target.strip().lower()}"
     client = output.run(lambda: ApiClient.from_environment(api))
-    entries = output.each(client.pages("/v1/audit", actor=actor, action=action, target=target))
+    now = datetime.now().astimezone()
+    times = {"since": since, "until": until}
+    period = output.run(lambda: {name: parse_past(text, now=now).isoformat() for name, text in times.items() if text})
+    entries = output.each(client.pages("/v1/audit", actor=actor, action=action, target=target, **period))
     found = islice(entries, None if json and limit is None else limit or SHOWN)
     if json:
         for entry in found:
             output.print_json(entry)
         return
     output.print_table(
-        (Column(name="at", show=local), "actor", "action", "target", Column(name="why", text=True), "outcome"),
-        (tuple(entry[name] for name in ("at", "actor", "action", "target", "why", "outcome")) for entry in found),
-        order=("at", "actor", "action", "target", "why", "outcome"),
+        (
+            Column(name="at", show=local),
+            "actor",
+            "action",
+            "target",
+            Column(name="why", text=True),
+            "outcome",
+            Column(name="what", text=True),
+        ),
+        (
+            (
+                *(entry[name] for name in ("at", "actor", "action", "target", "why", "outcome")),
+                entry.get("text", "").removeprefix(f"{entry['actor']} "),
+            )
+            for entry in found
+        ),
+        order=("at", "actor", "action", "target", "why", "outcome", "what"),
         wide=wide,
         empty="no matching audit entries",
     )

@@ -125,7 +125,7 @@ class RolloutController:
             await self._end_stopped(transaction, rollout)
             return False
         if rollout.operator_token_revoked:
-            message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked"
+            message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked or has expired"
             await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
             return False
         if rollout.now_ms >= rollout.not_after_ms:

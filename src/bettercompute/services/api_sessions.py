@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
@@ -15,6 +15,7 @@ LIFETIME_MS: Final = 12 * 3_600_000
 SECRET_BYTES: Final = 24
 
 
+@runtime_checkable
 class SessionCaller(Protocol):
     """The token of a request: `api.auth.Principal`."""
 

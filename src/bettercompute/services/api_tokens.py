@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
+from bettercompute import telemetry
 from bettercompute.delivery.selectors import SYSTEM_PREFIX, check_label
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import api_tokens
+from bettercompute.store import api_tokens, commands
 from bettercompute.store.api_tokens import DEFAULT_LOGINS, ApiToken, Login
+from bettercompute.store.database import Transaction
 
 SECRET_BYTES = 24
 
@@ -68,9 +72,51 @@ async def create(
     return token, secret
 
 
-async def revoke(context: ServiceContext, *, name: str, revoked_by: str) -> None:
-    """Refuse every later request with this token."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RevokedToken:
+    """What a revocation has ended, and what it has left."""
+
+    commands_cancelled: int
+    join_tokens_revoked: int
+    api_tokens_left: list[str]
+    """The names of the API tokens that it has created and that are not revoked. They belong to other people."""
+
+
+async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
+    """Refuse every later request with this token, and cancel its unsent commands and unused join tokens.
+
+    `keep_work` leaves those as they are. Its tunnels end and its rollouts pause in either case.
+    """
     async with context.database.transaction() as transaction:
         if not await api_tokens.revoke(transaction, name=name):
             raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-token list` shows all tokens")
-        await context.record(transaction, actor=revoked_by, action="api-token.revoke", target=f"api-token/{name}")
+        cancelled = join_tokens = 0
+        if not keep_work:
+            cancelled = await _cancel_unsent(context, transaction, name=name, revoked_by=revoked_by)
+            join_tokens = await api_tokens.revoke_join_tokens(transaction, name=name, revoked_by=revoked_by)
+        await context.record(
+            transaction,
+            actor=revoked_by,
+            action="api-token.revoke",
+            target=f"api-token/{name}",
+            details={"keep_work": keep_work, "commands_cancelled": cancelled, "join_tokens_revoked": join_tokens},
+        )
+        tokens = await api_tokens.list_all(transaction)
+    left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
+    return RevokedToken(commands_cancelled=cancelled, join_tokens_revoked=join_tokens, api_tokens_left=left)
+
+
+async def _cancel_unsent(context: ServiceContext, transaction: Transaction, *, name: str, revoked_by: str) -> int:
+    why = f"the API token {name} was revoked"
+    unsent = await api_tokens.unsent_commands(transaction, name=name)
+    for batch_id in sorted(set(filter(None, unsent.values()))):
+        await withdraw_approval(transaction, batch_id=batch_id, cancelled_by=revoked_by, why=why)
+    outcomes = await commands.request_cancel(
+        transaction,
+        command_ids=list(unsent),
+        requested_by=revoked_by,
+        reason=why,
+        draw_id=context.world.ids.uuid7,
+        event_type=telemetry.EVENT_COMMAND_FINISHED,
+    )
+    return sum(outcome is commands.CancelOutcome.CANCELLED for outcome in outcomes.values())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -45,6 +45,7 @@ class ServiceContext:
         target: str,
         why: str = "",
         details: Mapping[str, Any] | None = None,
+        node_ids: Sequence[str] = (),
     ) -> None:
         """Write an audit entry in the same transaction as the action that it records."""
         entry = audit.NewEntry(
@@ -55,5 +56,6 @@ class ServiceContext:
             why=why,
             outcome="done",
             details=details or {},
+            node_ids=node_ids,
         )
         await audit.record(queries, entry)

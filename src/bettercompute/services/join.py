@@ -18,7 +18,7 @@ from bettercompute.pki.identity import check_node_id, node_id_of_host, role_of
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import renew
+from bettercompute.services import identities, renew
 from bettercompute.services.attestors import cloud_iid, discovery, machine, provisioned, tpm, x509pop
 from bettercompute.services.attestors.challenges import Challenges
 from bettercompute.services.attestors.cloud_iid import CloudAttestor, CloudSigners
@@ -166,6 +166,7 @@ class JoinService:
             attestor=attestor,
             hardware_claims=hardware,
         )
+        await identities.check_replacement(transaction, node_id=grant.node_id, granted_by=grant.granted_by)
         issued = await self._issuer.admit(
             transaction,
             node,

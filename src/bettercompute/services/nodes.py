@@ -10,6 +10,7 @@ from bettercompute import telemetry
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.selectors import check_label, check_label_key
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import identities
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
 from bettercompute.session import node_locks as rules
@@ -50,6 +51,7 @@ async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reas
     """End the node's identity: its session, its certificates and its unsent commands. The machine may join again."""
     notice = rules.revoked_notice(node_id, Revocation(by=revoked_by, reason=reason))
     async with _node_transaction(context, node_id) as transaction:
+        await identities.count_ending(transaction, node_id=node_id)
         ended = await node_locks.revoke(
             transaction,
             node_id=node_id,
@@ -83,6 +85,7 @@ async def forget(context: ServiceContext, *, node_id: str, forgotten_by: str, re
                 f"node {node_id} has a session on {gateway_id}: stop its daemon, or `nodes revoke {node_id}`, and "
                 "forget it when `nodes show` says that it is disconnected",
             )
+        await identities.count_ending(transaction, node_id=node_id)
         ended = await node_locks.forget(
             transaction,
             node_id=node_id,

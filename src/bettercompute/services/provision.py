@@ -14,6 +14,7 @@ from bettercompute.pki import certificates, identity_file
 from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.identity_file import IdentityRecord
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import identities
 from bettercompute.services.gateways import urls_for_nodes
 from bettercompute.services.installation import Installation, required_trust
 from bettercompute.services.issuing import IssuedIdentity, Issuer, check_request, find_previous_identity
@@ -72,6 +73,8 @@ class ProvisionService:
             trust = await required_trust(transaction)
             issued = await find_previous_identity(transaction, node_id=node_id, request=csr, now_ms=now_ms)
             if issued is None:
+                if replace:
+                    await identities.count_ending(transaction, node_id=node_id)
                 issued = await self._issuer.admit(transaction, node, csr, now_ms=now_ms, source=asked_by)
                 if issued.identity_generation > 1 and not replace:
                     # Checked after `admit` has locked the node's row, so that two concurrent requests cannot both pass.

@@ -13,6 +13,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki.intent import IntentSigner
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import audit_content
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.superseding import supersede_parts
 from bettercompute.services.unknown_node import no_node
@@ -110,6 +111,7 @@ async def set_specs_in(
     signer = None
     results: dict[str, SpecResult] = {}
     generations: dict[str, NewGeneration] = {}
+    values: dict[str, object] = {}
     for node_id, locked in locked_specs.items():
         before = locked.generations.generation
         current = messages.NodeSpec() if locked.body is None else locked.body.full
@@ -128,6 +130,7 @@ async def set_specs_in(
                 signer = signer or await signer_of(context.signing, transaction)
                 new = _compose(locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer)
                 generations[node_id], generation = new, new.generation
+                values[node_id] = audit_content.of_spec_change(current, spec)
         results[node_id] = SpecResult(generation=generation, before_generation=before, changed=changed, spec=spec)
     if generations:
         now_ms = next(iter(locked_specs.values())).now_ms
@@ -137,6 +140,7 @@ async def set_specs_in(
                 "generation": result.generation,
                 "before": result.before_generation,
                 "changed": list(result.changed),
+                "values": values[node_id],
             }
             for node_id, result in results.items()
             if node_id in generations

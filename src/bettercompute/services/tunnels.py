@@ -29,6 +29,7 @@ from bettercompute.protocol.frames import ProtocolError, decode_message
 from bettercompute.protocol.statuses import REASON_TRAILER, Reason
 from bettercompute.protocol.tunnel_requests import ExecRequest, SshRequest, TunnelRequest, request_fields
 from bettercompute.services.access import Caller, TicketSigner, check_login, ensure_ticket_keys
+from bettercompute.services.api_sessions import SessionCaller
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.tunnel_recording import TerminalRecording
 from bettercompute.services.tunnel_relay import TunnelRelay
@@ -214,6 +215,7 @@ class TunnelService:
                 tunnel_id=tunnel.tunnel_id,
                 node_id=tunnel.node_id,
                 opened_by=tunnel.caller.name,
+                session_id=tunnel.caller.session_id if isinstance(tunnel.caller, SessionCaller) else None,
                 why=why,
                 op=op,
                 root=root,
@@ -504,7 +506,8 @@ def _refusal_of(end_request: EndRequest, tunnel: _Tunnel) -> Refused:
         case TunnelReason.ACCESS_REVOKED:
             return refuse_tunnel(
                 end_request.reason,
-                f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: it was revoked, has "
+                f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: its console session "
+                "has ended, or it was revoked, has "
                 "expired, or the node lost a label that the token needs. An administrator can create another token "
                 "with `better-compute api-token create`",
             )

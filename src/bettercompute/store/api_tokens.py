@@ -98,6 +98,22 @@ async def revoke(queries: Queries, *, name: str) -> bool:
     return await queries.fetch_one("api_tokens.revoke", name=name) is not None
 
 
+async def still_allowed(queries: Queries, *, name: str, session_id: str | None) -> bool:
+    """Return whether a caller may still act: its token is neither revoked nor expired, and its session lasts."""
+    [row] = await queries.fetch("api_tokens.still_allowed", name=name, session_id=session_id)
+    return bool(row["allowed"])
+
+
+async def unsent_commands(queries: Queries, *, name: str) -> dict[str, str | None]:
+    """Return the ids of a token's pending commands, each with the id of its batch."""
+    return {row["id"]: row["batch_id"] for row in await queries.fetch("api_tokens.unsent_commands", name=name)}
+
+
+async def revoke_join_tokens(queries: Queries, *, name: str, revoked_by: str) -> int:
+    """Revoke the usable join tokens that a token has created. Return their number."""
+    return len(await queries.fetch("api_tokens.revoke_join_tokens", name=name, revoked_by=revoked_by))
+
+
 def _token(row: Row) -> ApiToken:
     scope = row["label_scope"]
     return ApiToken(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -28,6 +28,8 @@ class NewEntry:
     """`done`, or the reason code of the refusal."""
     why: str = ""
     details: Mapping[str, Any] = field(default_factory=dict)
+    node_ids: Sequence[str] = ()
+    """The nodes of a run. A lookup by node finds the entry for each."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +57,7 @@ async def record(queries: Queries, entry: NewEntry) -> None:
         why=entry.why,
         outcome=entry.outcome,
         details=json_columns.encode(entry.details),
+        node_ids=list(entry.node_ids) or None,
     )
 
 
@@ -87,10 +90,19 @@ async def list_page(
     target: str | None = None,
     actor: str | None = None,
     action: str | None = None,
+    node_id: str | None = None,
+    since_ms: int | None = None,
+    until_ms: int | None = None,
 ) -> list[Entry]:
-    """Return the next older entries before the id `before`, newest first."""
+    """Return the next older entries before the id `before`, newest first.
+
+    `node_id` takes the place of `target`, and also finds the runs that include the node. `until_ms` is exclusive.
+    """
     filters: dict[str, Any] = {"actor": actor, "action": action, "before": before, "page_size": page_size}
-    if target is not None:
+    filters |= {"since_ms": since_ms, "until_ms": until_ms}
+    if node_id is not None:
+        rows = await queries.fetch("audit.list_of_node", node_id=node_id, **filters)
+    elif target is not None:
         rows = await queries.fetch("audit.list_of_target", target=target, **filters)
     else:
         rows = await queries.fetch("audit.list", **filters)

@@ -32,6 +32,8 @@ class NewTunnel:
     root: bool
     request: Mapping[str, Any]
     """The rest of the request, without the values of environment variables."""
+    session_id: str | None = None
+    """The console session that opens it. The tunnel ends with that session."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +98,7 @@ async def insert(queries: Queries, tunnel: NewTunnel) -> None:
         tunnel_id=tunnel.tunnel_id,
         node_id=tunnel.node_id,
         opened_by=tunnel.opened_by,
+        session_id=tunnel.session_id,
         why=tunnel.why,
         op=tunnel.op,
         root=tunnel.root,

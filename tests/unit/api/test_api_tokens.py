@@ -59,6 +59,7 @@ async def test_a_token_is_made_listed_used_and_revoked(clients: Clients, context
     acts = await context.database.query("SELECT action, target FROM audit_log ORDER BY id")
     assert [(act["action"], act["target"]) for act in acts] == [
         ("api-token.create", "api-token/ci"),
+        ("request.refused", "route/v1/api-tokens"),
         ("api-token.revoke", "api-token/ci"),
     ]
 

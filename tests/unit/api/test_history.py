@@ -57,7 +57,7 @@ async def test_the_audit_log_is_filtered_and_keeps_what_was_run_from_viewers(
     run = await asyncio.wait_for(bettercompute("audit", "--target", "N1", "--action", "node.lock"), 30)
     assert (run.exit_code, run.stdout.splitlines()[1].split("\t")[1:]) == (
         0,
-        ["a-operator", "node.lock", "node/n1", "'=cmd()", "done"],
+        ["a-operator", "node.lock", "node/n1", "'=cmd()", "done", "locked node n1 (=cmd())"],
     ), run.output
 
 

@@ -15,6 +15,8 @@ from bettercompute.pki import cloud_documents, join_token
 from bettercompute.pki.cloud_documents import Cloud, Document, audience
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.nodes import forget
 from bettercompute.store import tokens
 from bettercompute.testing import postgres
 from tests.clouds import ACCOUNTS, INSTANCES, Machine, metadata_service, signer
@@ -119,3 +121,12 @@ async def test_instances_that_are_not_believed(plane, machine):
     relayed.evidence, named.node_id = named.evidence, "web-7"
     await refused(plane, relayed, Reason.ATTESTATION, "sealed for another certificate request")
     await refused(plane, named, Reason.NODE_MISMATCH, "leave out --node-id")
+
+
+async def test_an_instance_that_was_forgotten_cannot_join_again(plane, machine):
+    node = Node()
+    node_id = plane.verified(await plane.join.join(asking(plane, machine, node), source="s"), node).node_id
+    context = ServiceContext(database=plane.database, world=plane.world, trust_domain="bc.local")
+    await forget(context, node_id=node_id, forgotten_by="tests")
+    await plane.database.query("DELETE FROM replay_cache")
+    await refused(plane, asking(plane, machine), Reason.ATTESTATION, "an instance joins once")

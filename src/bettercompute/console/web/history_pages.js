@@ -35,8 +35,30 @@ export function eventsPage() {
   ];
 }
 
+/** A time in the browser's zone. @param {string} name */
+const moment = (name) =>
+  h(
+    "label",
+    null,
+    `${name} `,
+    h("input", {
+      type: "datetime-local",
+      value: asked(name),
+      onchange: (/** @type {any} */ event) => want({ [name]: event.target.value, after: "" }),
+    }),
+  );
+
+/** A target leads to its node or run, or else narrows the list. @param {{target: string}} entry */
+function targetLink({ target }) {
+  const [noun, name] = target.split("/");
+  const page = noun === "node" ? "nodes" : ["batch", "rollout"].includes(noun) && "runs";
+  const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
+  return h("a", { class: page ? "link" : "", href }, target);
+}
+
 export function auditPage() {
   const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, asked(name).trim()]));
+  for (const name of ["since", "until"]) filters[name] = new Date(asked(name)).toJSON() ?? "";
   const narrowing = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
     h("a", { href: address({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
   return [
@@ -45,6 +67,8 @@ export function auditPage() {
       filter("actor", "Actor"),
       filter("action", "Action, as node.lock"),
       filter("target", "Target, as node/web-7"),
+      moment("since"),
+      moment("until"),
     ),
     pages(
       query("/v1/audit", filters),
@@ -52,19 +76,15 @@ export function auditPage() {
       (entries) =>
         table(entries, "id", {
           time: ({ at }) => time(at),
-          actor: narrowing("actor"),
-          action: narrowing("action"),
-          target: narrowing("target"),
-          outcome: ({ id, outcome, why, details }) =>
+          what: ({ id, outcome, text, details }) =>
             h(
               "div",
               { class: "outcome" },
-              opened(
-                id,
-                [outcome !== "done" && mark("failed"), outcome, why && `: ${why}`],
-                () => json({ id, ...details }),
-              ),
+              opened(id, [outcome !== "done" && mark("failed"), text], () => json({ id, outcome, ...details })),
             ),
+          target: targetLink,
+          actor: narrowing("actor"),
+          action: narrowing("action"),
         }),
     ),
   ];

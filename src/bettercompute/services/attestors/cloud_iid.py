@@ -22,7 +22,7 @@ from bettercompute.services.attestors.challenges import Challenges
 from bettercompute.services.attestors.join_token import grant_of
 from bettercompute.services.attestors.port import Grant, JoinContext
 from bettercompute.services.issuing import IssuedIdentity, Request, find_previous_identity
-from bettercompute.store import nodes, replay, tokens
+from bettercompute.store import audit, nodes, replay, tokens
 from bettercompute.store.database import Transaction
 from bettercompute.store.tokens import RedeemedToken
 
@@ -52,7 +52,7 @@ class CloudClaim:
             return issued
         redeemed = await self._redeem_token(transaction, context)
         # Also refuse a request that redeemed the token before (`again`): this join would not count as a use of it.
-        if not first_use or redeemed.again or await nodes.existing(transaction, node_ids=[node_id]):
+        if not first_use or redeemed.again or await _has_joined(transaction, node_id):
             raise refuse_instance(f"{node_id} has joined before, and an instance joins once: {remedy}")
         if expires_at_ms <= context.now_ms:
             raise refuse_instance(
@@ -80,6 +80,14 @@ class CloudClaim:
                 "its account is not registered: if it is yours, run "
                 f"`better-compute token create --attestor {NAME} --account {self.instance.account} --uses N`"
             ) from None
+
+
+async def _has_joined(transaction: Transaction, node_id: str) -> bool:
+    """Return whether the node exists or was forgotten. Only the audit log remembers a forgotten node for good."""
+    return bool(
+        await nodes.existing(transaction, node_ids=[node_id])
+        or await audit.list_page(transaction, target=f"node/{node_id}", action="node.forget", page_size=1)
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from bettercompute.protocol.kinds import KINDS, CommandKind, pack_payload
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_COMMAND_BODY_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
-from bettercompute.services import downgrades, scripts
+from bettercompute.services import audit_content, downgrades, scripts
 from bettercompute.services.approvals import quorum
 from bettercompute.services.commands import payloads
 from bettercompute.services.commands.targets import Targets as Targets  # noqa: PLC0414 - requests are made with it
@@ -233,7 +233,14 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         actor=request.asked_by,
         action="command.run",
         target=f"batch/{batch_id}",
-        details={"kind": plan.kind.name, "nodes": len(new_commands), "approvals": plan.approvals_required},
+        details={
+            "kind": plan.kind.name,
+            "nodes": len(new_commands),
+            "approvals": plan.approvals_required,
+            "node_ids": [node.node_id for node in plan.nodes[: audit_content.NAMED_NODES_MAX]],
+            "payload": audit_content.of_payload(plan.payload),
+        },
+        node_ids=[node.node_id for node in plan.nodes],
     )
     return EnqueueResult(
         batch_id=batch_id,

@@ -24,3 +24,20 @@ SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(crea
 -- name: api_tokens.revoke
 -- other: requested by an administrator
 UPDATE api_tokens SET revoked_at = compute_now() WHERE name = :name AND revoked_at IS NULL RETURNING token_id;
+
+-- name: api_tokens.still_allowed
+-- other: read while a response streams
+SELECT still_allowed(:name, :session_id) AS allowed;
+
+-- name: api_tokens.unsent_commands
+-- other: read; a rollout that another operator has resumed is that operator's work
+SELECT c.id, c.batch_id FROM commands c
+ WHERE c.state = 1 AND c.created_by = :name
+   AND NOT EXISTS (SELECT FROM rollouts r WHERE r.rollout_id = c.batch_id AND r.changed_by NOT IN ('', :name))
+ ORDER BY c.id;
+
+-- name: api_tokens.revoke_join_tokens
+-- other: in the transaction that revokes their creator
+UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
+ WHERE created_by = :name AND revoked_at IS NULL AND used_at IS NULL AND expires_at > compute_now()
+RETURNING token_id;

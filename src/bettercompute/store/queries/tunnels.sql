@@ -2,8 +2,8 @@
 
 -- name: tunnels.insert
 -- other: runs before the node is contacted, so that every tunnel is recorded
-INSERT INTO tunnels (tunnel_id, node_id, opened_by, why, op, root, request)
-VALUES (:tunnel_id, :node_id, :opened_by, :why, :op, :root, :request::text::jsonb);
+INSERT INTO tunnels (tunnel_id, node_id, opened_by, session_id, why, op, root, request)
+VALUES (:tunnel_id, :node_id, :opened_by, :session_id, :why, :op, :root, :request::text::jsonb);
 
 -- name: tunnels.keep
 -- other: an api process marks its own tunnels as alive, and reads which of them must end
@@ -13,23 +13,21 @@ WITH marked AS (
     FROM unnest(:tunnel_ids::text[], :input_bytes::bigint[], :output_bytes::bigint[])
            AS own (tunnel_id, input_bytes, output_bytes)
    WHERE t.tunnel_id = own.tunnel_id AND t.ended_at IS NULL
-  RETURNING t.tunnel_id, t.node_id, t.opened_by, t.root, t.end_asked_by
+  RETURNING t.tunnel_id, t.node_id, t.opened_by, t.session_id, t.root, t.end_asked_by
 ), judged AS (
   SELECT m.tunnel_id, m.end_asked_by, n.locked_by, n.lock_reason,
          CASE WHEN m.end_asked_by IS NOT NULL THEN 'ended'
               WHEN n.node_id IS NULL OR n.revoked_at IS NOT NULL OR n.quarantined_at IS NOT NULL THEN 'revoked'
               WHEN n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now())
               THEN 'node-locked'
-              WHEN NOT EXISTS (
+              WHEN NOT still_allowed(m.opened_by, m.session_id) OR EXISTS (
                      SELECT FROM api_tokens a
-                      WHERE a.name = m.opened_by AND a.revoked_at IS NULL AND a.role <> 'viewer'
-                        AND (a.expires_at IS NULL OR a.expires_at > compute_now())
-                        AND (a.login = 'root' OR (a.login = 'user' AND NOT m.root))
-                        AND NOT EXISTS (
+                      WHERE a.name = m.opened_by
+                        AND (a.role = 'viewer' OR a.login = 'none' OR (a.login = 'user' AND m.root) OR EXISTS (
                               SELECT FROM jsonb_each_text(a.label_scope) AS wanted (key, value)
                                WHERE NOT EXISTS (
                                        SELECT FROM node_labels l
-                                        WHERE l.node_id = m.node_id AND l.key = wanted.key AND l.value = wanted.value)))
+                                        WHERE l.node_id = m.node_id AND l.key = wanted.key AND l.value = wanted.value))))
               THEN 'access-revoked' END AS reason
     FROM marked m LEFT JOIN nodes n ON n.node_id = m.node_id
 )

@@ -1,0 +1,57 @@
+"""What the audit log keeps of a payload or a spec. It is bounded, because the log is never pruned."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from google.protobuf.json_format import MessageToDict
+
+from bettercompute.protocol import messages
+
+__all__ = ["NAMED_NODES_MAX", "of_payload", "of_spec_change"]
+
+NAMED_NODES_MAX: Final = 20
+"""The most nodes that an entry's details name. A lookup by node finds the entry for each of its nodes."""
+_CHARACTERS_MAX: Final = 8_192
+_FIELD_CHARACTERS_MAX: Final = 4_096
+
+
+def of_payload(payload: messages.ProtoMessage) -> dict[str, Any]:
+    """Return a command's payload without the values in which people put secrets: input, variables and signed URLs."""
+    fields = MessageToDict(payload, preserving_proto_field_name=True)
+    for name, value in fields.items():
+        if name == "variables":
+            fields[name] = [{key: text for key, text in variable.items() if key != "value"} for variable in value]
+        elif name == "input":
+            fields[name] = "(not recorded)"
+        elif name.endswith("url"):
+            fields[name] = value.partition("?")[0]
+    return _bounded(fields)
+
+
+def of_spec_change(before: messages.NodeSpec, after: messages.NodeSpec) -> dict[str, Any]:
+    """Return the new value of each changed field, by a name such as `host.huge_pages`. None: it was removed."""
+    old, new = _fields(before), _fields(after)
+    return _bounded({name: new.get(name) for name in sorted(old.keys() | new.keys()) if old.get(name) != new.get(name)})
+
+
+def _fields(spec: messages.NodeSpec) -> dict[str, Any]:
+    sections = MessageToDict(spec, preserving_proto_field_name=True)
+    return {f"{section}.{name}": value for section, fields in sections.items() for name, value in fields.items()}
+
+
+def _bounded(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Cut long values short. Their digest still tells whether a copy is the original."""
+    kept, room = {}, _CHARACTERS_MAX
+    for name, value in fields.items():
+        text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        limit = min(room, _FIELD_CHARACTERS_MAX)
+        kept[name] = value
+        if len(text) > limit:
+            digest = hashlib.sha256(text.encode()).hexdigest()
+            kept[name] = f"{text[:limit]}... ({len(text):,} characters, SHA-256 {digest})"
+        room -= min(len(text), limit)
+    return kept

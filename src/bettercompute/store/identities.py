@@ -1,0 +1,39 @@
+"""What decides whether a node's identity may be ended or replaced. The rules are in `services.identities`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["Standing", "made_by_admin", "standing", "take_slot"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """Whether a node is in use."""
+
+    connected: bool
+    revoked: bool
+    seen_lately: bool
+    locked: bool
+    """It is locked, or its lock ended within the window and it has not connected since."""
+
+
+async def standing(queries: Queries, *, node_id: str, window_ms: int) -> Standing | None:
+    """Return the standing of a node. None: there is no such node."""
+    row = await queries.fetch_one("identities.standing", node_id=node_id, window_ms=window_ms)
+    return None if row is None else Standing(**{name: row[name] for name in Standing.__dataclass_fields__})
+
+
+async def made_by_admin(queries: Queries, *, token_id: str) -> bool:
+    """Return whether an administrator created this join token."""
+    return await queries.fetch_one("identities.made_by_admin", token_id=token_id) is not None
+
+
+async def take_slot(transaction: Transaction, *, slots: int, window_ms: int) -> bool:
+    """Take one of the slots for `window_ms`. False: all are taken."""
+    for slot in range(slots):
+        if await transaction.fetch_one("identities.take_slot", slot=slot, window_ms=window_ms) is not None:
+            return True
+    return False

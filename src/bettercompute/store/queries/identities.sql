@@ -1,0 +1,23 @@
+-- What decides whether a node's identity may be ended or replaced.
+
+-- name: identities.standing
+-- other: read under nodes.lock_session; a lock that ended within the window counts, because it kept the node offline
+SELECT n.state = 'connected' AS connected, n.revoked_at IS NOT NULL AS revoked,
+       coalesce(greatest(s.last_seen, s.disconnected_at) > compute_now() - ms(:window_ms), false) AS seen_lately,
+       (n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now() - ms(:window_ms)))
+       OR EXISTS (SELECT FROM audit_log a
+                   WHERE a.target = 'node/' || n.node_id AND a.action = 'node.unlock'
+                     AND a.at > compute_now() - ms(:window_ms) AND a.at > coalesce(s.connected_at, '-infinity')) AS locked
+  FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
+ WHERE n.node_id = :node_id;
+
+-- name: identities.made_by_admin
+-- other: read; the role of an API token never changes, and its name is never used again
+SELECT j.token_id FROM join_tokens j JOIN api_tokens t ON t.name = j.created_by
+ WHERE j.token_id = :token_id AND t.role = 'admin';
+
+-- name: identities.take_slot
+-- other: locks the slot even if it is taken, so concurrent requests cannot exceed the allowance
+INSERT INTO identity_allowance AS a (slot, taken_at) VALUES (:slot, compute_now())
+ON CONFLICT (slot) DO UPDATE SET taken_at = compute_now() WHERE a.taken_at <= compute_now() - ms(:window_ms)
+RETURNING slot;
