@@ -1,9 +1,14 @@
 """Real `bcd` processes: the ways back from a release that has passed its trial, and an upgrade that begins again."""
 
+import asyncio
+import io
 import json
+import tarfile
 
 from bettercompute import __version__
+from bettercompute.daemon import launcher
 from bettercompute.protocol import messages
+from tests.e2e.conftest import until
 from tests.e2e.releases import make_release
 from tests.e2e.test_daemon_upgrade import KEY, SUCCEEDED, bcd, ended, host, idle_host  # noqa: F401 - fixtures
 
@@ -24,6 +29,21 @@ async def test_the_version_before_replaces_a_release_that_does_not_start_again(h
     assert host.supervisor.ends[1:] == [1, 1, 1]
     status = json.loads((await host.bcd.run("status", "--json"))[1])
     assert "ReleaseFailed" in [condition["type"] for condition in status["conditions"]]
+
+
+async def test_a_release_that_an_earlier_bcd_has_unpacked_gets_a_guard_after_its_trial(idle_host, tmp_path):
+    host = idle_host
+    release = make_release("9.0.0", KEY, script=f"mkdir {tmp_path}/started || exit 2")
+    with tarfile.open(fileobj=io.BytesIO(release.data)) as archive:
+        archive.extractall(host.releases / "9.0.0-0", filter="data")
+    trial = launcher.Trial(command_id="c1", version="9.0.0", timeout_ms=600_000, ends_at_ms=1 << 60)
+    switch = launcher.Switch(installed=launcher._installed_build(), release="9.0.0-0", before="", trial=trial)
+    launcher.write_switch(host.releases, switch)
+    host.supervisor.start()
+    await host.session("9.0.0")
+    await asyncio.to_thread(until, lambda: not launcher.read_switch(host.releases).trial, what="the end of the trial")
+    host.supervisor.process.kill()
+    await host.session(__version__)
 
 
 async def test_a_fault_of_the_host_leaves_it_at_its_release(host):

@@ -46,6 +46,7 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.access import HostUser
+from bettercompute.daemon.commands import deadline
 from bettercompute.daemon.commands.process_groups import (
     TERM_GRACE_S,
     end_session,
@@ -532,7 +533,8 @@ class Programs:
                 asyncio.create_task(self._capture(running.errors, stderr, live=live, mask=SecretMask(secrets))),
             ]
             try:
-                timed_out, was_cancelled = await self._wait(running, timeout_s=timeout_ms / 1000)
+                async with deadline.enforced(running.process_id, timeout_s=timeout_ms / 1000):
+                    timed_out, was_cancelled = await self._wait(running, timeout_s=timeout_ms / 1000)
             finally:
                 # The output is read until the end: a program that is blocked on a full pipe could not end by itself.
                 await running.end()
