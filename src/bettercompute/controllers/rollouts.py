@@ -53,6 +53,7 @@ from bettercompute.services import rollouts as services
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.specs import set_specs_in, with_sections
+from bettercompute.services.upgrade_outcome import shortfall
 from bettercompute.store import approvers, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Transaction
@@ -236,7 +237,15 @@ class RolloutController:
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)
             case FinishRollout(state):
-                await self._set_state(transaction, rollout, state, ended=True)
+                reason = message = ""
+                is_upgrade = rollout.type == WorkflowType.UPGRADE
+                if (
+                    is_upgrade
+                    and state == RolloutState.SUCCEEDED
+                    and (message := await shortfall(transaction, rollout))
+                ):
+                    state, reason = RolloutState.FAILED, "not-upgraded"
+                await self._set_state(transaction, rollout, state, ended=True, reason=reason, message=message)
                 await services.publish_end(
                     self._context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, state=state.value
                 )
