@@ -7,9 +7,9 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import options, output
+from bettercompute.cli import options, output, spec_preview
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.json_arguments import read_object
+from bettercompute.cli.json_arguments import read_spec_part
 from bettercompute.cli.live_output import RunProgress
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json, Wide
@@ -175,7 +175,7 @@ def spec(
     value: Annotated[str, typer.Argument(metavar="SPEC", help="JSON, @FILE, or - for standard input.")],
     section: Annotated[
         str | None,
-        typer.Option(help="SPEC is this section, or a unit such as host.telemetry. Default: sections by name."),
+        typer.Option(help="SPEC is this section, or a part such as daemon.log_level. Default: sections by name."),
     ] = None,
     node: options.Node = None,
     selector: options.Selector = None,
@@ -190,11 +190,14 @@ def spec(
     detach: options.Detach = False,
     api: Api = None,
     json: Json = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Show what would change on the nodes; set nothing.")
+    ] = False,
     pause: options.Pause = None,
     watch: options.Watch = None,
 ) -> None:
     """Set sections of the spec on many nodes. Nodes that have them already are skipped; other sections stay."""
-    content = read_object(value, name="the spec", limit_bytes=SPEC_BYTES_MAX, array="." in (section or ""))
+    content = read_spec_part(value, section=section, limit_bytes=SPEC_BYTES_MAX)
     run_options = RunOptions(
         node=node,
         selector=selector,
@@ -209,6 +212,12 @@ def spec(
         not_after=not_after,
     )
     change = {"sections": content if section is None else {section: content}, "why": why}
+    body = request_body(run_options) | change
+    client = output.run(lambda: ApiClient.from_environment(api))
+    if dry_run:
+        output.run(lambda: spec_preview.print_preview(client, body, json=json))
+        return
+    output.run(lambda: spec_preview.warn_of_removals(client, body))
     _begin(change, run_options, detach=detach, api=api, json=json)
 
 
@@ -292,6 +301,11 @@ def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
         _print_reasons(client, rollout, state="failed", style="red")
     if rollout["state"] != "succeeded":
         raise typer.Exit(output.EXIT_FAILED)
+    if rollout["version"] and rollout["nodes"]["skipped"]:
+        skipped = output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state="skipped"))
+        # A pin is an operator's decision. A node that is unable to upgrade stays behind against the operator's will.
+        if unable := [node["node_id"] for node in skipped if node["reason"].endswith("unsupported")]:
+            output.fail(f"{fold(unable)} cannot take {rollout['version']}: mend the cause there, and upgrade again")
 
 
 def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:

@@ -20,6 +20,7 @@ BODIES = {
     "/v1/commands": {"kind": "inventory.refresh"},
     "/v1/commands/preview": {"kind": "inventory.refresh"},
     "/v1/rollouts": {"kind": "inventory.refresh"},
+    "/v1/specs/preview": {"sections": {"daemon": {}}},
 }
 
 

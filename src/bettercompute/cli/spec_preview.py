@@ -1,0 +1,52 @@
+"""Show what a spec rollout would change, and warn of the settings that it removes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from bettercompute.cli import output, selector_hints
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.node_names import fold
+from bettercompute.cli.spec_diff import differences, print_differences
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Status
+
+__all__ = ["print_preview", "warn_of_removals"]
+
+
+def print_preview(client: ApiClient, body: dict[str, Any], *, json: bool) -> None:
+    """Print the difference for each group of nodes that the request for a rollout selects."""
+    preview = _read(client, body)
+    if json:
+        output.print_json(preview)
+        return
+    for group in preview["groups"]:
+        print_differences(differences(group["before"], group["after"]), title=fold(group["nodes"]))
+    if preview["other_nodes"]:
+        output.note(f"not shown, because their specs differ in further ways: {fold(preview['other_nodes'])}")
+    _print_removals(preview, verb="would remove")
+    output.note("nothing was set")
+
+
+def warn_of_removals(client: ApiClient, body: dict[str, Any]) -> None:
+    """Name the settings that a rollout of whole sections removes."""
+    if all("." in part for part in body["sections"]):
+        return
+    try:
+        _print_removals(_read(client, body), verb="removes")
+    except Refused as refusal:
+        # An older control plane has no previews. The rollout itself reports an unknown node.
+        if refusal.status != Status.NOT_FOUND:
+            raise
+
+
+def _read(client: ApiClient, body: dict[str, Any]) -> Any:
+    request = {name: body[name] for name in ("sections", "nodes", "selector", "all") if name in body}
+    return selector_hints.post(client, "/v1/specs/preview", request)
+
+
+def _print_removals(preview: dict[str, Any], *, verb: str) -> None:
+    for setting, nodes in preview["removed"].items():
+        output.note(f"this {verb} {setting} from {fold(nodes)}")
+    if preview["removed"]:
+        output.note("to keep the other settings of a section, set only one, as in --section daemon.log_level")
