@@ -48,8 +48,8 @@ from bettercompute.rollouts.workflows import (
     next_step,
     section_snapshot,
 )
-from bettercompute.services import releases
 from bettercompute.services import rollouts as services
+from bettercompute.services import upgrades
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.specs import set_specs_in, with_sections
@@ -58,7 +58,6 @@ from bettercompute.store import approvers, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StartedNode, StoredRollout
-from bettercompute.text.quoting import shown
 
 log = structlog.get_logger("bettercompute.controllers.rollouts")
 
@@ -258,7 +257,7 @@ class RolloutController:
             if rollout.type == WorkflowType.SPEC:
                 started = await self._publish_sections(transaction, rollout, nodes)
             elif rollout.type == WorkflowType.UPGRADE:
-                started = await self._send_upgrades(transaction, rollout, nodes)
+                started = await upgrades.start(self._context, transaction, rollout, nodes)
             else:
                 started = await self._send_commands(transaction, rollout, nodes)
         except Refused as refused:
@@ -301,28 +300,6 @@ class RolloutController:
         held_command_ids = [node.command_id for node in incapable if node.command_id is not None]
         await services.cancel_commands(self._context, transaction, held_command_ids, asked_by=ACTOR, why=message)
         return bool(incapable)
-
-    async def _send_upgrades(
-        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
-    ) -> list[StartedNode]:
-        """Upgrade the nodes that have the same platform as the first one. The others follow in the next step."""
-        available = await releases.of_version(transaction, rollout.version)
-        platforms = await releases.platforms_of(transaction, [node.subject for node in nodes])
-        platform = platforms.get(nodes[0].subject)
-        same_platform = [node for node in nodes if platforms.get(node.subject) == platform]
-        if (release := releases.release_for(platform, available)) is not None:
-            return await self._enqueue(transaction, rollout, same_platform, releases.payload_of(release))
-        message = (
-            "the node has not reported its architecture: run inventory.refresh on it"
-            if platform is None
-            else f"{rollout.version} has no release for {shown(platform)}: `better-compute releases add` adds one"
-        )
-        failed = [
-            EndedNode(workflow_id=node.workflow_id, state=WorkflowState.FAILED, reason="no-release", message=message)
-            for node in same_platform
-        ]
-        await rollouts.end_workflows(transaction, rollout, failed)
-        return []
 
     async def _enqueue(
         self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode], payload: Mapping[str, Any]
