@@ -88,7 +88,13 @@ ALSO_ALLOWED = frozenset(
             "delivery.expire",
             "inventory.forget_hashes",
         ),
-        *("leases.retire", "liveness.mark_disconnected", "liveness.mark_unreachable", "node_locks.end_commands"),
+        *(
+            "leases.retire",
+            "leases.retire_abandoned",
+            "liveness.mark_disconnected",
+            "liveness.mark_unreachable",
+            "node_locks.end_commands",
+        ),
         "pending_reasons.abandon",
         "inventory.remove_labels",  # it replaces a node's labels at each Hello
         "rollouts.hold_again",  # it postpones commands that a node is too busy for
