@@ -63,8 +63,8 @@ class Node:
             sections={},
         )
 
-    async def _write(self, write: Write) -> None:
-        self.writes.append(write)
+    async def _write(self, *writes: Write) -> None:
+        self.writes += writes
 
     async def _raise_floor(self, _: int) -> None: ...
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from bettercompute.errors import Refused
+from bettercompute.protocol.powers import POWERS, Consent
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 
 OPS: Final = ("script", "exec", "ssh", "tcp")
@@ -63,7 +64,7 @@ class AccessSettings:
     """The `[access]` table."""
 
     ops: tuple[str, ...] = OPS
-    """The operations that operators may use on this host."""
+    """The operations that operators may use on this host. Empty: the host is closed."""
     user: str = ORDINARY_USER
     """The user of programs that do not run as root."""
     root: bool = False
@@ -72,6 +73,8 @@ class AccessSettings:
     """The address of the host's SSH server."""
     tcp: tuple[TcpRule, ...] = tuple(map(parse_tcp_rule, LOCAL_TCP))
     """Where tunnels may connect to."""
+    deny: tuple[str, ...] = ()
+    """The powers that are refused, each by its name or a prefix of it: see `protocol.powers`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,6 +89,16 @@ class HostUser:
     home: str
     shell: str
     """A working shell, even for a user whose login is disabled."""
+
+
+def check_power(settings: AccessSettings, name: str) -> None:
+    """Refuse with `not-allowed` unless the host's owner consents to a power. One without a row needs an open host."""
+    consent = POWERS[name].consent if name in POWERS else Consent.OPEN_HOST
+    if consent is Consent.OPEN_HOST and not settings.ops:
+        raise _not_allowed(f"this host is closed: it allows nothing, not {name}", "add an entry to `ops`")
+    for entry in settings.deny if consent is not Consent.NONE else ():
+        if f"{name}.".startswith(f"{entry}."):
+            raise _not_allowed(f"this host denies {name}", f"remove {entry!r} from `deny`")
 
 
 def check_op(settings: AccessSettings, op: str) -> None:

@@ -93,6 +93,7 @@ class Agent:
             log.info("the configuration was reloaded", file=str(self._config_path))
         if self.node is not None:
             self.node.spec.daemon.set_up_log()
+            self.node.spec.desired.reconcile_soon()
             self.node.configure_drivers()
             self.node.dial_now()
         self._parts.notifier.ready()

@@ -20,6 +20,7 @@ from bettercompute.daemon.log_sources import SIZE_DEFAULT_BYTES, SIZE_LIMIT_BYTE
 from bettercompute.errors import Refused
 from bettercompute.protocol.addresses import is_gateway_url, is_host
 from bettercompute.protocol.capabilities import DRIVER_NAME
+from bettercompute.protocol.powers import DENIABLE
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import release_order
 from bettercompute.text import files, quantities, spelling
@@ -189,6 +190,12 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
                         _is_tcp_rule,
                         default=LOCAL_TCP,
                     ),
+                )
+            ),
+            deny=tuple(
+                name.lower()
+                for name in reader.texts(
+                    "access.deny", f"a list of {', '.join(sorted(DENIABLE))}", lambda name: name.lower() in DENIABLE
                 )
             ),
         ),

@@ -60,7 +60,7 @@ from bettercompute.daemon.tunnels.tunnels import TunnelParts, Tunnels
 from bettercompute.daemon.tunnels.used_tickets import USED_TICKETS_DOCUMENT, UsedTickets
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol import messages
-from bettercompute.protocol.capabilities import DOWNGRADE, INSTALLED_PREFIX
+from bettercompute.protocol.capabilities import DOWNGRADE, INSTALLED_PREFIX, SPEC_ALLOW
 from bettercompute.protocol.kinds import KINDS, encode_result
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session.node import clock as session_clock
@@ -145,6 +145,7 @@ class NodeRuntime:
             config=lambda: parts.config.value,
             dice=parts.world.dice,
             start_unit=self._start_unit,
+            approvers=lambda: authority_of(self.identity.present).approvers,
         )
         self.link = GatewayLink(
             world=parts.world,
@@ -328,6 +329,7 @@ class NodeRuntime:
             pinned_version=lambda: self.spec.daemon.pinned_version,
             connection=lambda: None if self._stream is None else self._stream.connection,
             drivers=lambda: {} if self._drivers is None else self._drivers.links,
+            allow_spec_values=self.spec.allow,
             other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
         handlers = self._parts.handlers
@@ -426,7 +428,7 @@ class NodeRuntime:
         from bettercompute.daemon.metadata import MetadataService
 
         service = MetadataService(
-            instance_at=lambda address: instance_at(self.spec.desired.instances, address), token=self.tokens.fetch
+            instance_at=lambda address: instance_at(self.spec.instances(), address), token=self.tokens.fetch
         )
         await service.start(self._parts.config.value.metadata_listen)
         return service
@@ -490,7 +492,7 @@ class NodeRuntime:
     def _advertised(self) -> Advertised:
         """Return what the node announces in Hello, the first message of its next session."""
         sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
-        names = capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url))
+        names = [*capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)), SPEC_ALLOW]
         if (releases := self._parts.releases) is not None:
             names.append(DOWNGRADE)
             if releases.started.version != __version__:

@@ -31,6 +31,7 @@ TUNNEL = "tunnel"
 SCRIPT = "script"
 GATEWAY_LIST = "gateway-list"
 DOWNGRADE = "downgrade"
+SPEC_ALLOW = "spec-allow"
 INSTALLED_PREFIX = "installed."
 """Followed by a version: the daemon runs a release, and can return to this version, which was installed by hand."""
 TUNNEL_INSTANCE_DIAL = "tunnel.instance-dial"
@@ -71,6 +72,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
             Capability(GATEWAY_LIST, "a daemon that learns the addresses of gateways", "the frame `gateways`"),
             Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
+            Capability(SPEC_ALLOW, "a daemon that requires approval for destructive values of a spec", "`spec.allow`"),
             Capability(DOWNGRADE, "a daemon that requires approval for an older release", "`daemon.downgrade`"),
             Capability(
                 TUNNEL_INSTANCE_DIAL, "a node agent that runs an instance runtime", "instance ssh and tcp tunnels"

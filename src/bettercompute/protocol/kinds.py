@@ -1,8 +1,8 @@
 """The table of command kinds for both sides (docs/commands.md, "Kinds").
 
-To add a kind, declare its payload and result in commands.proto, add a row here, and write its handler: a file in
-`daemon/handlers/` with the kind's name. Lanes, resume rules, approvals and placement need no change, because they use
-the flags in the row.
+To add a kind, declare its payload and result in commands.proto, add a row here and in `powers`, and write its handler:
+a file in `daemon/handlers/` with the kind's name. Lanes, resume rules, approvals and placement need no change, because
+they use the flags in the row.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ RAMDISK = messages.AGENT_ROLE_RAMDISK
 EVERY_TIER = frozenset(
     {messages.DESTRUCTIVE_TIER_NODE, messages.DESTRUCTIVE_TIER_DISK, messages.DESTRUCTIVE_TIER_FLEET}
 )
+
+ALLOW_KIND = "spec.allow"
 
 SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
@@ -208,6 +210,21 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=15 * MINUTE_MS,
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
+            ),
+            # A spec is signed by the worker key alone, so approvers sign its destructive values through this kind.
+            CommandKind(
+                name=ALLOW_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=True,
+                roles=frozenset({NODE, SITE}),
+                payload=messages.SpecAllowPayload,
+                result=messages.SpecAllowResult,
+                timeout_ms=MINUTE_MS,
+                destructive_tiers=EVERY_TIER,
+                capability=capabilities.SPEC_ALLOW,
             ),
             # Drivers have two kinds for the same reason. They use the same lane as scripts.
             CommandKind(

@@ -52,9 +52,9 @@ class Bench:
             sections={"daemon": self.levels},
         )
 
-    async def write(self, write: Write) -> None:
+    async def write(self, *writes: Write) -> None:
         self.order.append(f"journal, {len(self.levels.seen)} brought about")
-        self.writes.append(write)
+        self.writes += writes
 
     async def raise_floor(self, generation: int) -> None:
         if self.disk_full:

@@ -29,7 +29,7 @@ from bettercompute.pki import certificates
 from bettercompute.protocol import messages
 from bettercompute.system import system_world
 from tests.unit.daemon.journal_samples import SMALL
-from tests.unit.daemon.unit_peers import EXPIRED, JOIN, TOKEN, attributes, install_kubeadm, receiving
+from tests.unit.daemon.unit_peers import EXPIRED, JOIN, KUBELET_ENDS, TOKEN, attributes, install_kubeadm, receiving
 
 WORLD = system_world()
 MEMBER = messages.HostSection(k8s_join=JOIN)
@@ -89,6 +89,44 @@ async def test_other_failures_are_tried_again_and_never_show_the_token(tmp_path)
         for _ in range(2):
             assert (await failure(unit)).message.endswith("runtime is not running abcdef.***")
     assert len(joins()) == 2
+
+
+async def test_a_join_whose_kubelet_ends_has_failed_even_after_a_restart_and_is_tried_again(tmp_path):
+    joins = install_kubeadm(tmp_path)
+    for _ in range(2):
+        async with daemon(tmp_path, KUBELET_ENDS) as parts:
+            failed = await failure(KubernetesJoin(parts))
+            assert (failed.reason, "the kubelet is not healthy" in failed.message) == ("join-failed", True)
+    for _ in range(2):
+        async with daemon(tmp_path, TOKEN) as parts:
+            await KubernetesJoin(parts).apply(MEMBER)
+    assert len(joins()) == 3
+
+
+async def test_a_host_that_was_joined_by_hand_after_a_failure_keeps_its_files(tmp_path):
+    joins = install_kubeadm(tmp_path)
+    async with daemon(tmp_path, KUBELET_ENDS) as parts:
+        unit = KubernetesJoin(parts)
+        await failure(unit)
+        (tmp_path / "var/lib/kubelet/pki").mkdir(parents=True)
+        (tmp_path / "var/lib/kubelet/pki/kubelet-client-current.pem").touch()
+        await unit.apply(MEMBER)
+    assert (len(joins()), (tmp_path / CLUSTER_CA).exists()) == (1, True)
+
+
+async def test_a_unit_starts_again_only_when_its_own_settings_change(tmp_path):
+    install_kubeadm(tmp_path)
+    changed = asyncio.Event()
+    async with daemon(tmp_path, TOKEN) as parts, contextlib.AsyncExitStack() as stack:
+        runner = UnitRunner("k8s_join", parts, on_change=changed.set)
+        stack.push_async_callback(runner.close)
+        runner.set_desired(MEMBER)
+        await changed.wait()
+        for host in (MEMBER, messages.HostSection(k8s_join=JOIN, huge_pages=[{"count": 1}])):
+            runner.set_desired(host)
+            assert runner.problem is None
+        runner.set_desired(messages.HostSection(k8s_join=JOIN | {"node_labels": []}))
+        assert "is being applied" in runner.problem.message
 
 
 async def test_a_member_joins_no_cluster(tmp_path):

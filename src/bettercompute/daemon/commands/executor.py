@@ -14,9 +14,10 @@ from functools import partial
 
 import structlog
 
+from bettercompute.daemon.access import check_power
 from bettercompute.daemon.commands.execution import CommandExecution, ExecutorParts
 from bettercompute.daemon.handlers import Handler, HandlerCancelled, HandlerFailed
-from bettercompute.errors import BetterComputeError
+from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
@@ -96,6 +97,10 @@ class Executor:
             return partial(
                 execution.failed, "unsupported", f"{execution.kind} is not implemented in any release of bcd yet"
             )
+        try:
+            check_power(execution.config.value.access, execution.kind)
+        except Refused as refusal:
+            return partial(execution.failed, refusal.reason, refusal.message)
         try:
             execution.payload = unpack_payload(execution.command_kind, execution.body)
         except BetterComputeError as error:

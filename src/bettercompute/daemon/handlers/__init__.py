@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -253,6 +253,8 @@ class HandlerDependencies:
     """The configured drivers, by name."""
     other_work: Callable[[], Sequence[str]] = tuple
     """Names the open tunnels and the units that run a program. A restart of the daemon would cut them off."""
+    allow_spec_values: Callable[[messages.HostSection], Awaitable[None]] | None = None
+    """Stores values of the spec as approved. None: this daemon holds no spec."""
 
 
 def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:

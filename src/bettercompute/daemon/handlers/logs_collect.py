@@ -14,6 +14,7 @@ from functools import partial
 from typing import BinaryIO
 
 from bettercompute.daemon import log_sources
+from bettercompute.daemon.access import AccessSettings, check_power
 from bettercompute.daemon.handlers import (
     Handler,
     HandlerCancelled,
@@ -25,6 +26,7 @@ from bettercompute.daemon.handlers import (
 )
 from bettercompute.daemon.inventory.host import READ_FAILED, Unreadable
 from bettercompute.daemon.log_sources import LastLines, LogSpool
+from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
@@ -42,6 +44,7 @@ class LogsCollect:
         payload, settings = context.payload, context.config.value.logs
         assert isinstance(payload, messages.LogsCollectPayload), "the kind table names the payload"
         _check(payload)
+        _check_consent(payload, context.config.value.access)
         if not payload.upload_url:
             try:
                 written = await _log_output.write(context, payload, reading=partial(_read_in_thread, context))
@@ -108,6 +111,16 @@ def _check(payload: messages.LogsCollectPayload) -> None:
         raise _invalid("contains must be one line")
     if not all(unit.isprintable() and unit for unit in payload.units):
         raise _invalid("units must be systemd unit names")
+
+
+def _check_consent(payload: messages.LogsCollectPayload, access: AccessSettings) -> None:
+    try:
+        if payload.units or not payload.files:
+            check_power(access, "logs.collect.journal")
+        if payload.upload_url:
+            check_power(access, "logs.collect.upload")
+    except Refused as refusal:
+        raise HandlerFailed(refusal.reason, refusal.message) from None
 
 
 def _invalid(message: str) -> HandlerFailed:

@@ -6,6 +6,7 @@ spec section".
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from bettercompute.delivery.spec_values import faults
@@ -13,19 +14,24 @@ from bettercompute.protocol import messages
 
 
 class SectionFailed(Exception):
-    """A section could not be reconciled: a short stable reason and a message."""
+    """A section could not be reconciled: a short stable reason and a message.
 
-    def __init__(self, reason: str, message: str) -> None:
+    `unit` names the unit that it is about, such as `host.telemetry`. `causes` are the problems of single units.
+    """
+
+    def __init__(self, reason: str, message: str, *, unit: str = "", causes: Sequence[SectionFailed] = ()) -> None:
         super().__init__(message)
         self.reason = reason
         self.message = message
+        self.unit = unit
+        self.causes = causes
 
 
 class SectionPending(SectionFailed):
     """A section is not reconciled yet, and work on it continues in the background."""
 
-    def __init__(self, message: str) -> None:
-        super().__init__("", message)
+    def __init__(self, message: str, *, unit: str = "", causes: Sequence[SectionFailed] = ()) -> None:
+        super().__init__("", message, unit=unit, causes=causes)
 
 
 class SpecSection(Protocol):

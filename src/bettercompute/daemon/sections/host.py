@@ -7,7 +7,9 @@ each reconciliation tries again. See docs/desired-state.md, "Sections".
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
+import os
+import re
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import structlog
@@ -18,6 +20,8 @@ from bettercompute.protocol import messages
 WHOLE_HOST = Path("sys/kernel/mm/hugepages")
 NUMA_NODES = Path("sys/devices/system/node")
 _DENIED = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
+_UNIT = "host.huge_pages"
+_TOTAL_KIB = re.compile(r"MemTotal:\s+(\d+) kB")
 
 log = structlog.get_logger("bcd.host")
 
@@ -35,19 +39,43 @@ class HostSection:
         A size that is not in the section stays as it is; `count` 0 frees its pages.
         """
         require_valid(spec, "host")
-        failures: list[SectionFailed] = []
-        for entry in spec.host.huge_pages:
+        problems = list(self._unit_problems())
+        refused = any(problem.unit == _UNIT for problem in problems)
+        if not refused and (failures := self._reserve_all(spec.host.huge_pages)):
+            problems.insert(0, SectionFailed(failures[0].reason, _joined(failures), unit=_UNIT))
+        if failures := [problem for problem in problems if not isinstance(problem, SectionPending)]:
+            raise SectionFailed(failures[0].reason, _joined(failures), causes=problems)
+        if problems:
+            raise SectionPending(_joined(problems), causes=problems)
+        return ""
+
+    def _reserve_all(self, entries: Sequence[messages.HugePageReservation]) -> list[SectionFailed]:
+        failures = []
+        # Pages are freed first, so that memory can move from one size to another.
+        for entry in sorted(entries, key=lambda entry: entry.count > _pages_in(self._file(entry))):
             try:
                 self._reserve(entry)
             except SectionFailed as failure:
                 failures.append(failure)
-        problems = list(self._unit_problems())
-        failures += [problem for problem in problems if not isinstance(problem, SectionPending)]
-        if failures:
-            raise SectionFailed(failures[0].reason, "; ".join(failure.message for failure in failures))
-        if problems:
-            raise SectionPending("; ".join(problem.message for problem in problems))
-        return ""
+        return failures
+
+    def _check_room(self, entry: messages.HugePageReservation, *, added: int, subject: str) -> None:
+        """Refuse pages that would leave the host, or their NUMA node, too little: the kernel takes all that it gets."""
+        own_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
+        pools = [("the host", self._root / WHOLE_HOST, _total_bytes(self._root / "proc/meminfo") or own_bytes)]
+        numa_node = self._root / NUMA_NODES / f"node{entry.numa_node}"
+        if entry.HasField("numa_node") and (node_bytes := _total_bytes(numa_node / "meminfo")):
+            pools.append(("that NUMA node", numa_node / "hugepages", node_bytes))
+        for owner, folder, total_bytes in pools:
+            # Hosts of virtual machines turn nearly all memory into huge pages, so only a little is kept back.
+            kept_bytes = max(total_bytes // 100, min(total_bytes // 4, 1 << 30))
+            room = max(0, total_bytes - kept_bytes - _reserved_bytes(folder)) // entry.size_bytes
+            if added > room:
+                raise SectionFailed(
+                    "too-many-pages",
+                    f"{subject}: {entry.count} would leave {owner} less than {kept_bytes >> 20} MiB of its "
+                    f"{total_bytes >> 20} MiB; ask for at most {entry.count - added + room}",
+                )
 
     def _reserve(self, entry: messages.HugePageReservation) -> None:
         file = self._file(entry)
@@ -55,8 +83,10 @@ class HostSection:
         if entry.HasField("numa_node"):
             subject += f" on NUMA node {entry.numa_node}"
         try:
-            if _read(file) == entry.count:
+            added = entry.count - _read(file)
+            if not added:
                 return
+            self._check_room(entry, added=added, subject=subject)
             file.write_text(f"{entry.count}\n", encoding="ascii")
             reserved = _read(file)
         except OSError as error:
@@ -95,6 +125,31 @@ class HostSection:
             return ""
         numbers = [name.removeprefix("hugepages-").removesuffix("kB") for name in names]
         return ", ".join(_size(kib * 1024) for kib in sorted(int(number) for number in numbers if number.isdecimal()))
+
+
+def _joined(problems: Iterable[SectionFailed]) -> str:
+    return "; ".join(problem.message for problem in problems)
+
+
+def _total_bytes(meminfo: Path) -> int:
+    try:
+        found = _TOTAL_KIB.search(meminfo.read_text(encoding="ascii", errors="replace"))
+    except OSError:
+        return 0
+    return int(found[1]) * 1024 if found else 0
+
+
+def _reserved_bytes(folder: Path) -> int:
+    """Return the memory in huge pages of all sizes."""
+    sizes = {size: size.name.removeprefix("hugepages-").removesuffix("kB") for size in folder.glob("hugepages-*kB")}
+    return sum(int(kib) * 1024 * _pages_in(size / "nr_hugepages") for size, kib in sizes.items() if kib.isdecimal())
+
+
+def _pages_in(file: Path) -> int:
+    try:
+        return _read(file)
+    except (OSError, ValueError):
+        return 0
 
 
 def _read(file: Path) -> int:

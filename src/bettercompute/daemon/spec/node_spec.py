@@ -9,18 +9,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 
+from bettercompute.daemon.access import check_power
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity.store import IdentityStore
-from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT, Write
+from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.sections.access import AccessSection
 from bettercompute.daemon.sections.daemon import DaemonSection
 from bettercompute.daemon.sections.host import HostSection
+from bettercompute.daemon.spec.allowed_values import AllowedValues
 from bettercompute.daemon.spec.periodic import Intervals
 from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
 from bettercompute.delivery.spec_values import faults
+from bettercompute.errors import Refused
+from bettercompute.pki.quorum import NO_APPROVERS, ApproverSet
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import HOST_SECRET_FIELDS
+from bettercompute.session.tunnels import TunnelReason
 from bettercompute.world import RandomSource
 
 if TYPE_CHECKING:
@@ -35,11 +40,12 @@ class NodeSpec:
         owner: SpecOwner,
         *,
         documents: Mapping[str, bytes],
-        write: Callable[[Write], Awaitable[None]],
+        write: Callable[..., Awaitable[None]],
         identities: IdentityStore,
         config: Callable[[], DaemonConfig],
         dice: RandomSource,
         start_unit: Callable[[str], UnitRunner] | None = None,
+        approvers: Callable[[], ApproverSet] = lambda: NO_APPROVERS,
     ) -> None:
         self.on_change: Callable[[], None] = lambda: None
         self.access = AccessSection()
@@ -49,7 +55,9 @@ class NodeSpec:
         self._intervals = Intervals(dice)
         self._start_unit = start_unit
         self._units: dict[str, UnitRunner] = {}
-        self._units_generation = 0
+        self._write = write
+        self._allowed = AllowedValues(documents, approvers=approvers)
+        self._refused_units: dict[str, SectionFailed] = {}
         self.desired = DesiredState(
             owner,
             kept=documents.get(SPEC_DOCUMENT, b""),
@@ -64,6 +72,20 @@ class NodeSpec:
         )
         self.desired.on_change = self._changed
         self.desired.on_reconcile = self._pass_to_units
+        self.desired.stored_with = lambda spec: [self._allowed.arrived(spec.host)]
+
+    async def allow(self, host: messages.HostSection) -> None:
+        """Store values that approvers have signed, and apply those that the spec has."""
+        await self._write(self._allowed.allow(host))
+        self.desired.reconcile_soon()
+
+    def instances(self) -> messages.InstancesSection:
+        """Return the instances of the signed spec, if the host's owner consents to instances."""
+        try:
+            check_power(self._config().access, "instances")
+        except Refused:
+            return messages.InstancesSection()
+        return self.desired.instances
 
     def tunnel_access(self) -> messages.AccessSection:
         """Return the section `access` if the control plane has signed the spec. Otherwise return an empty one.
@@ -92,19 +114,35 @@ class NodeSpec:
         await asyncio.gather(*(unit.close() for unit in self._units.values()))
 
     def _pass_to_units(self, body: messages.DesiredStateBody) -> None:
-        if body.generation == self._units_generation or self._start_unit is None:
-            return
-        self._units_generation = body.generation
         host = body.full.host
         fields_in_spec = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
+        self._refused_units = {
+            name: refusal for name in sorted(fields_in_spec) if (refusal := self._refusal(host, name)) is not None
+        }
+        fields_in_spec -= self._refused_units.keys()
         for name in HOST_SECRET_FIELDS:
-            if name in fields_in_spec and name not in self._units:
+            if name in fields_in_spec and name not in self._units and self._start_unit is not None:
                 self._units[name] = self._start_unit(name)
         for name, unit in self._units.items():
             unit.set_desired(host if name in fields_in_spec else None)
 
+    def _refusal(self, host: messages.HostSection, name: str) -> SectionFailed | None:
+        """Return why a unit must not be applied: it needs the host's consent, and then the approvers."""
+        unit = f"host.{name}"
+        try:
+            check_power(self._config().access, unit)
+        except Refused as refusal:
+            return SectionFailed(refusal.reason, f"{name}: {refusal.message}", unit=unit)
+        if unit not in self._allowed.unapproved(host):
+            return None
+        cure = "`better-compute approve` lists the request; if there is none, set the value again"
+        return SectionFailed(
+            TunnelReason.APPROVAL_REQUIRED, f"{name}: approvers must sign this value: {cure}", unit=unit
+        )
+
     def _unit_problems(self) -> list[SectionFailed]:
-        return [problem for unit in self._units.values() if (problem := unit.problem) is not None]
+        running = [problem for unit in self._units.values() if (problem := unit.problem) is not None]
+        return [*self._refused_units.values(), *running]
 
     def _changed(self) -> None:
         self._intervals.changed()

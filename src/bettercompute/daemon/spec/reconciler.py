@@ -55,11 +55,14 @@ class DesiredState:
         *,
         kept: bytes,
         signed_sha256: bytes = b"",
-        write: Callable[[Write], Awaitable[None]],
+        write: Callable[..., Awaitable[None]],
         raise_floor: Callable[[int], Awaitable[object]],
         sections: Mapping[str, SpecSection],
     ) -> None:
-        """`kept` is the serialized spec from the journal, `signed_sha256` the hash of the last signed one."""
+        """`kept` is the serialized spec from the journal, `signed_sha256` the hash of the last signed one.
+
+        `write` stores all its arguments in one transaction of the journal.
+        """
         self.states: list[messages.SectionState] = []
         """The state of each section of the stored generation; empty before the first reconciliation."""
         self.refused: tuple[SpecVerdict, int] | None = None
@@ -68,6 +71,8 @@ class DesiredState:
         """Called when a reconciliation has changed the state of a section."""
         self.on_reconcile: Callable[[messages.DesiredStateBody], None] = lambda _: None
         """Called on the event loop before each reconciliation."""
+        self.stored_with: Callable[[messages.NodeSpec], Sequence[Write]] = lambda _: ()
+        """Returns what must be stored in the same transaction as a new generation."""
         self.applied_generation = owner.floor_generation
         """The highest generation whose sections all converged. It never decreases, even if the journal is lost."""
         self._owner = owner
@@ -132,9 +137,8 @@ class DesiredState:
             body, verdict = self._apply_patch(body)
         if verdict is SpecVerdict.TAKE:
             document = body.SerializeToString()
-            if signed:
-                await self._write(PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(document).digest()))
-            await self._write(PutDocument(SPEC_DOCUMENT, document))
+            mark = [PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(document).digest())] if signed else []
+            await self._write(*mark, *self.stored_with(body.full), PutDocument(SPEC_DOCUMENT, document))
             self._body, self.signed, self.refused = body, signed, None
             self._due.set()
             log.info("desired state accepted", generation=body.generation)
@@ -243,11 +247,8 @@ def _converge_section(
     state = messages.SectionState(section=name, field_number=number)
     try:
         state.message = section.converge(spec)[:MAX_SENTENCE_CHARS]
-    except SectionPending as pending:
-        state.convergence, state.message = messages.SECTION_CONVERGENCE_CONVERGING, pending.message
-    except SectionFailed as failure:
-        state.convergence = messages.SECTION_CONVERGENCE_FAILED
-        state.reason, state.message = failure.reason, failure.message[:MAX_SENTENCE_CHARS]
+    except SectionFailed as problem:
+        state.MergeFrom(_state_of(problem))
     except Exception as error:
         # A section that hits a bug is reported as failed. The rest of the node keeps running.
         log.exception("a section failed", section=name)
@@ -256,6 +257,17 @@ def _converge_section(
     else:
         state.convergence = messages.SECTION_CONVERGENCE_CONVERGED
     return state
+
+
+def _state_of(problem: SectionFailed) -> messages.SectionState:
+    pending = isinstance(problem, SectionPending)
+    return messages.SectionState(
+        section=problem.unit,
+        convergence=messages.SECTION_CONVERGENCE_CONVERGING if pending else messages.SECTION_CONVERGENCE_FAILED,
+        reason=problem.reason,
+        message=problem.message[:MAX_SENTENCE_CHARS],
+        units=map(_state_of, problem.causes),
+    )
 
 
 def _unsupported(name: str, number: int) -> messages.SectionState:

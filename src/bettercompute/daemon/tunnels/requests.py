@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from bettercompute.daemon.access import AccessSettings, check_op
+from bettercompute.daemon.access import AccessSettings, check_op, check_power
 from bettercompute.daemon.commands.programs import ProgramStarter
 from bettercompute.daemon.tunnels.connections import tunnel_ssh, tunnel_tcp
 from bettercompute.daemon.tunnels.programs import find_user, tunnel_exec
@@ -37,6 +37,7 @@ class HostRequests:
                 "`access` section with `better-compute spec set`",
             )
         check_op(settings, request.op)
+        check_power(settings, "exec.root" if isinstance(request, ExecRequest) and request.root else request.op)
         match request:
             case TcpRequest():
                 return await tunnel_tcp(stream, request, settings=settings)

@@ -10,6 +10,7 @@ import hashlib
 import json
 import re
 import shutil
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,10 @@ from bettercompute.text.quoting import printable
 
 KUBELET_CONFIG: Final = Path("etc/kubernetes/kubelet.conf")
 CLUSTER_CA: Final = Path("etc/kubernetes/pki/ca.crt")
+_KUBELET_CERTIFICATE: Final = Path("var/lib/kubelet/pki/kubelet-client-current.pem")
+# kubeadm refuses to join while one of these exists, and a join that fails leaves them behind.
+_JOIN_FILES: Final = (KUBELET_CONFIG, CLUSTER_CA, Path("etc/kubernetes/bootstrap-kubelet.conf"))
+_UNFINISHED_DOCUMENT: Final = "k8s-unfinished-join"
 PROGRAM_FOLDERS: Final = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin", "opt/bin")
 # A hash of the last refused token and its cluster. That token is not tried again, even after a restart.
 REFUSED_DOCUMENT: Final = "k8s-refused-token"
@@ -44,6 +49,21 @@ _TOKEN_REFUSED = re.compile(
 )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _UnfinishedJoin:
+    """A join that bcd began, and that kubeadm did not end with exit code 0.
+
+    The kubelet writes its configuration before the cluster has accepted it, so that file proves nothing after such a
+    join.
+    """
+
+    error: str
+    own_files: list[str]
+    """Those of `_JOIN_FILES` that did not exist before it."""
+    certificate_ns: int
+    """When the kubelet's certificate was written, as last seen by that join; 0: there was none."""
+
+
 class KubernetesJoin:
     """The `Unit` that joins the host to a Kubernetes cluster."""
 
@@ -51,10 +71,15 @@ class KubernetesJoin:
         self._parts = parts
         self._refused_token_hash = parts.journal.contents.documents.get(REFUSED_DOCUMENT, b"")
         self._path = ":".join(str(parts.root / folder) for folder in PROGRAM_FOLDERS)
+        stored = parts.journal.contents.documents.get(_UNFINISHED_DOCUMENT)
+        self._unfinished = _UnfinishedJoin(**json.loads(stored)) if stored else None
 
     async def apply(self, host: messages.HostSection) -> None:
         """Join, unless the host is a member of a cluster."""
         settings = host.k8s_join
+        if self._unfinished is not None:
+            await asyncio.to_thread(self._clean_up, self._unfinished)
+            await self._note(None)
         if await asyncio.to_thread(self._is_member, settings):
             return
         kubeadm = await asyncio.to_thread(shutil.which, "kubeadm", path=self._path)
@@ -76,6 +101,34 @@ class KubernetesJoin:
         """Wait longer after each failure, because each attempt asks the control plane for the token."""
         del host
         return min(PAUSE_S_MIN * max(failures, 1), PAUSE_S_MAX)
+
+    def _clean_up(self, join: _UnfinishedJoin) -> None:
+        """Remove what a failed join has left. A kubelet with a certificate may run pods, so its files are kept."""
+        certificate_ns = self._certificate_ns()
+        if not certificate_ns or not (self._parts.root / KUBELET_CONFIG).exists():
+            for name in join.own_files:
+                (self._parts.root / name).unlink(missing_ok=True)
+        elif certificate_ns == join.certificate_ns:  # a newer one shows that the host has joined since
+            cure = "the kubelet has a certificate, so bcd removes nothing: run `kubeadm reset` for another attempt"
+            raise SectionFailed("join-failed", f"{cure}; {join.error}")
+
+    def _certificate_ns(self) -> int:
+        try:
+            return (self._parts.root / _KUBELET_CERTIFICATE).stat().st_mtime_ns
+        except OSError:
+            return 0
+
+    def _new_join(self) -> _UnfinishedJoin:
+        return _UnfinishedJoin(
+            error="bcd was stopped while kubeadm ran",
+            own_files=[str(name) for name in _JOIN_FILES if not (self._parts.root / name).exists()],
+            certificate_ns=self._certificate_ns(),
+        )
+
+    async def _note(self, join: _UnfinishedJoin | None) -> None:
+        document = b"" if join is None else json.dumps(asdict(join)).encode()
+        await self._parts.journal.write(PutDocument(_UNFINISHED_DOCUMENT, document))
+        self._unfinished = join
 
     def _is_member(self, settings: messages.KubernetesJoin) -> bool:
         try:
@@ -100,14 +153,19 @@ class KubernetesJoin:
         version = (int(version_match[1]), int(version_match[2])) if version_match else V1BETA4_SINCE
         config = join_configuration(settings, token=token, version=version)
         secret = token.partition(".")[2].encode()  # the first half is a public id
+        join = await asyncio.to_thread(self._new_join)
+        await self._note(join)
         outcome = await self._run(kubeadm, "join", "--config", "/dev/fd/0", stdin=config, secrets=(secret,))
-        if await asyncio.to_thread(self._is_member, settings):
+        if outcome.exit_code == 0 and await asyncio.to_thread(self._is_member, settings):
+            await self._note(None)
             return True
-        if _TOKEN_REFUSED.search(outcome.stderr):
-            return False
         ending = "took too long" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
         stderr = printable(outcome.stderr.decode(errors="replace")) or f"it has not written /{KUBELET_CONFIG}"
-        raise SectionFailed("join-failed", f"kubeadm {ending}: {stderr}")
+        error = f"kubeadm {ending}: {stderr}"
+        await self._note(replace(join, error=error, certificate_ns=await asyncio.to_thread(self._certificate_ns)))
+        if _TOKEN_REFUSED.search(outcome.stderr):
+            return False
+        raise SectionFailed("join-failed", error)
 
     async def _run(self, *argv: str, stdin: bytes = b"", secrets: tuple[bytes, ...] = ()) -> ProgramOutcome:
         try:

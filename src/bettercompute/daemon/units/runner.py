@@ -27,6 +27,8 @@ class UnitRunner:
     def __init__(self, name: str, parts: UnitParts, *, on_change: Callable[[], None]) -> None:
         self.problem: SectionFailed | None = None
         self._name = name
+        self._part = f"host.{name}"
+        self._given: messages.HostSection | None = None
         self._unit: Unit = importlib.import_module(f"{__package__}.{name}").UNIT(parts)
         self._dice = parts.world.dice
         self._on_change = on_change
@@ -35,13 +37,25 @@ class UnitRunner:
         self._task = asyncio.create_task(self._run(), name=f"host.{name}")
 
     def set_desired(self, host: messages.HostSection | None) -> None:
-        """Set the unit's desired state. None: the new generation lacks this unit. A running attempt continues."""
+        """Set the unit's desired state. None: the new generation lacks this unit. A running attempt continues.
+
+        A unit whose settings are the same keeps its schedule. If it has failed, any change of `host` makes it try
+        again: the operator may have removed the cause.
+        """
+        before, self._given = self._given, host
+        if host == before:
+            return
+        failed = self.problem is not None and not isinstance(self.problem, SectionPending)
+        if not failed and getattr(host, self._name, None) == getattr(before, self._name, None):
+            return
         if host is not None and (errors := unit_faults(host, self._name)):
             self._desired = None
-            self.problem = SectionFailed("bad-value", "; ".join(fault.sentence() for fault in errors[:3]))
+            self.problem = SectionFailed(
+                "bad-value", "; ".join(fault.sentence() for fault in errors[:3]), unit=self._part
+            )
         else:
             self._desired = host
-            self.problem = None if host is None else SectionPending(f"{self._name} is being applied")
+            self.problem = None if host is None else SectionPending(f"{self._name} is being applied", unit=self._part)
         self._new_spec.set()
 
     async def close(self) -> None:
@@ -70,8 +84,10 @@ class UnitRunner:
         try:
             await self._unit.apply(host)
         except (SectionFailed, HandlerFailed) as failure:
-            return SectionFailed(failure.reason, f"{self._name}: {failure.message}")
+            return SectionFailed(failure.reason, f"{self._name}: {failure.message}", unit=self._part)
         except Exception as error:
             log.exception("a unit failed", unit=self._name)
-            return SectionFailed("section-fault", f"{self._name}: {type(error).__name__}; check the log of bcd")
+            return SectionFailed(
+                "section-fault", f"{self._name}: {type(error).__name__}; check the log of bcd", unit=self._part
+            )
         return None

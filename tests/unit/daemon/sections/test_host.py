@@ -115,3 +115,18 @@ def test_one_that_fails_does_not_keep_the_others_back(root: Path) -> None:
         HostSection(root, unit_problems=lambda: problems).converge(spec)
     assert failed.value.reason == "no-such-size"
     assert pages(root).read_text() == "8\n"
+
+
+def test_pages_that_would_leave_the_host_no_memory_are_not_written(root: Path) -> None:
+    (root / "proc").mkdir()
+    (root / "proc/meminfo").write_text(f"MemTotal:       {8 << 20} kB\n")
+    refused = failure(root, wanted((KIB_1G, 4, None), (KIB_2048, 2_000, None)))
+    assert (refused.reason, refused.message.endswith("at most 1536")) == ("too-many-pages", True)
+    assert pages(root).read_text() == "0\n"
+    HostSection(root).converge(wanted((KIB_2048, 2_000, None), (KIB_1G, 1, None)))
+    assert pages(root).read_text() == "2000\n"
+
+
+def test_pages_must_also_fit_their_numa_node(root: Path) -> None:
+    (root / "sys/devices/system/node/node0/meminfo").write_text(f"Node 0 MemTotal:  {1 << 20} kB\n")
+    assert "leave that NUMA node less than 256 MiB" in failure(root, wanted((KIB_2048, 400, 0))).message

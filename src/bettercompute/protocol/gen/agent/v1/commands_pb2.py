@@ -23,61 +23,66 @@ _sym_db = _symbol_database.Default()
 
 
 from bettercompute.protocol.gen.agent.v1 import inventory_pb2 as bettercompute_dot_agent_dot_v1_dot_inventory__pb2
+from bettercompute.protocol.gen.agent.v1 import session_pb2 as bettercompute_dot_agent_dot_v1_dot_session__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%bettercompute/agent/v1/commands.proto\x12\x16\x62\x65ttercompute.agent.v1\x1a&bettercompute/agent/v1/inventory.proto\"+\n\x17InventoryRefreshPayload\x12\x10\n\x08sections\x18\x01 \x03(\t\"T\n\x16InventoryRefreshResult\x12:\n\x08sections\x18\x01 \x03(\x0b\x32(.bettercompute.agent.v1.RefreshedSection\"\xa2\x01\n\x10RefreshedSection\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0f\n\x07\x63hanged\x18\x03 \x01(\x08\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x13\n\x0b\x64uration_ms\x18\x05 \x01(\r\x12\x36\n\nunreadable\x18\x06 \x03(\x0b\x32\".bettercompute.agent.v1.Unreadable\"\xde\x02\n\x12LogsCollectPayload\x12\x12\n\nupload_url\x18\x01 \x01(\t\x12<\n\x0eupload_headers\x18\x02 \x03(\x0b\x32$.bettercompute.agent.v1.UploadHeader\x12\r\n\x05units\x18\x03 \x03(\t\x12\r\n\x05\x66iles\x18\x04 \x03(\t\x12\x10\n\x08since_ms\x18\x05 \x01(\x03\x12\x10\n\x08until_ms\x18\x06 \x01(\x03\x12\x19\n\x0cpriority_max\x18\x07 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08\x63ontains\x18\x08 \x01(\t\x12\x16\n\x0esize_max_bytes\x18\t \x01(\x04\x12;\n\x0b\x63ompression\x18\n \x01(\x0e\x32&.bettercompute.agent.v1.LogCompression\x12\x11\n\tlines_max\x18\x0b \x01(\r\x12\x0e\n\x06\x66ollow\x18\x0c \x01(\x08\x42\x0f\n\r_priority_max\">\n\x0cUploadHeader\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x11\n\tvalue_ref\x18\x03 \x01(\t\"\xbe\x01\n\x11LogsCollectResult\x12\r\n\x05lines\x18\x01 \x01(\x04\x12\x12\n\nread_bytes\x18\x02 \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06sha256\x18\x04 \x01(\x0c\x12\x11\n\ttruncated\x18\x05 \x01(\x08\x12\x13\n\x0bhttp_status\x18\x06 \x01(\r\x12\x36\n\nunreadable\x18\x07 \x03(\x0b\x32\".bettercompute.agent.v1.Unreadable\"D\n\x11NodeRebootPayload\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08\x64\x65lay_ms\x18\x03 \x01(\r\"=\n\x10NodeRebootResult\x12\x18\n\x10previous_boot_id\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\"7\n\x0f\x44iagNvmlPayload\x12\x11\n\tgpu_uuids\x18\x01 \x03(\t\x12\x11\n\tprocesses\x18\x02 \x01(\x08\"\x88\x01\n\x0e\x44iagNvmlResult\x12\x16\n\x0e\x64river_version\x18\x01 \x01(\t\x12\x14\n\x0cnvml_version\x18\x02 \x01(\t\x12\x14\n\x0c\x63uda_version\x18\x03 \x01(\t\x12\x32\n\x04gpus\x18\x04 \x03(\x0b\x32$.bettercompute.agent.v1.GpuDiagnosis\"\xe9\x05\n\x0cGpuDiagnosis\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0c\n\x04uuid\x18\x02 \x01(\t\x12\x13\n\x0bpci_address\x18\x03 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\x12 \n\x13temperature_celsius\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x1d\n\x10power_milliwatts\x18\x06 \x01(\rH\x01\x88\x01\x01\x12#\n\x16power_limit_milliwatts\x18\x07 \x01(\rH\x02\x88\x01\x01\x12 \n\x13utilization_percent\x18\x08 \x01(\rH\x03\x88\x01\x01\x12\x1e\n\x11memory_used_bytes\x18\t \x01(\x04H\x04\x88\x01\x01\x12\x1f\n\x12memory_total_bytes\x18\n \x01(\x04H\x05\x88\x01\x01\x12\x1a\n\recc_corrected\x18\x0b \x01(\x04H\x06\x88\x01\x01\x12\x1c\n\x0f\x65\x63\x63_uncorrected\x18\x0c \x01(\x04H\x07\x88\x01\x01\x12\x1a\n\rremapped_rows\x18\r \x01(\rH\x08\x88\x01\x01\x12\x1a\n\rremap_pending\x18\x0e \x01(\x08H\t\x88\x01\x01\x12\x18\n\x10throttle_reasons\x18\x0f \x03(\t\x12\x35\n\tprocesses\x18\x10 \x03(\x0b\x32\".bettercompute.agent.v1.GpuProcess\x12\x36\n\nunreadable\x18\x11 \x03(\x0b\x32\".bettercompute.agent.v1.UnreadableB\x16\n\x14_temperature_celsiusB\x13\n\x11_power_milliwattsB\x19\n\x17_power_limit_milliwattsB\x16\n\x14_utilization_percentB\x14\n\x12_memory_used_bytesB\x15\n\x13_memory_total_bytesB\x10\n\x0e_ecc_correctedB\x12\n\x10_ecc_uncorrectedB\x10\n\x0e_remapped_rowsB\x10\n\x0e_remap_pending\"S\n\nGpuProcess\x12\x0b\n\x03pid\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x19\n\x0cmemory_bytes\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_memory_bytes\"3\n\x0fGpuResetPayload\x12\x11\n\tgpu_uuids\x18\x01 \x03(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"G\n\x0eGpuResetResult\x12\x35\n\x04gpus\x18\x01 \x03(\x0b\x32\'.bettercompute.agent.v1.GpuResetOutcome\"?\n\x0fGpuResetOutcome\x12\x0c\n\x04uuid\x18\x01 \x01(\t\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07message\x18\x03 \x01(\t\"z\n\x14\x44\x61\x65monUpgradePayload\x12\x16\n\x0etarget_version\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x19\n\x11release_signature\x18\x05 \x01(\x0c\"@\n\x13\x44\x61\x65monUpgradeResult\x12\x18\n\x10previous_version\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\"\x8a\x01\n\rScriptPayload\x12\x0c\n\x04\x61rgv\x18\x01 \x03(\t\x12\x0e\n\x06script\x18\x02 \x01(\t\x12\x39\n\tvariables\x18\x03 \x03(\x0b\x32&.bettercompute.agent.v1.ScriptVariable\x12\x11\n\tdirectory\x18\x04 \x01(\t\x12\r\n\x05input\x18\x05 \x01(\x0c\"@\n\x0eScriptVariable\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x11\n\tvalue_ref\x18\x03 \x01(\t\"\x9b\x01\n\x0cScriptResult\x12\x11\n\texit_code\x18\x01 \x01(\x05\x12\x34\n\x06stdout\x18\x02 \x01(\x0b\x32$.bettercompute.agent.v1.ScriptOutput\x12\x34\n\x06stderr\x18\x03 \x01(\x0b\x32$.bettercompute.agent.v1.ScriptOutput\x12\x0c\n\x04user\x18\x04 \x01(\t\"3\n\x0cScriptOutput\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x15\n\rdropped_bytes\x18\x02 \x01(\x04\"D\n\x13\x44riverInvokePayload\x12\x0e\n\x06\x64river\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\r\n\x05input\x18\x03 \x01(\t\")\n\x12\x44riverInvokeResult\x12\x13\n\x0boutput_json\x18\x01 \x01(\t*e\n\x0eLogCompression\x12\x1f\n\x1bLOG_COMPRESSION_UNSPECIFIED\x10\x00\x12\x18\n\x14LOG_COMPRESSION_NONE\x10\x01\x12\x18\n\x14LOG_COMPRESSION_GZIP\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%bettercompute/agent/v1/commands.proto\x12\x16\x62\x65ttercompute.agent.v1\x1a&bettercompute/agent/v1/inventory.proto\x1a$bettercompute/agent/v1/session.proto\"+\n\x17InventoryRefreshPayload\x12\x10\n\x08sections\x18\x01 \x03(\t\"T\n\x16InventoryRefreshResult\x12:\n\x08sections\x18\x01 \x03(\x0b\x32(.bettercompute.agent.v1.RefreshedSection\"\xa2\x01\n\x10RefreshedSection\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0f\n\x07\x63hanged\x18\x03 \x01(\x08\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x13\n\x0b\x64uration_ms\x18\x05 \x01(\r\x12\x36\n\nunreadable\x18\x06 \x03(\x0b\x32\".bettercompute.agent.v1.Unreadable\"\xde\x02\n\x12LogsCollectPayload\x12\x12\n\nupload_url\x18\x01 \x01(\t\x12<\n\x0eupload_headers\x18\x02 \x03(\x0b\x32$.bettercompute.agent.v1.UploadHeader\x12\r\n\x05units\x18\x03 \x03(\t\x12\r\n\x05\x66iles\x18\x04 \x03(\t\x12\x10\n\x08since_ms\x18\x05 \x01(\x03\x12\x10\n\x08until_ms\x18\x06 \x01(\x03\x12\x19\n\x0cpriority_max\x18\x07 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08\x63ontains\x18\x08 \x01(\t\x12\x16\n\x0esize_max_bytes\x18\t \x01(\x04\x12;\n\x0b\x63ompression\x18\n \x01(\x0e\x32&.bettercompute.agent.v1.LogCompression\x12\x11\n\tlines_max\x18\x0b \x01(\r\x12\x0e\n\x06\x66ollow\x18\x0c \x01(\x08\x42\x0f\n\r_priority_max\">\n\x0cUploadHeader\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x11\n\tvalue_ref\x18\x03 \x01(\t\"\xbe\x01\n\x11LogsCollectResult\x12\r\n\x05lines\x18\x01 \x01(\x04\x12\x12\n\nread_bytes\x18\x02 \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x03 \x01(\x04\x12\x0e\n\x06sha256\x18\x04 \x01(\x0c\x12\x11\n\ttruncated\x18\x05 \x01(\x08\x12\x13\n\x0bhttp_status\x18\x06 \x01(\r\x12\x36\n\nunreadable\x18\x07 \x03(\x0b\x32\".bettercompute.agent.v1.Unreadable\"D\n\x11NodeRebootPayload\x12\r\n\x05\x66orce\x18\x01 \x01(\x08\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08\x64\x65lay_ms\x18\x03 \x01(\r\"=\n\x10NodeRebootResult\x12\x18\n\x10previous_boot_id\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\"7\n\x0f\x44iagNvmlPayload\x12\x11\n\tgpu_uuids\x18\x01 \x03(\t\x12\x11\n\tprocesses\x18\x02 \x01(\x08\"\x88\x01\n\x0e\x44iagNvmlResult\x12\x16\n\x0e\x64river_version\x18\x01 \x01(\t\x12\x14\n\x0cnvml_version\x18\x02 \x01(\t\x12\x14\n\x0c\x63uda_version\x18\x03 \x01(\t\x12\x32\n\x04gpus\x18\x04 \x03(\x0b\x32$.bettercompute.agent.v1.GpuDiagnosis\"\xe9\x05\n\x0cGpuDiagnosis\x12\r\n\x05index\x18\x01 \x01(\r\x12\x0c\n\x04uuid\x18\x02 \x01(\t\x12\x13\n\x0bpci_address\x18\x03 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\x12 \n\x13temperature_celsius\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x1d\n\x10power_milliwatts\x18\x06 \x01(\rH\x01\x88\x01\x01\x12#\n\x16power_limit_milliwatts\x18\x07 \x01(\rH\x02\x88\x01\x01\x12 \n\x13utilization_percent\x18\x08 \x01(\rH\x03\x88\x01\x01\x12\x1e\n\x11memory_used_bytes\x18\t \x01(\x04H\x04\x88\x01\x01\x12\x1f\n\x12memory_total_bytes\x18\n \x01(\x04H\x05\x88\x01\x01\x12\x1a\n\recc_corrected\x18\x0b \x01(\x04H\x06\x88\x01\x01\x12\x1c\n\x0f\x65\x63\x63_uncorrected\x18\x0c \x01(\x04H\x07\x88\x01\x01\x12\x1a\n\rremapped_rows\x18\r \x01(\rH\x08\x88\x01\x01\x12\x1a\n\rremap_pending\x18\x0e \x01(\x08H\t\x88\x01\x01\x12\x18\n\x10throttle_reasons\x18\x0f \x03(\t\x12\x35\n\tprocesses\x18\x10 \x03(\x0b\x32\".bettercompute.agent.v1.GpuProcess\x12\x36\n\nunreadable\x18\x11 \x03(\x0b\x32\".bettercompute.agent.v1.UnreadableB\x16\n\x14_temperature_celsiusB\x13\n\x11_power_milliwattsB\x19\n\x17_power_limit_milliwattsB\x16\n\x14_utilization_percentB\x14\n\x12_memory_used_bytesB\x15\n\x13_memory_total_bytesB\x10\n\x0e_ecc_correctedB\x12\n\x10_ecc_uncorrectedB\x10\n\x0e_remapped_rowsB\x10\n\x0e_remap_pending\"S\n\nGpuProcess\x12\x0b\n\x03pid\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x19\n\x0cmemory_bytes\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_memory_bytes\"3\n\x0fGpuResetPayload\x12\x11\n\tgpu_uuids\x18\x01 \x03(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"G\n\x0eGpuResetResult\x12\x35\n\x04gpus\x18\x01 \x03(\x0b\x32\'.bettercompute.agent.v1.GpuResetOutcome\"?\n\x0fGpuResetOutcome\x12\x0c\n\x04uuid\x18\x01 \x01(\t\x12\r\n\x05reset\x18\x02 \x01(\x08\x12\x0f\n\x07message\x18\x03 \x01(\t\"z\n\x14\x44\x61\x65monUpgradePayload\x12\x16\n\x0etarget_version\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x19\n\x11release_signature\x18\x05 \x01(\x0c\"@\n\x13\x44\x61\x65monUpgradeResult\x12\x18\n\x10previous_version\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\"\x8a\x01\n\rScriptPayload\x12\x0c\n\x04\x61rgv\x18\x01 \x03(\t\x12\x0e\n\x06script\x18\x02 \x01(\t\x12\x39\n\tvariables\x18\x03 \x03(\x0b\x32&.bettercompute.agent.v1.ScriptVariable\x12\x11\n\tdirectory\x18\x04 \x01(\t\x12\r\n\x05input\x18\x05 \x01(\x0c\"@\n\x0eScriptVariable\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x11\n\tvalue_ref\x18\x03 \x01(\t\"\x9b\x01\n\x0cScriptResult\x12\x11\n\texit_code\x18\x01 \x01(\x05\x12\x34\n\x06stdout\x18\x02 \x01(\x0b\x32$.bettercompute.agent.v1.ScriptOutput\x12\x34\n\x06stderr\x18\x03 \x01(\x0b\x32$.bettercompute.agent.v1.ScriptOutput\x12\x0c\n\x04user\x18\x04 \x01(\t\"3\n\x0cScriptOutput\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x15\n\rdropped_bytes\x18\x02 \x01(\x04\"D\n\x13\x44riverInvokePayload\x12\x0e\n\x06\x64river\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\r\n\x05input\x18\x03 \x01(\t\")\n\x12\x44riverInvokeResult\x12\x13\n\x0boutput_json\x18\x01 \x01(\t\"E\n\x10SpecAllowPayload\x12\x31\n\x04host\x18\x01 \x01(\x0b\x32#.bettercompute.agent.v1.HostSection\"\x11\n\x0fSpecAllowResult*e\n\x0eLogCompression\x12\x1f\n\x1bLOG_COMPRESSION_UNSPECIFIED\x10\x00\x12\x18\n\x14LOG_COMPRESSION_NONE\x10\x01\x12\x18\n\x14LOG_COMPRESSION_GZIP\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bettercompute.protocol.gen.agent.v1.commands_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_LOGCOMPRESSION']._serialized_start=3085
-  _globals['_LOGCOMPRESSION']._serialized_end=3186
-  _globals['_INVENTORYREFRESHPAYLOAD']._serialized_start=105
-  _globals['_INVENTORYREFRESHPAYLOAD']._serialized_end=148
-  _globals['_INVENTORYREFRESHRESULT']._serialized_start=150
-  _globals['_INVENTORYREFRESHRESULT']._serialized_end=234
-  _globals['_REFRESHEDSECTION']._serialized_start=237
-  _globals['_REFRESHEDSECTION']._serialized_end=399
-  _globals['_LOGSCOLLECTPAYLOAD']._serialized_start=402
-  _globals['_LOGSCOLLECTPAYLOAD']._serialized_end=752
-  _globals['_UPLOADHEADER']._serialized_start=754
-  _globals['_UPLOADHEADER']._serialized_end=816
-  _globals['_LOGSCOLLECTRESULT']._serialized_start=819
-  _globals['_LOGSCOLLECTRESULT']._serialized_end=1009
-  _globals['_NODEREBOOTPAYLOAD']._serialized_start=1011
-  _globals['_NODEREBOOTPAYLOAD']._serialized_end=1079
-  _globals['_NODEREBOOTRESULT']._serialized_start=1081
-  _globals['_NODEREBOOTRESULT']._serialized_end=1142
-  _globals['_DIAGNVMLPAYLOAD']._serialized_start=1144
-  _globals['_DIAGNVMLPAYLOAD']._serialized_end=1199
-  _globals['_DIAGNVMLRESULT']._serialized_start=1202
-  _globals['_DIAGNVMLRESULT']._serialized_end=1338
-  _globals['_GPUDIAGNOSIS']._serialized_start=1341
-  _globals['_GPUDIAGNOSIS']._serialized_end=2086
-  _globals['_GPUPROCESS']._serialized_start=2088
-  _globals['_GPUPROCESS']._serialized_end=2171
-  _globals['_GPURESETPAYLOAD']._serialized_start=2173
-  _globals['_GPURESETPAYLOAD']._serialized_end=2224
-  _globals['_GPURESETRESULT']._serialized_start=2226
-  _globals['_GPURESETRESULT']._serialized_end=2297
-  _globals['_GPURESETOUTCOME']._serialized_start=2299
-  _globals['_GPURESETOUTCOME']._serialized_end=2362
-  _globals['_DAEMONUPGRADEPAYLOAD']._serialized_start=2364
-  _globals['_DAEMONUPGRADEPAYLOAD']._serialized_end=2486
-  _globals['_DAEMONUPGRADERESULT']._serialized_start=2488
-  _globals['_DAEMONUPGRADERESULT']._serialized_end=2552
-  _globals['_SCRIPTPAYLOAD']._serialized_start=2555
-  _globals['_SCRIPTPAYLOAD']._serialized_end=2693
-  _globals['_SCRIPTVARIABLE']._serialized_start=2695
-  _globals['_SCRIPTVARIABLE']._serialized_end=2759
-  _globals['_SCRIPTRESULT']._serialized_start=2762
-  _globals['_SCRIPTRESULT']._serialized_end=2917
-  _globals['_SCRIPTOUTPUT']._serialized_start=2919
-  _globals['_SCRIPTOUTPUT']._serialized_end=2970
-  _globals['_DRIVERINVOKEPAYLOAD']._serialized_start=2972
-  _globals['_DRIVERINVOKEPAYLOAD']._serialized_end=3040
-  _globals['_DRIVERINVOKERESULT']._serialized_start=3042
-  _globals['_DRIVERINVOKERESULT']._serialized_end=3083
+  _globals['_LOGCOMPRESSION']._serialized_start=3213
+  _globals['_LOGCOMPRESSION']._serialized_end=3314
+  _globals['_INVENTORYREFRESHPAYLOAD']._serialized_start=143
+  _globals['_INVENTORYREFRESHPAYLOAD']._serialized_end=186
+  _globals['_INVENTORYREFRESHRESULT']._serialized_start=188
+  _globals['_INVENTORYREFRESHRESULT']._serialized_end=272
+  _globals['_REFRESHEDSECTION']._serialized_start=275
+  _globals['_REFRESHEDSECTION']._serialized_end=437
+  _globals['_LOGSCOLLECTPAYLOAD']._serialized_start=440
+  _globals['_LOGSCOLLECTPAYLOAD']._serialized_end=790
+  _globals['_UPLOADHEADER']._serialized_start=792
+  _globals['_UPLOADHEADER']._serialized_end=854
+  _globals['_LOGSCOLLECTRESULT']._serialized_start=857
+  _globals['_LOGSCOLLECTRESULT']._serialized_end=1047
+  _globals['_NODEREBOOTPAYLOAD']._serialized_start=1049
+  _globals['_NODEREBOOTPAYLOAD']._serialized_end=1117
+  _globals['_NODEREBOOTRESULT']._serialized_start=1119
+  _globals['_NODEREBOOTRESULT']._serialized_end=1180
+  _globals['_DIAGNVMLPAYLOAD']._serialized_start=1182
+  _globals['_DIAGNVMLPAYLOAD']._serialized_end=1237
+  _globals['_DIAGNVMLRESULT']._serialized_start=1240
+  _globals['_DIAGNVMLRESULT']._serialized_end=1376
+  _globals['_GPUDIAGNOSIS']._serialized_start=1379
+  _globals['_GPUDIAGNOSIS']._serialized_end=2124
+  _globals['_GPUPROCESS']._serialized_start=2126
+  _globals['_GPUPROCESS']._serialized_end=2209
+  _globals['_GPURESETPAYLOAD']._serialized_start=2211
+  _globals['_GPURESETPAYLOAD']._serialized_end=2262
+  _globals['_GPURESETRESULT']._serialized_start=2264
+  _globals['_GPURESETRESULT']._serialized_end=2335
+  _globals['_GPURESETOUTCOME']._serialized_start=2337
+  _globals['_GPURESETOUTCOME']._serialized_end=2400
+  _globals['_DAEMONUPGRADEPAYLOAD']._serialized_start=2402
+  _globals['_DAEMONUPGRADEPAYLOAD']._serialized_end=2524
+  _globals['_DAEMONUPGRADERESULT']._serialized_start=2526
+  _globals['_DAEMONUPGRADERESULT']._serialized_end=2590
+  _globals['_SCRIPTPAYLOAD']._serialized_start=2593
+  _globals['_SCRIPTPAYLOAD']._serialized_end=2731
+  _globals['_SCRIPTVARIABLE']._serialized_start=2733
+  _globals['_SCRIPTVARIABLE']._serialized_end=2797
+  _globals['_SCRIPTRESULT']._serialized_start=2800
+  _globals['_SCRIPTRESULT']._serialized_end=2955
+  _globals['_SCRIPTOUTPUT']._serialized_start=2957
+  _globals['_SCRIPTOUTPUT']._serialized_end=3008
+  _globals['_DRIVERINVOKEPAYLOAD']._serialized_start=3010
+  _globals['_DRIVERINVOKEPAYLOAD']._serialized_end=3078
+  _globals['_DRIVERINVOKERESULT']._serialized_start=3080
+  _globals['_DRIVERINVOKERESULT']._serialized_end=3121
+  _globals['_SPECALLOWPAYLOAD']._serialized_start=3123
+  _globals['_SPECALLOWPAYLOAD']._serialized_end=3192
+  _globals['_SPECALLOWRESULT']._serialized_start=3194
+  _globals['_SPECALLOWRESULT']._serialized_end=3211
 # @@protoc_insertion_point(module_scope)

@@ -7,6 +7,7 @@ Frozen: only additions. Secrets never appear here, only references to them.
 """
 
 from bettercompute.protocol.gen.agent.v1 import inventory_pb2 as _inventory_pb2
+from bettercompute.protocol.gen.agent.v1 import session_pb2 as _session_pb2
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -911,3 +912,44 @@ class DriverInvokeResult(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DriverInvokeResult: _TypeAlias = DriverInvokeResult  # noqa: Y015
+
+@_typing.final
+class SpecAllowPayload(_message.Message):
+    """Payload of `spec.allow`: where approvers are in force, let the node apply these values when its spec has them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def host(self) -> _session_pb2.HostSection:
+        """The values of `huge_pages` and `k8s_join`. Each is allowed on its own."""
+
+    def __init__(
+        self,
+        *,
+        host: _session_pb2.HostSection | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SpecAllowPayload: _TypeAlias = SpecAllowPayload  # noqa: Y015
+
+@_typing.final
+class SpecAllowResult(_message.Message):
+    """Result of `spec.allow`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SpecAllowResult: _TypeAlias = SpecAllowResult  # noqa: Y015

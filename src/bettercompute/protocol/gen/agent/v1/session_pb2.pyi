@@ -1991,6 +1991,7 @@ class SectionState(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    UNITS_FIELD_NUMBER: _builtins.int
     section: _builtins.str
     """The section's name; empty when the daemon does not know it."""
     field_number: _builtins.int
@@ -2003,6 +2004,12 @@ class SectionState(_message.Message):
     """A sentence for people."""
     generation: _builtins.int
     """The generation that this is about."""
+    @_builtins.property
+    def units(self) -> _containers.RepeatedCompositeFieldContainer[Global___SectionState]:
+        """The units that keep the section from converging, named like `host.telemetry`. If there are any, all other units
+        have converged.
+        """
+
     def __init__(
         self,
         *,
@@ -2012,10 +2019,11 @@ class SectionState(_message.Message):
         reason: _builtins.str = ...,
         message: _builtins.str = ...,
         generation: _builtins.int = ...,
+        units: _abc.Iterable[Global___SectionState] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["convergence", b"convergence", "field_number", b"field_number", "generation", b"generation", "message", b"message", "reason", b"reason", "section", b"section"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["convergence", b"convergence", "field_number", b"field_number", "generation", b"generation", "message", b"message", "reason", b"reason", "section", b"section", "units", b"units"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

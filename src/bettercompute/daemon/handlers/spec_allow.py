@@ -1,0 +1,34 @@
+"""`spec.allow`: let the node apply values of its spec that need approvers. See docs/approvals.md, "Specs".
+
+The session has verified the approvers' signatures before the command starts, as for every destructive kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from bettercompute.daemon.handlers import Handler, HandlerContext, HandlerDependencies, HandlerFailed
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import ALLOW_KIND
+
+__all__ = ["create_handler"]
+
+
+class _SpecAllow:
+    kind = ALLOW_KIND
+
+    def __init__(self, allow: Callable[[messages.HostSection], Awaitable[None]] | None) -> None:
+        self._allow = allow
+
+    async def run(self, context: HandlerContext) -> bytes:
+        payload = context.payload
+        assert isinstance(payload, messages.SpecAllowPayload), "the kind table names the payload"
+        if self._allow is None:
+            raise HandlerFailed("unsupported", "this daemon holds no spec")
+        await self._allow(payload.host)
+        return messages.SpecAllowResult().SerializeToString()
+
+
+def create_handler(dependencies: HandlerDependencies) -> Handler:
+    """Return the handler of this module's kind."""
+    return _SpecAllow(dependencies.allow_spec_values)

@@ -1,0 +1,62 @@
+"""The values of the spec that this node may apply, where they need approvers. See docs/approvals.md, "Specs".
+
+A value is allowed once an approved `spec.allow` has named it, or if it arrived while no approvers were in force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from bettercompute.daemon.journal.records import SPEC_DOCUMENT, PutDocument
+from bettercompute.pki.quorum import ApproverSet
+from bettercompute.protocol import messages
+from bettercompute.protocol.powers import POWERS, approved_values, value_sha256
+
+__all__ = ["AllowedValues"]
+
+_DOCUMENT: Final = "spec-allowed"
+# The document begins with its format, so it is never empty: an empty document would be deleted.
+_FORMAT: Final = b"\x01"
+_DIGEST_BYTES: Final = 32
+_KEPT_MAX: Final = 64
+
+
+class AllowedValues:
+    """The digests of the newest allowed values. The caller writes the documents that it returns to the journal."""
+
+    def __init__(self, documents: Mapping[str, bytes], *, approvers: Callable[[], ApproverSet]) -> None:
+        self._approvers = approvers
+        stored = documents.get(_DOCUMENT)
+        if stored is None:
+            # This document is written with every spec. So a spec without it is from a release that asked nobody, and
+            # its values are in effect.
+            host = messages.DesiredStateBody.FromString(documents.get(SPEC_DOCUMENT, b"")).full.host
+            self._digests = [value_sha256(value) for value in approved_values(host).values()]
+        else:
+            self._digests = [stored[at : at + _DIGEST_BYTES] for at in range(len(_FORMAT), len(stored), _DIGEST_BYTES)]
+
+    def unapproved(self, host: messages.HostSection) -> list[str]:
+        """Return the units of `host` that wait for approvers."""
+        return [
+            name
+            for name, value in approved_values(host).items()
+            if self._needs_approval(name) and value_sha256(value) not in self._digests
+        ]
+
+    def allow(self, host: messages.HostSection) -> PutDocument:
+        """Allow the values that approvers have signed."""
+        return self._add([value_sha256(value) for value in approved_values(host).values()])
+
+    def arrived(self, host: messages.HostSection) -> PutDocument:
+        """Note the values of a new generation. Those that are allowed stay so, even if approvers come later."""
+        waiting = self.unapproved(host)
+        return self._add([value_sha256(value) for name, value in approved_values(host).items() if name not in waiting])
+
+    def _needs_approval(self, name: str) -> bool:
+        approvers = self._approvers()
+        return bool(approvers.keys) and not POWERS[name].tiers.isdisjoint(approvers.tiers)
+
+    def _add(self, digests: list[bytes]) -> PutDocument:
+        self._digests = [*(digest for digest in self._digests if digest not in digests), *digests][-_KEPT_MAX:]
+        return PutDocument(_DOCUMENT, _FORMAT + b"".join(self._digests))
