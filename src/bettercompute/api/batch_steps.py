@@ -14,10 +14,12 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.id_prefixes import BatchId
+from bettercompute.rollouts.pace import OPEN
 from bettercompute.services import rollouts
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands import runs
 from bettercompute.services.commands.targets import BATCH_NODES_MAX
+from bettercompute.store import rollouts as stored_rollouts
 
 router = APIRouter(prefix="/v1/batches", tags=["commands"])
 
@@ -60,6 +62,8 @@ class CancelBatchAnswer(BaseModel):
     """Commands that were cancelled before they were sent."""
     requested: list[str]
     """Commands in flight, whose nodes are asked to stop them."""
+    rollout_cancelled: bool = False
+    """The batch belongs to a rollout that was open, and that starts no more nodes."""
 
 
 @router.post("/{batch_id}/steps")
@@ -94,12 +98,15 @@ async def cancel(
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
 ) -> CancelBatchAnswer:
     """Cancel the commands of a batch, and its rollout. A batch that awaits approval is marked as refused."""
+    was_open = False
     if request.only_unacked:
         cancelled, requested = await cancelling.cancel_batch(
             context, batch_id=batch_id, cancelled_by=caller.name, reason=request.reason, only_unacked=True
         )
     else:
+        found = await stored_rollouts.get(context.database, rollout_ids=[batch_id])
+        was_open = any(rollout.state in OPEN for rollout in found)
         cancelled, requested = await rollouts.cancel_batch(
             context, batch_id=batch_id, cancelled_by=caller.name, reason=request.reason
         )
-    return CancelBatchAnswer(batch_id=batch_id, cancelled=cancelled, requested=requested)
+    return CancelBatchAnswer(batch_id=batch_id, cancelled=cancelled, requested=requested, rollout_cancelled=was_open)

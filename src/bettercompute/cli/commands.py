@@ -207,7 +207,9 @@ def _cancel_batch(client: ApiClient, batch: str, *, reason: str, json: bool) -> 
             f"{answer['batch_id']}: cancelled {cancelled} before they were sent, asked {requested} to stop",
             markup=False,
         )
-    if not cancelled and not requested:
+    if answer.get("rollout_cancelled"):
+        output.note("its rollout is cancelled, and starts no more nodes")
+    elif not cancelled and not requested:
         output.fail("too late: every command of the run has ended")
 
 

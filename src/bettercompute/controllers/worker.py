@@ -41,10 +41,11 @@ class Worker:
         trust_domain: str | None = None,
         allowed_references: tuple[str, ...] = (),
         authorities: Callable[[], Mapping[str, x509.Certificate]] = dict,
+        context: ServiceContext | None = None,
     ) -> None:
-        """`holder` names this process in the database. Without `trust_domain` it runs no rollouts."""
+        """`holder` names this process in the database. Without `context` or `trust_domain` it runs no rollouts."""
         rollout_controllers: list[Controller] = []
-        if trust_domain is not None:
+        if context is None and trust_domain is not None:
             context = ServiceContext(
                 database=database,
                 world=world,
@@ -52,6 +53,7 @@ class Worker:
                 signing=signing,
                 allowed_references=allowed_references,
             )
+        if context is not None:
             rollout_controllers.append(RolloutController(context))
         metrics = (
             [] if registry is None else [FleetMetricsController(database, registry=registry, authorities=authorities)]

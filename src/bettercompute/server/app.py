@@ -51,7 +51,7 @@ from bettercompute.server.keys import (
     worker_signing,
 )
 from bettercompute.server.relay import GatewayRelay
-from bettercompute.services.context import ServiceContext
+from bettercompute.server.service_context import service_context
 from bettercompute.services.installation import Installation, publish_trust, signs_commands
 from bettercompute.services.join import JoinService
 from bettercompute.services.keys import KeyRing
@@ -257,7 +257,8 @@ async def _open_join_parts(
         signing=functools.cache(lambda: worker_signing(folder, world=world)),
     )
     tokens = WorkloadTokenIssuer(
-        ServiceContext(database=database, world=world, trust_domain=config.pki.trust_domain),
+        # Workload tokens have keys of their own, and a gateway must not load the worker key for them.
+        service_context(config, database=database, signing=None, world=world),
         store=secrets,
         settings=IdentitySettings(issuer=config.identity.issuer, audiences=tuple(config.identity.audiences)),
     )
@@ -342,7 +343,7 @@ def _start_worker(
         signing=signing,
         registry=registry,
         trust_domain=config.pki.trust_domain,
-        allowed_references=tuple(config.secrets.allow),
+        context=service_context(config, database=database, signing=signing, world=world),
     )
     worker.start()
     stack.push_async_callback(worker.stop)

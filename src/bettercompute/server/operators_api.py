@@ -7,6 +7,7 @@ import this module.
 from __future__ import annotations
 
 import contextlib
+from dataclasses import fields
 from pathlib import Path
 
 from prometheus_client import CollectorRegistry
@@ -20,6 +21,7 @@ from bettercompute.server.config import ServerConfig
 from bettercompute.server.host_checks import make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.joining import JoinParts
+from bettercompute.server.service_context import service_context
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
@@ -47,9 +49,9 @@ def start_api(
     """
     keys, installation = joining.keys, joining.installation
     finished = FinishedFeed(dsn, world=world)
+    services = service_context(config, database=joining.database, signing=signing, world=world)
     context = ApiContext(
-        database=joining.database,
-        world=world,
+        **{field.name: getattr(services, field.name) for field in fields(services)},
         finished=finished,
         registry=registry,
         doctor=make_doctor(
@@ -67,7 +69,6 @@ def start_api(
             join_encryption_key=keys.read().join_encryption.public_key(),
         ),
         provisioner=ProvisionService(joining.database, keys=keys, installation=installation, world=world),
-        trust_domain=config.pki.trust_domain,
         site=config.pki.site,
         trust=RotationService(
             joining.database,
@@ -76,9 +77,7 @@ def start_api(
             signing=signing,
             world=world,
         ),
-        signing=signing,
-        tunnels=_tunnels(config, joining=joining, signing=signing, world=world, relay=relay),
-        allowed_references=tuple(config.secrets.allow),
+        tunnels=_tunnels(config, services, relay=relay),
         secrets=joining.secrets,
         tokens=joining.tokens,
         node_link=config.console.node_link,
@@ -99,15 +98,10 @@ def start_api(
     return server.url
 
 
-def _tunnels(
-    config: ServerConfig, *, joining: JoinParts, signing: Signing | None, world: World, relay: TunnelRelay | None
-) -> TunnelService | None:
+def _tunnels(config: ServerConfig, services: ServiceContext, *, relay: TunnelRelay | None) -> TunnelService | None:
     if relay is None:
         return None
     recordings = Path(config.tunnels.recordings) if config.tunnels.recordings else None
     if recordings is not None:
         prepare_folder(recordings)
-    services = ServiceContext(
-        database=joining.database, world=world, trust_domain=config.pki.trust_domain, signing=signing
-    )
     return TunnelService(services, relay=relay, recordings=recordings)

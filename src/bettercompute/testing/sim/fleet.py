@@ -23,7 +23,7 @@ from bettercompute.services import pki_setup
 from bettercompute.services.installation import Installation, publish_trust
 from bettercompute.services.join import JoinService
 from bettercompute.services.keys import load_service_keys
-from bettercompute.store import tokens
+from bettercompute.store import api_tokens, tokens
 from bettercompute.store.database import Database, Queries
 from bettercompute.store.signing import Signing
 from bettercompute.store.tokens import NewToken
@@ -98,13 +98,18 @@ class Registrar:
 
     async def new_token(self, queries: Queries, node_id: str, *, lifetime_ms: int = 86_400_000) -> str:
         """Create a join token for a node that must join again, and return its text."""
+        # The node may be locked, or its clone connected. Only an administrator's join token replaces it then.
+        name = "operator"
+        await api_tokens.create(
+            queries, token_id=name, name=name, sha256=bytes(32), role="admin", created_by="simulator"
+        )
         secret = self._world.ids.random_bytes(join_token.SECRET_BYTES)
         token = NewToken(
             token_id=self._world.ids.uuid7(),
             secret_sha256=bytes.fromhex(join_token.secret_sha256(secret)),
             site=SITE,
             role="node",
-            created_by="operator",
+            created_by=name,
             lifetime_ms=lifetime_ms,
             node_id=node_id,
         )

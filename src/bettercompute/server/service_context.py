@@ -1,0 +1,24 @@
+"""Build the `ServiceContext` of a process. Every role takes it from here, so that none can forget a setting."""
+
+from __future__ import annotations
+
+from bettercompute.server.config import ServerConfig
+from bettercompute.services.context import ServiceContext
+from bettercompute.store.database import Database
+from bettercompute.store.signing import Signing
+from bettercompute.world import World
+
+__all__ = ["service_context"]
+
+
+def service_context(
+    config: ServerConfig, *, database: Database, signing: Signing | None, world: World
+) -> ServiceContext:
+    """Return the context. `signing` has no default, because None means that nothing is signed."""
+    return ServiceContext(
+        database=database,
+        world=world,
+        trust_domain=config.pki.trust_domain,
+        signing=signing,
+        allowed_references=tuple(config.secrets.allow),
+    )
