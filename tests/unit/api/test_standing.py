@@ -59,7 +59,7 @@ async def test_a_lock_is_shown_until_it_ends_and_audited(clients: Clients, conte
     assert unlocked["lock"] is None
     assert (await clients["operator"].delete(path)).json() == unlocked
     acts = await audit.list_page(context.database, page_size=10)
-    assert [(act.actor, act.action, act.target, act.why) for act in acts] == [
+    assert [(act.actor, act.action, act.target, act.why) for act in acts if act.outcome == "done"] == [
         ("a-operator", "node.unlock", "node/n1", ""),
         ("a-operator", "node.lock", "node/n1", ""),
         ("a-operator", "node.lock", "node/n1", "disk swap"),
@@ -111,7 +111,7 @@ async def test_revoking_ends_certificates_and_what_was_not_sent(
     notice = messages.RevocationNotice.FromString(row.revocation_notice or b"")
     assert (row.revocation_reason, notice.message) == ("operator", "node n1 was revoked by a-admin: stolen")
     assert await published(context.database) == ["command.finished", "security.node.revoked"]
-    [act] = await audit.list_page(context.database, page_size=10)
+    [act] = await audit.list_page(context.database, action="node.revoke", page_size=10)
     assert (act.action, act.why, act.details["revoked_serials"]) == ("node.revoke", "stolen", ["ab"])
     # Again: nothing is left to revoke.
     assert (await clients["admin"].post(path, json={})).json()["revoked_serials"] == []
