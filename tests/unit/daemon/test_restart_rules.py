@@ -1,5 +1,6 @@
 """What a daemon checks before it lets a command restart it, and where it signs the outcome."""
 
+import asyncio
 import os
 import threading
 from dataclasses import replace
@@ -16,11 +17,13 @@ from bettercompute.daemon.launcher import Launch
 from bettercompute.daemon.releases import ReleaseRefused, Releases
 from bettercompute.pki import certificates, keyfiles
 from bettercompute.protocol import messages
+from bettercompute.protocol.tunnel_requests import ExecRequest
 from bettercompute.session.node.authority import CommandAuthority
 from bettercompute.system import SystemClock
 from tests.e2e.releases import make_release
 from tests.unit.daemon import test_node_reboot
 from tests.unit.daemon.test_executor import bench as bench  # noqa: PLC0414 - a fixture
+from tests.unit.daemon.tunnel_bench import bench_in
 
 reboot_bench = test_node_reboot.bench
 
@@ -78,3 +81,20 @@ async def test_a_key_in_a_device_signs_off_the_event_loop(bench):
 @pytest.mark.parametrize("unit", ["bcd.service", "better-compute.service"])
 def test_a_child_that_runs_out_of_memory_does_not_stop_the_service(unit):
     assert "OOMPolicy=continue" in read_template(unit).splitlines()
+
+
+async def test_open_tunnels_and_the_programs_of_units_count_as_work(tmp_path):
+    async with bench_in(tmp_path).running() as tunnels:
+        node = tunnels.agent.node
+        other_work = node.executor._parts.dependencies.other_work
+        runner = node._start_unit("k8s_join")
+        program = asyncio.create_task(
+            runner._unit._parts.run_program(("/bin/sleep", "60"), environment={}, timeout_ms=60_000, limit_bytes=1)
+        )
+        tunnel = await tunnels.open(ExecRequest(argv=("sh", "-c", "echo; exec sleep 60")))
+        await tunnel.receive()
+        unit, opened = other_work()
+        assert (unit, opened.startswith("tunnel "), "(exec by " in opened) == ("unit host.k8s_join", True, True)
+        program.cancel()
+        await asyncio.gather(program, runner.close(), return_exceptions=True)
+        assert other_work() == [opened]
