@@ -33,6 +33,8 @@ SMALL = {
 }
 # Read whole because somebody asks for the whole, with the reason.
 WHOLE = {
+    "doctor.not_told": "an operator's check of all connected nodes",
+    "doctor.presence": "an operator's overview, counted over all nodes",
     "nodes.state_counts": "an operator's overview, counted over all nodes",
     "nodes.with_digits": "once, where an operator names a node that there is not",
     "tokens.revoke_tpms": "once, when an operator registers the TPM of a named node",

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from bettercompute import telemetry
 from bettercompute.pki import certificates
-from bettercompute.store import doctor
+from bettercompute.store import doctor, nodes
 from bettercompute.store.database import Database
 
 __all__ = ["FleetMetricsController", "fleet_gauges"]
@@ -53,7 +53,7 @@ class FleetMetricsController:
     async def reconcile(self) -> bool:
         """Set the gauges. If the database does not answer they have no value, because an old one would look healthy."""
         try:
-            counts = await doctor.nodes_by_state(self._database)
+            counts = await nodes.state_counts(self._database)
             gateways = await doctor.gateways(self._database)
             now_ms = (await doctor.server(self._database)).now_ms
         finally:

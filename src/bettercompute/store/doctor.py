@@ -138,11 +138,6 @@ async def other_set(queries: Queries, *, epoch: int | None, sha256: bytes | None
     return [(AffectedNode(node_id=row["node_id"]), row["trust_version"]) for row in rows]
 
 
-async def nodes_by_state(queries: Queries) -> dict[str, int]:
-    """Return the number of nodes in each state that has any."""
-    return {row["state"]: row["nodes"] for row in await queries.fetch("doctor.nodes_by_state")}
-
-
 async def presence(queries: Queries) -> Presence:
     """Return how many of the nodes that should be connected are not."""
     [row] = await queries.fetch("doctor.presence", named_max=NAMED_MAX + 1)

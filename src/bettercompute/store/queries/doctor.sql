@@ -1,4 +1,4 @@
--- Queries of `doctor`. Each reads a limited number of rows, whatever the size of the fleet.
+-- Queries of `doctor`. Each returns a limited number of rows, whatever the size of the fleet.
 
 -- name: doctor.server
 -- other: read
@@ -71,10 +71,6 @@ SELECT s.node_id, s.trust_version FROM node_sessions s
  WHERE s.gateway_id IS NOT NULL
    AND (s.approver_set_epoch IS DISTINCT FROM :epoch::bigint OR s.approver_set_sha256 IS DISTINCT FROM :sha256::bytea)
  ORDER BY s.node_id LIMIT :named_max;
-
--- name: doctor.nodes_by_state
--- other: read; one scan of the nodes, for metrics
-SELECT state, count(*) AS nodes FROM nodes GROUP BY state;
 
 -- name: doctor.presence
 -- other: read; one scan of the nodes that have connected before and may connect now
