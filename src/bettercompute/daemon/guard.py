@@ -107,7 +107,7 @@ def _supervise(home: Path, program: list[str], launch: dict[str, Any], *, resets
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
     run = _Run()
     while True:
-        readable, _, _ = select.select([signals, notifications], [], [])
+        readable, _, _ = select.select([signals, notifications.fileno()], [], [])
         for received in os.read(signals, 256) if signals in readable else b"":
             run.stopped |= received in _STOP_SIGNALS
             if received in _FORWARDED_SIGNALS:
