@@ -54,6 +54,7 @@ COUNTS: Mapping[str, int] = {
     "Hello.running_command_ids": limits.MAX_RUNNING_COMMANDS,
     "InstanceStatus.addresses": limits.MAX_ADDRESSES,
     "Signature.certificate_chain": limits.MAX_CHAIN_CERTIFICATES,
+    "SectionState.units": limits.MAX_SPEC_SECTIONS,
     "StatusReport.conditions": limits.MAX_CONDITIONS,
     "StatusReport.discovered": limits.MAX_DISCOVERED,
     "StatusReport.instances": limits.MAX_INSTANCES,
