@@ -50,6 +50,14 @@ def failures_overlooked(patch):
     misread(patch, failed=0, canaries_failed=0)
 
 
+def newer_decisions_overlooked(patch):
+    rewrite_sql(patch, r"AND w.superseded_by = ''", "AND false")
+
+
+def lost_nodes_free_their_places(patch):
+    patch.setattr(pace.RolloutProgress, "places_taken", property(lambda progress: progress.running))
+
+
 def ends_overlooked(patch):
     patch.setattr(controller, "next_step", lambda *_: workflows.Wait())
 
@@ -59,6 +67,8 @@ def ends_overlooked(patch):
     [
         (nodes_at_work_not_counted, "the concurrency limit is never exceeded"),
         (waiting_nodes_overlooked, "every node gets the command"),
+        long(newer_decisions_overlooked, "no node ends on a withdrawn value"),
+        long(lost_nodes_free_their_places, "no rollout loses more nodes than its limits allow"),
         long(lost_journal_taken_for_unsent, "no node gets the command twice"),
         long(failures_overlooked, "one failure too many halts a rollout"),
         long(ends_overlooked, "every rollout ends"),
