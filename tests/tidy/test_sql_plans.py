@@ -33,6 +33,7 @@ SMALL = {
 }
 # Read whole because somebody asks for the whole, with the reason.
 WHOLE = {
+    "api_tokens.unsent_commands": "once, when an administrator revokes a token",
     "doctor.not_told": "an operator's check of all connected nodes",
     "doctor.presence": "an operator's overview, counted over all nodes",
     "nodes.state_counts": "an operator's overview, counted over all nodes",

@@ -143,7 +143,14 @@ async def test_bytes_go_both_ways_and_all_is_on_record(site, clients, context) -
     }
     assert {name: found[name] for name in expected} == expected
     [entry] = await context.database.fetch(
-        "audit.list_of_target", target="node/n1", actor=None, action=None, before="\uffff", page_size=10
+        "audit.list_of_target",
+        since_ms=None,
+        until_ms=None,
+        target="node/n1",
+        actor=None,
+        action=None,
+        before="\uffff",
+        page_size=10,
     )
     assert (entry["actor"], entry["action"], entry["why"]) == ("a-admin", "tunnel.open", "disk full")
     assert (await clients["operator"].get(f"/v1/tunnels/{found['tunnel_id'][:13]}")).json() == found
@@ -432,3 +439,10 @@ async def test_the_command_line_lists_shows_and_ends_tunnels(site, clients) -> N
     assert "LANG TERM" in shown
     assert "a-operator ended the tunnel" in shown
     assert "has ended" in await asyncio.to_thread(run, "end", row["tunnel"])
+
+
+async def test_ending_a_console_session_closes_its_tunnel(site, clients) -> None:
+    session = (await clients["operator"].post("/v1/sessions")).json()
+    async with site.open(token=session["token"]) as client:
+        await clients["admin"].delete(f"/v1/sessions/{session['session_id']}")
+        assert (await closed(client)).reason == "access-revoked"
