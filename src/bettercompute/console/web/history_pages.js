@@ -67,9 +67,8 @@ export function auditPage() {
       filter("actor", "Actor"),
       filter("action", "Action, as node.lock"),
       filter("target", "Target, as node/web-7"),
-      moment("since"),
-      moment("until"),
     ),
+    h("div", { class: "top" }, moment("since"), moment("until")),
     pages(
       query("/v1/audit", filters),
       "No entry matches. A filter takes the whole name, as node.lock or node/web-7.",
