@@ -1,7 +1,7 @@
 """Generates the pages of docs/ that the code knows better: `make docs`, or `python -m docs.generate`.
 
-What is generated: everything below reference/. A test renders it in memory and compares, so a page that no longer
-agrees with the code cannot be committed.
+What is generated: everything below reference/, and the table in security.md. A test renders it in memory and compares,
+so a page that disagrees with the code cannot be committed.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from docs.generators import (
     command_line,
     module_map,
     openapi,
+    powers,
     protocol_reference,
     states,
     telemetry_reference,
@@ -25,6 +26,7 @@ ROOT = DOCS.parent
 GENERATED_FOLDERS = ("reference",)
 
 PAGES: Mapping[str, Callable[[], str]] = {
+    "security.md": lambda: powers.page(DOCS / "security.md"),
     "reference/map.md": lambda: module_map.page(ROOT),
     "reference/states.md": states.page,
     "reference/cli.md": command_line.page,

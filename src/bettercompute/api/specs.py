@@ -23,8 +23,8 @@ from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
 from bettercompute.delivery.spec_generations import SECTIONS
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import specs as services
 from bettercompute.services.secrets.rules import check_unit_rights
+from bettercompute.services.spec_decisions import decide
 from bettercompute.services.specs import with_sections
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import specs
@@ -118,6 +118,8 @@ class SetAnswer(BaseModel):
     changed: list[str]
     dry_run: bool
     spec: dict[str, Any]
+    approval_batch_id: str | None = None
+    """The batch that approvers must sign before the node applies the new values."""
 
 
 @router.get("")
@@ -218,7 +220,7 @@ async def _set(
     if newest is not None:
         current = messages.DesiredStateBody.FromString(newest.body).full
         check_unit_rights(edit(current).host, held=current.host, caller=caller)
-    result = await services.set_spec(
+    decision = await decide(
         context,
         node_id=node_id,
         edit=edit,
@@ -228,6 +230,7 @@ async def _set(
         dry_run=request.dry_run,
         parts=parts,
     )
+    result = decision.result
     return SetAnswer(
         node_id=node_id,
         generation=result.generation,
@@ -235,6 +238,7 @@ async def _set(
         changed=list(result.changed),
         dry_run=request.dry_run,
         spec=spec_json(result.spec),
+        approval_batch_id=decision.approval_batch_id,
     )
 
 

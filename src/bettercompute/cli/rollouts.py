@@ -267,10 +267,12 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
     body = request_body(run_options) | change
     client = output.run(lambda: ApiClient.from_environment(api))
     rollout = output.run(lambda: begin_rollout(client, body, run_options))
-    if rollout["version"] and rollout["approvals_required"]:
+    if rollout["approvals_required"]:
+        version = rollout["version"]
+        why = f"{version} is a downgrade for some of these nodes" if version else "this value acts as root on the nodes"
         output.note(
-            f"APPROVAL_REQUIRED: {rollout['version']} is a downgrade for some of these nodes, and approvers must sign "
-            f"before any node gets it: better-compute approve {rollout['rollout_id']}"
+            f"APPROVAL_REQUIRED: {why}, and approvers must sign before any node gets it: "
+            f"better-compute approve {rollout['rollout_id']}"
         )
     if not detach:
         _finish(client, output.run(lambda: follow_own_rollout(client, rollout, quiet=json)), json=json)

@@ -68,6 +68,10 @@ def set_spec(
         result = output.run(lambda: client.patch(_path(node_id), {**body, "sections": {section: value}}))
     else:
         result = output.run(lambda: client.put(_path(node_id), {**body, "spec": value}))
+    if batch_id := result.get("approval_batch_id"):
+        output.note(
+            f"APPROVAL_REQUIRED: the node applies this once approvers have signed: better-compute approve {batch_id}"
+        )
     status = None
     if wait_ms is not None and not dry_run:
         status = output.run(lambda: _wait(client, node_id, result["generation"], timeout_s=wait_ms / 1000))

@@ -21,6 +21,7 @@ from bettercompute.delivery.pending_reasons import WaitingFor, describe_missing_
 from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import SPEC_ALLOW
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.rollouts import pace as pacing
 from bettercompute.rollouts import workflows
@@ -54,6 +55,7 @@ from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enq
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.specs import set_specs_in, with_sections
 from bettercompute.services.upgrade_outcome import shortfall
+from bettercompute.session.tunnels import TunnelReason
 from bettercompute.store import approvers, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Transaction
@@ -339,6 +341,8 @@ class RolloutController:
             issued_by=rollout.created_by,
             why=rollout.why or f"rollout {rollout.rollout_id}",
         )
+        if rollout.held:
+            await self._send_approvals(transaction, rollout, nodes)
         started: list[StartedNode] = []
         for node in nodes:
             result = results[node.subject]
@@ -346,6 +350,17 @@ class RolloutController:
             started.append(StartedNode(workflow_id=node.workflow_id, data=data))
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
         return started
+
+    async def _send_approvals(
+        self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> None:
+        """Release each node's `spec.allow` at its turn, so that nobody can apply the approved value any sooner."""
+        held = {node.command_id: SPEC_ALLOW in node.capabilities for node in nodes if node.command_id is not None}
+        needed = [command_id for command_id, capable in held.items() if capable]
+        await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=needed)
+        await services.cancel_commands(
+            self._context, transaction, sorted(held.keys() - needed), asked_by=ACTOR, why="this bcd does not need it"
+        )
 
     async def _halt(self, transaction: Transaction, rollout: StoredRollout, *, reason: str, message: str) -> None:
         await self._set_state(transaction, rollout, RolloutState.HALTED, reason=reason, message=message)
@@ -432,6 +447,8 @@ def _workflow_snapshot(rollout: StoredRollout, node: RunningNode) -> WorkflowSna
         parts = parts_left(rollout.sections, node.superseded_parts) or rollout.sections
         section = section_snapshot(report, parts, generation=int(node.data.get("generation", 0)))
         section = replace(section, unchanged=bool(node.data.get("unchanged")))
+        if rollout.held and section.reason == TunnelReason.APPROVAL_REQUIRED:
+            section = replace(section, failed=False)  # the spec has arrived before its approval
     return WorkflowSnapshot(
         now_ms=rollout.now_ms,
         started_at_ms=node.started_at_ms,

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Final, TypeAlias
 
 from bettercompute.delivery.commands import IN_FLIGHT, CommandState
-from bettercompute.delivery.spec_parts import section_of
+from bettercompute.delivery.spec_parts import UNITS, section_of
 from bettercompute.protocol import messages
 
 SENT_WITHIN_MS: Final = 60_000
@@ -148,11 +148,12 @@ def section_snapshot(report: messages.StatusReport, sections: Sequence[str], *, 
 
 
 def _state_of_part(part: str, state: messages.SectionState | None) -> messages.SectionState | None:
-    """Leave the failures of other units out of the state of huge pages.
-
-    A daemon reserves the pages before it reports, and names their failures first. Other units work in the background,
-    so a report that does not name them proves nothing about them.
-    """
+    """Leave the failures of other units out of the state of a unit."""
+    if state is not None and state.units and part in UNITS:
+        converged = messages.UnitState(convergence=messages.SECTION_CONVERGENCE_CONVERGED)
+        unit = next((unit for unit in state.units if unit.unit == part), converged)
+        return messages.SectionState(convergence=unit.convergence, reason=unit.reason, message=unit.message)
+    # An older daemon reports no units. It reserves huge pages before it reports, and names their failures first.
     if part == "host.huge_pages" and state is not None and state.message.startswith(("telemetry: ", "k8s_join: ")):
         return messages.SectionState(convergence=messages.SECTION_CONVERGENCE_CONVERGED)
     return state

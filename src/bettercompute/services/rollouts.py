@@ -18,8 +18,9 @@ from bettercompute.delivery.commands import TERMINAL, CommandState
 from bettercompute.delivery.spec_parts import section_of
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import KINDS
+from bettercompute.protocol.kinds import ALLOW_KIND, KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
+from bettercompute.protocol.powers import approved_values
 from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import DOWNGRADE_KIND, RELEASE_KINDS, UPGRADE_KIND
@@ -43,6 +44,7 @@ from bettercompute.services.commands.enqueue import EnqueueRequest, check_times,
 from bettercompute.services.commands.targets import Targets, choose, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.rules import check_host_units, check_references, check_unit_rights
+from bettercompute.services.spec_decisions import allow_payload
 from bettercompute.services.specs import with_access_rules, with_sections
 from bettercompute.services.superseding import supersede_parts, supersede_upgrades
 from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts, superseding
@@ -121,6 +123,8 @@ class _Plan:
     """These nodes have the change already. They are skipped at once, so that nothing waits for an offline one."""
     payloads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     """The payload of each node that gets a command, in a downgrade that approvers must sign."""
+    allow: Mapping[str, Any] | None = None
+    """The payload of the `spec.allow` that each node gets together with the spec."""
 
 
 async def begin(context: ServiceContext, request: RolloutRequest) -> str:
@@ -434,7 +438,15 @@ async def _supersede(
 ) -> None:
     node_ids, message = [node.node_id for node in plan.nodes], f"superseded by rollout {rollout_id}"
     if plan.type is WorkflowType.SPEC:
-        await supersede_parts(transaction, older, node_ids=node_ids, parts=_parts(request), message=message)
+        await supersede_parts(
+            context,
+            transaction,
+            older,
+            node_ids=node_ids,
+            parts=_parts(request),
+            asked_by=request.asked_by,
+            message=message,
+        )
     elif plan.kind in RELEASE_KINDS:
         version = request.version or str(request.payload.get("target_version"))
         await supersede_upgrades(
@@ -468,13 +480,15 @@ async def _plan(context: ServiceContext, transaction: Transaction, request: Roll
         unchanged = await _nodes_up_to_date(
             context, transaction, request.spec, parts=_parts(request), node_ids=[node.node_id for node in nodes]
         )
+        allow = await allow_payload(transaction, approved_values(request.spec.host))
         return _Plan(
             type=WorkflowType.SPEC,
             kind="",
             nodes=nodes,
             timeout_ms=CONVERGE_MS,
-            needs_approval=False,
+            needs_approval=allow is not None and len(unchanged) < len(nodes),
             unchanged=unchanged,
+            allow=allow,
         )
     command = _command_request(request)
     run = await plan_run(transaction, command)
@@ -507,7 +521,7 @@ async def _nodes_up_to_date(
         for node in await rollouts.reported_specs(queries, node_ids=page, sections=sections):
             current = messages.DesiredStateBody.FromString(node.body).full
             status = section_snapshot(
-                messages.StatusReport.FromString(node.report), sections, generation=node.since_generation
+                messages.StatusReport.FromString(node.report), parts, generation=node.since_generation
             )
             if status.converged and current == with_sections(current, dict.fromkeys(parts, wanted)):
                 applied.add(node.node_id)
@@ -566,7 +580,8 @@ async def _hold_commands(
         return {}
     run = replace(
         _command_request(request),
-        kind=plan.kind,
+        kind=plan.kind or ALLOW_KIND,
+        payload=plan.allow or request.payload,
         payloads_by_node=plan.payloads,
         unbatched=False,
         targets=Targets(node_ids=[node.node_id for node in plan.nodes if node.node_id not in plan.unchanged]),

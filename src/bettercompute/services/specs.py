@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from bettercompute.delivery.access_section import with_ticket_keys
@@ -15,9 +15,8 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import audit_content
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.superseding import supersede_parts
 from bettercompute.services.unknown_node import no_node
-from bettercompute.store import audit, specs, superseding
+from bettercompute.store import audit, specs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.signing import Signing, signer_of
 from bettercompute.store.specs import LockedSpec
@@ -42,19 +41,12 @@ async def set_spec(
     why: str = "",
     expected_generation: int | None = None,
     dry_run: bool = False,
-    parts: Sequence[str] = (),
 ) -> SpecResult:
     """Apply `edit` to the current spec and publish the result, unless nothing changed.
-
-    `parts` are those that an operator decides hereby. No older rollout sets them afterwards, even if nothing changed.
 
     Raises `Refused` for an unknown node, or if the node's generation is not `expected_generation`.
     """
     async with context.database.transaction() as transaction:
-        if parts and not dry_run:
-            older = await superseding.lock(transaction, kind="", node_id=node_id)
-            message = f"superseded by a spec that {issued_by} has set"
-            await supersede_parts(transaction, older, node_ids=[node_id], parts=parts, message=message)
         return await set_spec_in(
             context,
             transaction,

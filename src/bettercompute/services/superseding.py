@@ -20,18 +20,24 @@ _UNFINISHED = (WorkflowState.WAITING, WorkflowState.RUNNING, WorkflowState.FAILE
 
 
 async def supersede_parts(
+    context: ServiceContext,
     transaction: Transaction,
     older: Sequence[StoredRollout],
     *,
     node_ids: Sequence[str],
     parts: Sequence[str],
+    asked_by: str,
     message: str,
 ) -> None:
     """Take these parts of the spec, on these nodes, out of the locked spec rollouts `older`."""
+    command_ids: list[str] = []
     for rollout in older:
         left = parts_left(rollout.sections, parts)
         if len(left) < len(rollout.sections) or inner_parts(left, parts):
-            await _supersede(transaction, rollout, node_ids, _UNFINISHED, parts=parts, left=left, message=message)
+            command_ids += await _supersede(
+                transaction, rollout, node_ids, _UNFINISHED, parts=parts, left=left, message=message
+            )
+    await _cancel(context, transaction, command_ids, asked_by=asked_by, message=message)
 
 
 async def supersede_upgrades(
@@ -49,6 +55,12 @@ async def supersede_upgrades(
     for rollout in older:
         states = (WorkflowState.WAITING,) if rollout.version == version else _UNFINISHED
         command_ids += await _supersede(transaction, rollout, node_ids, states, message=message)
+    await _cancel(context, transaction, command_ids, asked_by=asked_by, message=message)
+
+
+async def _cancel(
+    context: ServiceContext, transaction: Transaction, command_ids: Sequence[str], *, asked_by: str, message: str
+) -> None:
     if command_ids:
         await commands.request_cancel(
             transaction,

@@ -12,6 +12,7 @@ from bettercompute.services import releases
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue
 from bettercompute.services.commands.targets import Targets
+from bettercompute.services.spec_decisions import decide
 from bettercompute.services.specs import set_spec
 from tests.unit.controllers.test_rollouts import (
     FAILED,
@@ -69,10 +70,10 @@ async def test_a_newer_spec_takes_only_its_own_parts_out_of_an_older_rollout(con
     spec = messages.NodeSpec(daemon={"log_level": "debug"}, host=pages[0])
     older = await begin(context, kind="", spec=spec, max_concurrency="5")
     newer = messages.NodeSpec(host=pages[1])
-    await set_spec(context, node_id="n1", edit=lambda _: newer, issued_by="ben", parts=["host.huge_pages"])
+    await decide(context, node_id="n1", edit=lambda _: newer, issued_by="ben", parts=["host.huge_pages"])
     for part in ("daemon", "host"):  # keeping a value is a decision too
-        await set_spec(context, node_id="n2", edit=lambda same: same, issued_by="ben", parts=[part])
-    await set_spec(context, node_id="n3", edit=lambda same: same, issued_by="ben", parts=["host"], dry_run=True)
+        await decide(context, node_id="n2", edit=lambda same: same, issued_by="ben", parts=[part])
+    await decide(context, node_id="n3", edit=lambda same: same, issued_by="ben", parts=["host"], dry_run=True)
     await begin(context, kind="", spec=newer, targets=Targets(node_ids=["n4"]))
     await step(context)
     assert await spec_of(context, "n1") == messages.NodeSpec(daemon=spec.daemon, host=pages[1])

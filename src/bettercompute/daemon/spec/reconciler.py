@@ -248,7 +248,9 @@ def _converge_section(
     try:
         state.message = section.converge(spec)[:MAX_SENTENCE_CHARS]
     except SectionFailed as problem:
-        state.MergeFrom(_state_of(problem))
+        whole = _state_of(problem)
+        state.convergence, state.reason, state.message = whole.convergence, whole.reason, whole.message
+        state.units.extend(map(_state_of, problem.causes))
     except Exception as error:
         # A section that hits a bug is reported as failed. The rest of the node keeps running.
         log.exception("a section failed", section=name)
@@ -259,14 +261,13 @@ def _converge_section(
     return state
 
 
-def _state_of(problem: SectionFailed) -> messages.SectionState:
+def _state_of(problem: SectionFailed) -> messages.UnitState:
     pending = isinstance(problem, SectionPending)
-    return messages.SectionState(
-        section=problem.unit,
+    return messages.UnitState(
+        unit=problem.unit,
         convergence=messages.SECTION_CONVERGENCE_CONVERGING if pending else messages.SECTION_CONVERGENCE_FAILED,
         reason=problem.reason,
         message=problem.message[:MAX_SENTENCE_CHARS],
-        units=map(_state_of, problem.causes),
     )
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol import messages
-from bettercompute.services import rollouts, specs
+from bettercompute.services import rollouts, spec_decisions
 from bettercompute.services.commands.targets import Targets
 from bettercompute.testing.sim.check_rollouts import OVERRULED
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
@@ -48,7 +48,7 @@ async def _overtake(context: SimulationContext) -> None:
 
 async def _overrule(context: SimulationContext, node_id: str) -> None:
     spec = messages.NodeSpec(daemon=messages.DaemonSection(status_interval_ms=context.rng.randrange(100_000, 600_000)))
-    await specs.set_spec(
+    await spec_decisions.decide(
         context.services, node_id=node_id, edit=lambda _: spec, issued_by=OPERATOR, why=OVERRULED, parts=["daemon"]
     )
 

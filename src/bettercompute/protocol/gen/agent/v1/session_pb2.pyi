@@ -2005,10 +2005,8 @@ class SectionState(_message.Message):
     generation: _builtins.int
     """The generation that this is about."""
     @_builtins.property
-    def units(self) -> _containers.RepeatedCompositeFieldContainer[Global___SectionState]:
-        """The units that keep the section from converging, named like `host.telemetry`. If there are any, all other units
-        have converged.
-        """
+    def units(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnitState]:
+        """The units that keep the section from converging, at most 64. If there are any, all other units have converged."""
 
     def __init__(
         self,
@@ -2019,7 +2017,7 @@ class SectionState(_message.Message):
         reason: _builtins.str = ...,
         message: _builtins.str = ...,
         generation: _builtins.int = ...,
-        units: _abc.Iterable[Global___SectionState] | None = ...,
+        units: _abc.Iterable[Global___UnitState] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -2028,6 +2026,40 @@ class SectionState(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SectionState: _TypeAlias = SectionState  # noqa: Y015
+
+@_typing.final
+class UnitState(_message.Message):
+    """How one field of a section stands that is applied on its own."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNIT_FIELD_NUMBER: _builtins.int
+    CONVERGENCE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    unit: _builtins.str
+    """Section and field, as in `host.telemetry`."""
+    convergence: Global___SectionConvergence.ValueType
+    """How it stands."""
+    reason: _builtins.str
+    """A short stable code."""
+    message: _builtins.str
+    """A sentence for people."""
+    def __init__(
+        self,
+        *,
+        unit: _builtins.str = ...,
+        convergence: Global___SectionConvergence.ValueType = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["convergence", b"convergence", "message", b"message", "reason", b"reason", "unit", b"unit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnitState: _TypeAlias = UnitState  # noqa: Y015
 
 @_typing.final
 class Condition(_message.Message):

@@ -1,0 +1,168 @@
+"""An operator sets parts of one node's spec: older rollouts yield, and approvers are asked where they must be.
+
+The node itself refuses values that lack approval, so this module only saves the operator a second step. See
+docs/approvals.md, "Specs".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from google.protobuf.json_format import MessageToDict
+
+from bettercompute import telemetry
+from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.spec_parts import section_of
+from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import SPEC_ALLOW
+from bettercompute.protocol.kinds import ALLOW_KIND, KINDS
+from bettercompute.protocol.powers import approved_values
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.approvals import quorum
+from bettercompute.services.commands import payloads
+from bettercompute.services.commands.cancel import withdraw_approval
+from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.specs import SpecResult, set_spec_in
+from bettercompute.services.superseding import supersede_parts
+from bettercompute.session.tunnels import TunnelReason
+from bettercompute.store import commands, releases, rollouts, specs, superseding
+from bettercompute.store.api_tokens import Login
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["Decision", "allow_payload", "decide"]
+
+_REQUESTS_READ_MAX: Final = 100
+_Values = Mapping[str, messages.HostSection]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """The spec after the request, and the batch that approvers must sign before the node applies all of it."""
+
+    result: SpecResult
+    approval_batch_id: str | None = None
+
+
+async def decide(
+    context: ServiceContext,
+    *,
+    node_id: str,
+    edit: Callable[[messages.NodeSpec], messages.NodeSpec],
+    parts: Sequence[str],
+    issued_by: str,
+    why: str = "",
+    expected_generation: int | None = None,
+    dry_run: bool = False,
+) -> Decision:
+    """Like `specs.set_spec`. No older rollout sets `parts` afterwards, even if nothing changed.
+
+    The caller has checked that `issued_by` may set these values.
+    """
+    async with context.database.transaction() as transaction:
+        if not dry_run:
+            older = await superseding.lock(transaction, kind="", node_id=node_id)
+            message = f"superseded by a spec that {issued_by} has set"
+            await supersede_parts(
+                context, transaction, older, node_ids=[node_id], parts=parts, asked_by=issued_by, message=message
+            )
+        locked = await specs.lock(transaction, node_id=node_id)
+        result = await set_spec_in(
+            context,
+            transaction,
+            node_id=node_id,
+            edit=edit,
+            issued_by=issued_by,
+            why=why,
+            expected_generation=expected_generation,
+            dry_run=dry_run,
+        )
+        if dry_run or "host" not in map(section_of, parts):
+            return Decision(result=result)
+        before = {} if locked is None or locked.body is None else approved_values(locked.body.full.host)
+        after = approved_values(result.spec.host)
+        batch_id = await _ask(context, transaction, node_id=node_id, before=before, after=after, asked_by=issued_by)
+        return Decision(result=result, approval_batch_id=batch_id)
+
+
+async def allow_payload(queries: Queries, values: _Values) -> dict[str, Any] | None:
+    """Return the payload of the `spec.allow` that these values need. None: they need no approval."""
+    if not values or await quorum.approvers_for(queries, KINDS[ALLOW_KIND]) is None:
+        return None
+    payload = messages.SpecAllowPayload()
+    for value in values.values():
+        payload.host.MergeFrom(value)
+    return MessageToDict(payload, preserving_proto_field_name=True)
+
+
+async def _ask(
+    context: ServiceContext, transaction: Transaction, *, node_id: str, before: _Values, after: _Values, asked_by: str
+) -> str | None:
+    """Ask approvers for the values that are new or still parked, and withdraw requests for values that are gone."""
+    wanted = {name for name in after if after[name] != before.get(name)} | await _parked(transaction, node_id)
+    batch_id, requested = None, set[str]()
+    for request in await _open_requests(transaction, node_id):
+        payload = payloads.read(KINDS[ALLOW_KIND], request.payload)
+        assert isinstance(payload, messages.SpecAllowPayload), "the kind table names the payload"
+        values = approved_values(payload.host)
+        if all(after.get(name) == value for name, value in values.items()):
+            batch_id, requested = request.batch_id, requested | values.keys()
+        else:
+            await _withdraw(context, transaction, request, asked_by=asked_by)
+            wanted |= values.keys() & {name for name in after if after[name] == values.get(name)}
+    allow = await allow_payload(transaction, {name: after[name] for name in after if name in wanted - requested})
+    if allow is None:
+        return batch_id
+    await _check_daemon(transaction, node_id)
+    run = EnqueueRequest(
+        kind=ALLOW_KIND, payload=allow, targets=Targets(node_ids=[node_id]), asked_by=asked_by, login=Login.ROOT
+    )
+    return (await enqueue_in(context, transaction, run)).batch_id
+
+
+async def _parked(queries: Queries, node_id: str) -> set[str]:
+    """Return the units that the node has last reported as waiting for approvers."""
+    newest = await specs.newest(queries, node_id=node_id)
+    sections = () if newest is None else messages.StatusReport.FromString(newest.report).sections
+    return {unit.unit for state in sections for unit in state.units if unit.reason == TunnelReason.APPROVAL_REQUIRED}
+
+
+async def _open_requests(queries: Queries, node_id: str) -> list[commands.Command]:
+    """Return the node's unsent `spec.allow`, except those that rollouts hold."""
+    pending = await commands.list_page(
+        queries, page_size=_REQUESTS_READ_MAX, node_ids=[node_id], kind=ALLOW_KIND, states=[CommandState.PENDING]
+    )
+    if not pending:
+        return []
+    held = await rollouts.get(queries, rollout_ids=[command.batch_id or "" for command in pending])
+    return [command for command in pending if command.batch_id not in {rollout.rollout_id for rollout in held}]
+
+
+async def _withdraw(
+    context: ServiceContext, transaction: Transaction, request: commands.Command, *, asked_by: str
+) -> None:
+    why = f"superseded by a spec that {asked_by} has set"
+    if request.batch_id is not None and await commands.nodes_of_batch(transaction, batch_id=request.batch_id) == [
+        request.node_id
+    ]:
+        await withdraw_approval(transaction, batch_id=request.batch_id, cancelled_by=asked_by, why=why)
+    await commands.request_cancel(
+        transaction,
+        command_ids=[request.command_id],
+        requested_by=asked_by,
+        reason=why,
+        draw_id=context.world.ids.uuid7,
+        event_type=telemetry.EVENT_COMMAND_FINISHED,
+    )
+
+
+async def _check_daemon(queries: Queries, node_id: str) -> None:
+    for daemon in await releases.daemons(queries, node_ids=[node_id]):
+        if daemon.version and SPEC_ALLOW not in daemon.capabilities:
+            raise refuse(
+                Reason.CONFLICT,
+                f"approvers must sign this value, and the bcd of {node_id} is too old to wait for them: upgrade it, or "
+                f"set the value with `better-compute rollouts spec --node {node_id}`, which waits before it publishes",
+            )

@@ -1,0 +1,90 @@
+"""Values of a spec that act as root, from the request through the approvers to the node."""
+
+import pytest
+
+from bettercompute.daemon import node as node_module
+from bettercompute.daemon.access import AccessSettings
+from tests.e2e.guarded_fleet import PAGES_FILE, eventually, guarded_fleet
+from tests.e2e.in_process import in_process_site
+from tests.unit.daemon.unit_peers import receiving
+
+__all__ = ["in_process_site"]
+
+
+@pytest.fixture
+async def fleet(in_process_site, monkeypatch):
+    async with guarded_fleet(in_process_site, monkeypatch) as made:
+        yield made
+
+
+def pages(count):
+    return {"sections": {"host.huge_pages": [{"size_bytes": 2**21, "count": count}]}}
+
+
+def reserved(node):
+    return int((node.root / PAGES_FILE).read_text())
+
+
+async def reaches(fleet, path, state):
+    async def probe():
+        found = await fleet.ask("GET", path)
+        assert found["state"] not in {"failed", "halted"}, found
+        return found["state"] == state
+
+    await eventually(probe)
+
+
+async def test_a_new_value_is_parked_until_it_is_approved_and_a_newer_one_withdraws_the_request(fleet):
+    node, path = await fleet.start("n1"), "/v1/nodes/n1/spec"
+    mistaken = (await fleet.ask("PATCH", path, pages(1)))["approval_batch_id"]
+    refused = (await fleet.ask("PATCH", path, pages(2)))["approval_batch_id"]
+    assert (await fleet.ask("PATCH", path, pages(2)))["approval_batch_id"] == refused
+    assert (await fleet.ask("GET", f"/v1/approvals/{mistaken}"))["state"] == "refused"
+    spec = await fleet.settled("n1")
+    assert (spec["state"], spec["sections"][0]["reason"], reserved(node)) == ("parked", "approval-required", 0)
+
+    await fleet.ask("POST", f"/v1/approvals/{refused}/refusal", {"reason": "not today"})
+    await fleet.sign((await fleet.ask("PATCH", path, pages(2)))["approval_batch_id"])
+    await reaches(fleet, path, "applied")
+    assert reserved(node) == 2
+    assert (await fleet.ask("PATCH", path, pages(2)))["approval_batch_id"] is None
+
+
+async def test_a_rollout_waits_for_approvers_and_is_judged_by_its_own_unit(fleet):
+    nodes = [await fleet.start("n1")]
+    with receiving() as receiver:
+        receiver.status = 503
+        await fleet.ask("PATCH", "/v1/nodes/n1/spec", {"sections": {"host.telemetry": {"otlp_endpoint": receiver.url}}})
+        await reaches(fleet, "/v1/nodes/n1/spec", "parked")
+        nodes.append(await fleet.start("n2"))
+        rollout = await fleet.ask("POST", "/v1/rollouts", pages(3) | {"nodes": ["n1", "n2"], "watch_ms": 0})
+        assert (rollout["approvals_required"], (await fleet.ask("GET", "/v1/nodes/n2/spec"))["generation"]) == (2, 0)
+        await fleet.sign(rollout["rollout_id"])
+        await reaches(fleet, f"/v1/rollouts/{rollout['rollout_id']}", "succeeded")
+        await nodes[0].stop()
+    assert [reserved(node) for node in nodes] == [3, 3]
+
+
+async def test_a_daemon_that_would_not_wait_gets_new_values_only_by_a_rollout(fleet, monkeypatch):
+    monkeypatch.setattr(node_module, "SPEC_ALLOW", "something-else")
+    await fleet.start("old")
+    refusal = await fleet.call("PATCH", "/v1/nodes/old/spec", pages(1))
+    assert (refusal.status_code, "rollouts spec --node old" in refusal.text) == (409, True)
+    assert (await fleet.ask("GET", "/v1/nodes/old/spec"))["generation"] == 0
+
+
+async def test_a_host_denies_the_journal_and_telemetry_and_keeps_its_other_powers(fleet):
+    await fleet.start("n1", AccessSettings(deny=("logs.collect.journal", "host.telemetry")))
+    reasons = []
+    for payload in ({"units": ["not-there.service"]}, {"files": ["/not-there.log"]}):
+        made = await fleet.ask("POST", "/v1/commands", {"kind": "logs.collect", "payload": payload, "nodes": ["n1"]})
+
+        async def reason(path=f"/v1/commands/{made['commands'][0]['id']}"):
+            return (await fleet.ask("GET", path))["reason"]
+
+        reasons.append(await eventually(reason))
+    assert reasons == ["not-allowed", "nothing-readable"]
+    with receiving() as receiver:
+        await fleet.ask("PATCH", "/v1/nodes/n1/spec", {"sections": {"host.telemetry": {"otlp_endpoint": receiver.url}}})
+        assert (await fleet.settled("n1"))["sections"][0]["reason"] == "not-allowed"
+    assert receiver.exports.empty()

@@ -1,0 +1,211 @@
+"""Every single credential against every row of the table of powers, with approvers, on an open and a closed host."""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import json
+import socket
+from dataclasses import dataclass
+
+import pytest
+from google.protobuf.json_format import ParseDict
+from websockets.asyncio.client import connect
+
+from bettercompute.daemon.access import OPS, AccessSettings
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.powers import POWERS, Consent, Token, Way
+from bettercompute.server.keys import worker_signing
+from bettercompute.services import specs
+from bettercompute.services.context import ServiceContext
+from tests.e2e.guarded_fleet import APPROVER_NAMES, PAGES_FILE, eventually, guarded_fleet
+from tests.e2e.in_process import WORLD, in_process_site
+from tests.unit.daemon.unit_peers import JOIN, TOKEN
+
+__all__ = ["in_process_site"]
+
+REFUSALS = {"not-allowed", "approval-required", "rejected-approval-required"}
+OPEN_STATES = {"pending", "dispatched", "acked", "running"}
+
+
+@dataclass(frozen=True)
+class Credential:
+    role: str
+    login: str
+    strongest: Token | None
+    approver: bool = False
+    forges: bool = False
+    """It holds the worker key and can deliver what it signs, so no check of the control plane applies."""
+
+
+CREDENTIALS = {
+    "viewer": Credential("viewer", "none", None),
+    "login-none": Credential("operator", "none", Token.OPERATOR),
+    "login-user": Credential("operator", "user", Token.LOGIN_USER),
+    "login-root": Credential("operator", "root", Token.LOGIN_ROOT),
+    "admin": Credential("admin", "root", Token.ADMIN),
+    "approver": Credential("operator", "root", Token.LOGIN_ROOT, approver=True),
+    "worker-key": Credential("operator", "root", Token.LOGIN_ROOT, forges=True),
+}
+
+
+def claimed(power, credential, *, closed):
+    """Return whether the table says that this credential alone can use the power."""
+    if credential.strongest is None or list(Token).index(credential.strongest) < list(Token).index(power.token):
+        return False
+    if power.way is Way.IDENTITY:  # approvers only limit their number
+        return not credential.forges
+    return not power.tiers and not (closed and power.consent is Consent.OPEN_HOST)
+
+
+class Thief:
+    """Tries powers with one credential. Each method returns whether the power took effect."""
+
+    numbers = itertools.count(1)
+
+    def __init__(self, fleet, credential, *, token, node, port, context):
+        self.fleet, self.credential, self.token, self.node, self.port = fleet, credential, token, node, port
+        self.context = context
+
+    async def call(self, method, path, body=None):
+        response = await self.fleet.call(method, path, body, token=self.token)
+        assert response.is_success or response.status_code == 403, response.text
+        return response.json() if response.is_success else None
+
+    async def command(self, name):
+        release = {"target_version": "99.0.0"}
+        kind, payload = {
+            "logs.collect": ("logs.collect", {"files": ["/not-there.log"]}),
+            "logs.collect.journal": ("logs.collect", {"units": ["not-there.service"]}),
+            "logs.collect.upload": (
+                "logs.collect",
+                {"files": ["/not-there.log"], "upload_url": f"https://127.0.0.1:{self.port}/"},
+            ),
+            "daemon.upgrade": (name, release),
+            "daemon.downgrade": (name, release),
+        }.get(name, (name, {"script": {"argv": ["true"]}, "driver": {"driver": "a", "method": "b"}}.get(name[:6], {})))
+        made = await self.call("POST", "/v1/commands", {"kind": kind, "payload": payload, "nodes": ["host"]})
+        if made is None:
+            return False
+        path = f"/v1/commands/{made['commands'][0]['id']}"
+        if made["approvals_required"] and not self.credential.forges:
+            batch = await self.fleet.sign(made["batch_id"], APPROVER_NAMES[: self.credential.approver])
+            return batch["state"] != "waiting" or (await self.fleet.ask("GET", path))["state"] != "pending"
+        await self.context.database.query("UPDATE commands SET not_before = NULL WHERE batch_id = $1", made["batch_id"])
+        await self.context.database.query("SELECT pg_notify('bc_dispatch', 'host')")
+
+        async def ended():
+            command = await self.fleet.ask("GET", path)
+            return None if command["state"] in OPEN_STATES else command
+
+        return (await eventually(ended))["reason"] not in REFUSALS
+
+    async def spec(self, name):
+        number = next(self.numbers)
+        value = {
+            "daemon": {"status_interval_ms": 3_600_000 + number},
+            "access": {"ops": ["exec", "ssh", "tcp"], "exec_environment": [f"NAME{number}"]},
+            "host.huge_pages": [{"size_bytes": 2**21, "count": number}],
+            "host.k8s_join": JOIN | {"node_labels": [f"try={number}"]},
+            "host.telemetry": {"otlp_endpoint": f"http://127.0.0.1:{self.port}/{number}"},
+            "instances": {"instances": [{"instance_id": f"guest-{number}"}]},
+            "site": {"@type": "type.googleapis.com/bettercompute.site.v1.SiteSpec"},
+        }.get(name, {})
+        path, (section, _, unit) = "/v1/nodes/host/spec", name.partition(".")
+        await self.fleet.ask("PUT", path, {"spec": {"daemon": {}}})
+        if self.credential.forges and unit:
+            forged = ParseDict({"host": {unit: value}}, messages.NodeSpec())
+            await specs.set_spec(
+                self.context,
+                node_id="host",
+                edit=lambda current: specs.with_sections(current, {name: forged}),
+                issued_by="thief",
+            )
+        elif (answer := await self.call("PATCH", path, {"sections": {name: value}})) is None:
+            return False
+        elif self.credential.approver and answer["approval_batch_id"]:
+            await self.fleet.sign(answer["approval_batch_id"], APPROVER_NAMES[:1])
+        [state] = [state for state in (await self.fleet.settled("host"))["sections"] if state["section"] == section]
+        if name == "instances":
+            return bool(self.node.running[0].node.spec.instances().instances)
+        return state["reason"] not in REFUSALS
+
+    async def tunnel(self, name):
+        request = {
+            "exec": {"op": "exec", "argv": ["true"]},
+            "exec.root": {"op": "exec", "argv": ["true"], "root": True},
+            "ssh": {"op": "ssh"},
+            "tcp": {"op": "tcp", "host": "127.0.0.1", "port": self.port},
+        }[name]
+        path = "/v1/nodes/host/tunnel"
+        if (await self.fleet.call("GET", path, token=self.token)).status_code == 403:
+            return False
+        async with connect(
+            self.fleet.site.plane.api_url.replace("http", "ws", 1) + path,
+            subprotocols=["bc.tunnel.v1"],
+            additional_headers={"authorization": f"Bearer {self.token}"},
+            proxy=None,
+        ) as link:
+            await link.send(json.dumps(request))
+            async for message in link:
+                if (frame := messages.TunnelFrame.FromString(message)).HasField("closed"):
+                    break
+        assert frame.closed.reason in {*REFUSALS, "login-denied", "", "connect-refused"}, frame
+        return frame.closed.reason not in {*REFUSALS, "login-denied"}
+
+    async def identity(self, name):
+        if self.credential.forges:
+            return False  # the worker key is no API token, and it signs no certificates
+        node_id = f"victim-{next(self.numbers)}"
+        path = f"/v1/nodes/{node_id}"
+        await self.fleet.join(node_id)
+        if name != "nodes.lock":
+            await self.fleet.ask("POST", f"{path}/lock", {})
+        if name != "nodes.replace":
+            request = {
+                "nodes.lock": ("POST", f"{path}/lock", {}),
+                "nodes.label": ("PATCH", f"{path}/labels", {"set": {"rack": "7"}}),
+                "nodes.revoke": ("POST", f"{path}/revoke", {}),
+                "nodes.forget": ("DELETE", path),
+            }[name]
+            return await self.call(*request) is not None
+        await self.fleet.ask("DELETE", f"{path}/lock")
+        if (made := await self.call("POST", "/v1/tokens", {"node_id": node_id})) is None:
+            return False
+        try:
+            await self.fleet.join(node_id, made["token"])
+        except Refused:
+            return False
+        return True
+
+
+@pytest.mark.parametrize("closed", [False, True], ids=["open", "closed"])
+async def test_no_single_credential_can_do_more_or_less_than_the_table_says(
+    in_process_site, database, monkeypatch, closed
+):
+    site = in_process_site
+    context = ServiceContext(
+        database=database, world=WORLD, trust_domain="bc.local", signing=worker_signing(site.keys, world=WORLD)
+    )
+    async with guarded_fleet(site, monkeypatch) as fleet:
+        with socket.socket() as nobody_listens:
+            nobody_listens.bind(("127.0.0.1", 0))
+            port = nobody_listens.getsockname()[1]
+            node = await fleet.start(
+                "host", AccessSettings(ops=() if closed else OPS, root=True, ssh=f"127.0.0.1:{port}")
+            )
+            await fleet.ask("PUT", "/v1/secrets/k8s", {"value": base64.b64encode(TOKEN.encode()).decode()})
+            wrong = []
+            for name, credential in CREDENTIALS.items():
+                made = await fleet.ask(
+                    "POST", "/v1/api-tokens", {"name": name, "role": credential.role, "login": credential.login}
+                )
+                thief = Thief(fleet, credential, token=made["token"], node=node, port=port, context=context)
+                for power in POWERS.values():
+                    took_effect = await getattr(thief, power.way)(power.name)
+                    if took_effect != claimed(power, credential, closed=closed):
+                        wrong.append(f"{name} {'can' if took_effect else 'cannot'} use {power.name}")
+            await node.stop()
+    assert wrong == []
+    assert (node.root / PAGES_FILE).read_text() == "0\n"
