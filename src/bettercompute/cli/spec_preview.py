@@ -41,7 +41,7 @@ def warn_of_removals(client: ApiClient, body: dict[str, Any]) -> None:
 
 
 def _read(client: ApiClient, body: dict[str, Any]) -> Any:
-    request = {name: body[name] for name in ("sections", "nodes", "selector", "all") if name in body}
+    request = {name: value for name, value in body.items() if name in {"sections", "nodes", "selector", "all"}}
     return selector_hints.post(client, "/v1/specs/preview", request)
 
 

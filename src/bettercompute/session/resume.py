@@ -50,7 +50,7 @@ class Reconnect:
     doubtful: bool
     """The Hello may come from a clone (a duplicate or fork), so it proves nothing about the original machine."""
     proven: bool
-    """False for a Hello that a proxy could have forged. The rules SELF_TERMINATING and JOURNAL_LOST are skipped."""
+    """False skips the rules SELF_TERMINATING and JOURNAL_LOST. Gateways treat an unproven Hello as `doubtful`."""
     running: frozenset[str]
     results: frozenset[str]
     """Ids in done_results or done_ids."""
