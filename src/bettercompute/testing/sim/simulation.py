@@ -202,7 +202,7 @@ def _populate(context: SimulationContext) -> None:
     for name in context.node_parts.gateways:
         config = GatewayConfig(
             name=name,
-            advertise_url=f"https://{name}",
+            advertise_url=f"https://{name}:443",
             streams_max=fleet.streams_max,
             handshakes_per_s=fleet.handshakes_per_s,
             lease_in_thread=False,
