@@ -88,3 +88,13 @@ async def test_a_host_denies_the_journal_and_telemetry_and_keeps_its_other_power
         await fleet.ask("PATCH", "/v1/nodes/n1/spec", {"sections": {"host.telemetry": {"otlp_endpoint": receiver.url}}})
         assert (await fleet.settled("n1"))["sections"][0]["reason"] == "not-allowed"
     assert receiver.exports.empty()
+
+
+async def test_a_token_that_could_read_a_secret_cannot_hand_out_its_label(fleet):
+    await fleet.join("n1")
+    await fleet.ask("PUT", "/v1/secrets/vault", {"value": "c2VjcmV0", "labels": {"team": "a"}})
+    for login, team, allowed in (("user", "a", False), ("user", "b", True), ("none", "a", True)):
+        made = await fleet.ask("POST", "/v1/api-tokens", {"name": login + team, "role": "operator", "login": login})
+        labelled = await fleet.call("PATCH", "/v1/nodes/n1/labels", {"set": {"team": team}}, token=made["token"])
+        invited = await fleet.call("POST", "/v1/tokens", {"labels": {"team": team}}, token=made["token"])
+        assert (labelled.is_success, invited.is_success) == (allowed, allowed)

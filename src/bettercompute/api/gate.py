@@ -22,12 +22,13 @@ async def check_request(request: HTTPConnection) -> None:
     This runs before the route's other dependencies, so they tell nothing to a caller who is refused.
     """
     route = request.scope["route"]
-    if needs_principal(route.path):
-        declared = declared_access(route.dependant)
-        if not declared:
-            raise Bug(f"the route {route.path} declares no access: give it a parameter that depends on `auth.require`")
-        for access in declared:
-            await access(request)
+    if not needs_principal(route.path):
+        return  # monitors add parameters of their own to `/healthz`, to get past caches
+    declared = declared_access(route.dependant)
+    if not declared:
+        raise Bug(f"the route {route.path} declares no access: give it a parameter that depends on `auth.require`")
+    for access in declared:
+        await access(request)
     if request.scope["query_string"]:
         # A misspelled filter that is ignored selects everything, and a program that lists and then acts hits the fleet.
         known = sorted({field.alias for part in _parts(route.dependant) for field in part.query_params})

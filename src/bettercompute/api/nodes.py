@@ -18,6 +18,7 @@ from bettercompute.api.fields import AnyCase, Body, LowerText, Storable, Text
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.schemas import Label, NodeDetail, NodeShape, labels_of, node_detail, node_fields
+from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import NODE_FIELDS, Requirement
 from bettercompute.pki.identity import UNREADABLE, check_role
@@ -144,6 +145,7 @@ async def change_labels(
     caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
 ) -> LabelsAnswer:
     """Set and remove labels of a node. Keys that begin with `bc.dev/` belong to the control plane."""
+    await check_labels(context.database, caller, request.set)
     node = await services.change_labels(
         context, node_id=node_id, wanted=request.set, removed=request.remove, changed_by=caller.name
     )

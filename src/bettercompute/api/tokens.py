@@ -14,6 +14,7 @@ from bettercompute.api.fields import AnyCase, Body, LowerText, Text
 from bettercompute.api.id_prefixes import TokenId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import TokenShape, token_shape
+from bettercompute.api.secret_labels import check_labels
 from bettercompute.pki.join_token import parse_token
 from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.services import join_tokens
@@ -73,6 +74,7 @@ async def create(
     request: TokenRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> NewTokenShape:
     """Create a join token for one node, or for `uses` nodes."""
+    await check_labels(context.database, caller, request.labels)
     machine = {} if request.machine is None else request.machine.model_dump()
     token, text = await join_tokens.create(
         context,

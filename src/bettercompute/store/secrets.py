@@ -60,6 +60,12 @@ async def list_page(queries: Queries, *, after: str, page_size: int) -> list[Sto
     return [_secret(row) for row in await queries.fetch("secrets.list_page", after=after, page_size=page_size)]
 
 
+async def limited_to_any(queries: Queries, *, labels: Mapping[str, str]) -> tuple[str, str] | None:
+    """Return the name of a secret that is limited to one of these labels, and that label's key."""
+    rows = await queries.fetch("secrets.limited_to_any", labels=json_columns.encode(labels))
+    return (rows[0]["name"], rows[0]["key"]) if rows else None
+
+
 async def count(queries: Queries) -> int:
     """Return the number of secrets."""
     [row] = await queries.fetch("secrets.count")

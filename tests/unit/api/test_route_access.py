@@ -119,6 +119,9 @@ async def test_every_route_keeps_a_scoped_token_from_the_nodes_of_others(clients
 async def test_every_route_refuses_a_query_parameter_that_it_does_not_know(clients, context):
     for method, path, operation, _ in operations(warm_app(context)):
         answer = await clients["admin"].request(method, filled(path, {}), params={"selecter": "rack=7"})
+        if not path.startswith("/v1/"):  # monitors add parameters to get past caches
+            assert answer.status_code != 400, path
+            continue
         assert answer.status_code == 400, f"{method} {path}"
         known = sorted(item["name"] for item in operation.get("parameters", []) if item["in"] == "query")
         assert answer.json()["detail"].endswith(f"{path} takes {', '.join(known) or 'none'}")

@@ -52,3 +52,8 @@ SELECT name, sealed, key_id, labels::text AS labels, to_ms(created_at) AS create
 -- name: secrets.reseal
 -- other: the row is locked
 UPDATE secrets SET sealed = :sealed, key_id = :key_id WHERE name = :name;
+
+-- name: secrets.limited_to_any
+-- other: read; at most 10,000 rows
+SELECT s.name, label.key FROM secrets s, jsonb_each_text(s.labels) AS label
+ WHERE :labels::jsonb ->> label.key = label.value ORDER BY s.name, label.key LIMIT 1;
