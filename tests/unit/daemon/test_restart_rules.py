@@ -29,20 +29,24 @@ reboot_bench = test_node_reboot.bench
 
 
 @pytest.mark.parametrize(
-    ("kind", "version", "keys", "reason"),
+    ("kind", "version", "keys", "deny", "reason"),
     [
-        ("daemon.upgrade", "0.0.1", (b"key",), "approval-required"),
+        ("daemon.upgrade", "0.0.1", (b"key",), (), "approval-required"),
         # Past the check, this handler finds that it has no releases.
-        ("daemon.downgrade", "0.0.1", (b"key",), "unsupported"),
-        ("daemon.upgrade", "9.0.0", (b"key",), "unsupported"),
-        ("daemon.upgrade", "0.0.1", (), "unsupported"),
+        ("daemon.downgrade", "0.0.1", (b"key",), (), "unsupported"),
+        ("daemon.upgrade", "9.0.0", (b"key",), ("daemon.downgrade",), "unsupported"),
+        ("daemon.upgrade", "0.0.1", (), (), "unsupported"),
+        ("daemon.upgrade", "0.0.1", (), ("daemon.downgrade",), "not-allowed"),
     ],
 )
-async def test_with_approvers_only_a_downgrade_installs_an_older_release(bench, tmp_path, kind, version, keys, reason):
+async def test_with_approvers_only_a_downgrade_installs_an_older_release(
+    bench, tmp_path, kind, version, keys, deny, reason
+):
     key, public, config = certificates.generate_key(), tmp_path / "release.pub", DaemonConfig()
     public.write_bytes(keyfiles.public_key_to_pem(key.public_key()))
     authority = CommandAuthority(approvers=SimpleNamespace(keys=keys, tiers=(messages.DESTRUCTIVE_TIER_DISK,)))
     dependencies = bench.executor._parts.dependencies
+    config = replace(config, access=replace(config.access, deny=deny))
     dependencies.config.value = replace(config, update=replace(config.update, release_keys=(public,)))
     context = SimpleNamespace(payload=make_release(version, key).payload(), config=dependencies.config)
     with pytest.raises(HandlerFailed) as failure:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from bettercompute import __version__
+from bettercompute.daemon.access import check_power
 from bettercompute.daemon.guard import FILES_FOLDER
 from bettercompute.daemon.handlers import (
     Handler,
@@ -113,9 +114,15 @@ class DaemonUpgrade:
         pinned = self._pinned_version()
         if pinned not in ("", version):
             raise HandlerFailed("pinned", f"the spec pins this node to version {pinned} (daemon.pinned_version)")
+        if not is_older(version, than=__version__):
+            return
+        try:
+            check_power(context.config.value.access, DOWNGRADE_KIND)  # without approvers, the plain kind steps down too
+        except Refused as refusal:
+            raise HandlerFailed(refusal.reason, refusal.message) from None
         approvers = self._authority().approvers
         needs_approval = approvers.keys and not KINDS[DOWNGRADE_KIND].destructive_tiers.isdisjoint(approvers.tiers)
-        if needs_approval and self.kind != DOWNGRADE_KIND and is_older(version, than=__version__):
+        if needs_approval and self.kind != DOWNGRADE_KIND:
             raise HandlerFailed(
                 "approval-required",
                 f"{version} is older than {__version__}, and approvers must sign a downgrade: run `better-compute "
