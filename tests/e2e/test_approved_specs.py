@@ -57,12 +57,14 @@ async def test_a_rollout_waits_for_approvers_and_is_judged_by_its_own_unit(fleet
         await fleet.ask("PATCH", "/v1/nodes/n1/spec", {"sections": {"host.telemetry": {"otlp_endpoint": receiver.url}}})
         await reaches(fleet, "/v1/nodes/n1/spec", "parked")
         nodes.append(await fleet.start("n2"))
+        overtaken = (await fleet.ask("PATCH", "/v1/nodes/n1/spec", pages(4)))["approval_batch_id"]
         rollout = await fleet.ask("POST", "/v1/rollouts", pages(3) | {"nodes": ["n1", "n2"], "watch_ms": 0})
         assert (rollout["approvals_required"], (await fleet.ask("GET", "/v1/nodes/n2/spec"))["generation"]) == (2, 0)
         await fleet.sign(rollout["rollout_id"])
         await reaches(fleet, f"/v1/rollouts/{rollout['rollout_id']}", "succeeded")
         await nodes[0].stop()
     assert [reserved(node) for node in nodes] == [3, 3]
+    assert (await fleet.ask("GET", f"/v1/approvals/{overtaken}"))["state"] == "refused"
 
 
 async def test_a_daemon_that_would_not_wait_gets_new_values_only_by_a_rollout(fleet, monkeypatch):

@@ -105,9 +105,9 @@ def _sentence(entry: Entry, details: dict[str, Any]) -> str:
         named, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
         more = f" and {count - len(named):,} more" if count > len(named) else ""
         nodes = ", ".join(named) + more if named else f"{count:,} node{'' if count == 1 else 's'}"
-        said = f"ran {details.get('kind', 'a command')}{_program(details.get('payload', {}))} on {nodes}"
+        said = f"asked to run {details.get('kind', 'a command')}{_program(details.get('payload', {}))} on {nodes}"
     elif entry.action == "tunnel.open":
-        said = f"opened a tunnel to {name}{_program(details)}"
+        said = f"asked for a tunnel to {name}{_program(details)}"
     elif entry.action == "spec.set":
         said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
     elif entry.action == "request.refused":

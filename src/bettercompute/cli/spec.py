@@ -70,7 +70,8 @@ def set_spec(
         result = output.run(lambda: client.put(_path(node_id), {**body, "spec": value}))
     if batch_id := result.get("approval_batch_id"):
         output.note(
-            f"APPROVAL_REQUIRED: the node applies this once approvers have signed: better-compute approve {batch_id}"
+            f"APPROVAL_REQUIRED: unless the node was allowed this value before, it waits for approvers: "
+            f"better-compute approve {batch_id}"
         )
     status = None
     if wait_ms is not None and not dry_run:

@@ -53,6 +53,7 @@ from bettercompute.services import rollouts as services
 from bettercompute.services import upgrades
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.spec_decisions import withdraw_overtaken
 from bettercompute.services.specs import set_specs_in, with_sections
 from bettercompute.services.upgrade_outcome import shortfall
 from bettercompute.session.tunnels import TunnelReason
@@ -341,6 +342,8 @@ class RolloutController:
             issued_by=rollout.created_by,
             why=rollout.why or f"rollout {rollout.rollout_id}",
         )
+        if new_specs := {node_id: result.spec for node_id, result in results.items() if "host" in result.changed}:
+            await withdraw_overtaken(self._context, transaction, new_specs, asked_by=rollout.created_by)
         if rollout.held:
             await self._send_approvals(transaction, rollout, nodes)
         started: list[StartedNode] = []

@@ -32,9 +32,9 @@ from bettercompute.store import commands, releases, rollouts, specs, superseding
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 
-__all__ = ["Decision", "allow_payload", "decide"]
+__all__ = ["Decision", "allow_payload", "decide", "withdraw_overtaken"]
 
-_REQUESTS_READ_MAX: Final = 100
+_REQUESTS_READ_MAX: Final = 1_000
 _Values = Mapping[str, messages.HostSection]
 
 
@@ -97,17 +97,36 @@ async def allow_payload(queries: Queries, values: _Values) -> dict[str, Any] | N
     return MessageToDict(payload, preserving_proto_field_name=True)
 
 
+async def withdraw_overtaken(
+    context: ServiceContext, transaction: Transaction, new_specs: Mapping[str, messages.NodeSpec], *, asked_by: str
+) -> None:
+    """Withdraw the requests for values that a rollout has just replaced in these nodes' specs."""
+    if await quorum.approvers_for(transaction, KINDS[ALLOW_KIND]) is None:
+        return
+    for request in await _open_requests(transaction, list(new_specs)):
+        if not _contains(approved_values(new_specs[request.node_id].host), _values_of(request)):
+            await _withdraw(context, transaction, request, asked_by=asked_by)
+
+
+def _values_of(request: commands.Command) -> _Values:
+    payload = payloads.read(KINDS[ALLOW_KIND], request.payload)
+    assert isinstance(payload, messages.SpecAllowPayload), "the kind table names the payload"
+    return approved_values(payload.host)
+
+
+def _contains(values: _Values, part: _Values) -> bool:
+    return all(values.get(name) == value for name, value in part.items())
+
+
 async def _ask(
     context: ServiceContext, transaction: Transaction, *, node_id: str, before: _Values, after: _Values, asked_by: str
 ) -> str | None:
     """Ask approvers for the values that are new or still parked, and withdraw requests for values that are gone."""
     wanted = {name for name in after if after[name] != before.get(name)} | await _parked(transaction, node_id)
     batch_id, requested = None, set[str]()
-    for request in await _open_requests(transaction, node_id):
-        payload = payloads.read(KINDS[ALLOW_KIND], request.payload)
-        assert isinstance(payload, messages.SpecAllowPayload), "the kind table names the payload"
-        values = approved_values(payload.host)
-        if all(after.get(name) == value for name, value in values.items()):
+    for request in await _open_requests(transaction, [node_id]):
+        values = _values_of(request)
+        if _contains(after, values):
             batch_id, requested = request.batch_id, requested | values.keys()
         else:
             await _withdraw(context, transaction, request, asked_by=asked_by)
@@ -129,10 +148,10 @@ async def _parked(queries: Queries, node_id: str) -> set[str]:
     return {unit.unit for state in sections for unit in state.units if unit.reason == TunnelReason.APPROVAL_REQUIRED}
 
 
-async def _open_requests(queries: Queries, node_id: str) -> list[commands.Command]:
-    """Return the node's unsent `spec.allow`, except those that rollouts hold."""
+async def _open_requests(queries: Queries, node_ids: Sequence[str]) -> list[commands.Command]:
+    """Return the nodes' unsent `spec.allow`, except those that rollouts hold."""
     pending = await commands.list_page(
-        queries, page_size=_REQUESTS_READ_MAX, node_ids=[node_id], kind=ALLOW_KIND, states=[CommandState.PENDING]
+        queries, page_size=_REQUESTS_READ_MAX, node_ids=node_ids, kind=ALLOW_KIND, states=[CommandState.PENDING]
     )
     if not pending:
         return []
@@ -144,10 +163,9 @@ async def _withdraw(
     context: ServiceContext, transaction: Transaction, request: commands.Command, *, asked_by: str
 ) -> None:
     why = f"superseded by a spec that {asked_by} has set"
-    if request.batch_id is not None and await commands.nodes_of_batch(transaction, batch_id=request.batch_id) == [
-        request.node_id
-    ]:
-        await withdraw_approval(transaction, batch_id=request.batch_id, cancelled_by=asked_by, why=why)
+    batch_id = request.batch_id or ""
+    if await commands.nodes_of_batch(transaction, batch_id=batch_id) == [request.node_id]:
+        await withdraw_approval(transaction, batch_id=batch_id, cancelled_by=asked_by, why=why)
     await commands.request_cancel(
         transaction,
         command_ids=[request.command_id],

@@ -81,7 +81,7 @@ async def test_the_audit_log_of_a_node_has_its_scripts_and_spec_values(clients, 
     spec, run = await audit(operator, target="node/n2")
     assert spec["details"]["values"] == {"daemon.log_level": "debug"}
     assert run["details"]["payload"] == {"argv": ["echo", "hello"], "variables": [{"name": "KEY"}]}
-    assert all(words in run["text"] for words in ("a-operator ran script.run", "echo hello", "on n1, n2"))
+    assert all(words in run["text"] for words in ("a-operator asked to run script.run", "echo hello", "on n1, n2"))
     assert await audit(operator, target="node/n3") == []
     assert "hello" not in str(await audit(clients["viewer"]))
     for query, count in (
