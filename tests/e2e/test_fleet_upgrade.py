@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from bettercompute import __version__
@@ -77,7 +78,9 @@ def test_three_nodes_go_to_another_version_and_back(fleet):
         assert "3 of 3 succeeded" in fleet.upgrade(version).stdout
         assert fleet.sessions("daemon_version") == 3 * [version]
     assert "3 skipped" in fleet.upgrade(__version__).stdout
-    assert (fleet.sessions("journal_id"), list(map(fleet.process_id, NODES))) == (journals, process_ids)
+    # The process that the supervisor started has never ended. It has become the release's guard.
+    guards = [psutil.Process(fleet.process_id(node_id)).ppid() for node_id in NODES]
+    assert (fleet.sessions("journal_id"), guards) == (journals, process_ids)
     assert set() < events < fleet.events()
     for command in map(json.loads, results):
         assert fleet.client.get(f"/v1/commands/{command['id']}")["result"] == command["result"]

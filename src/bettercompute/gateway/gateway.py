@@ -312,7 +312,7 @@ class Gateway:
         )
 
     def _send_gateway_list(self, urls: tuple[str, ...]) -> None:
-        """Tell the connected nodes at once: a gateway that is killed cannot name its successors any more."""
+        """Tell the connected nodes at once: a gateway that is killed cannot name its successors."""
         if self.incarnation is not None:
             for session in self.incarnation.registry:
                 session.handle(GatewaysChanged(urls))
