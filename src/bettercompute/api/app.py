@@ -14,12 +14,16 @@ from bettercompute.api import (
     audit,
     batch_steps,
     batches,
+    capacity,
     commands,
     events,
     fleet,
     gate,
     gateways,
+    images,
+    instances,
     kinds,
+    networks,
     node_locks,
     nodes,
     pending_reasons,
@@ -119,6 +123,10 @@ def create_app(context: ApiContext) -> FastAPI:
         approvers.router,
         approvals.router,
         tunnels.router,
+        capacity.router,
+        instances.router,
+        images.router,
+        networks.router,
     ):
         app.include_router(part)
     return app

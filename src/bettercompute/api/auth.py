@@ -7,6 +7,7 @@ from enum import Enum, IntEnum, auto
 
 from starlette.requests import HTTPConnection
 
+from bettercompute.delivery.selectors import OWNER_LABEL
 from bettercompute.errors import Bug
 from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
@@ -52,6 +53,11 @@ class Principal:
     session_id: str | None = None
     """The caller's web console session. None: the request used an API token directly."""
     expires_at_ms: int | None = None
+
+    @property
+    def owner(self) -> str | None:
+        """Return the customer whose token this is. None: it is the provider's."""
+        return (self.labels or {}).get(OWNER_LABEL)
 
     @property
     def scope_text(self) -> str:

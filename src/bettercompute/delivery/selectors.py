@@ -19,6 +19,8 @@ from bettercompute.pki.identity import check_role, check_site
 from bettercompute.protocol.statuses import Reason, refuse
 
 SYSTEM_PREFIX: Final = "bc.dev/"
+# The label scope of a customer's token. It matches no node, so routes that know nothing of customers fail closed.
+OWNER_LABEL: Final = SYSTEM_PREFIX + "owner"
 # A request's whole query string is limited to 8 KiB.
 SELECTOR_CHARACTERS_MAX: Final = 4_096
 REQUIREMENTS_MAX: Final = 32

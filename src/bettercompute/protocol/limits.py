@@ -66,6 +66,12 @@ MAX_CHAIN_CERTIFICATES = 8
 MAX_CERTIFICATE_BYTES = 16 * KIB
 # Addresses of one instance.
 MAX_ADDRESSES = 64
+# Of one instance: public keys, volumes, and rules in each direction.
+MAX_SSH_KEYS = 16
+MAX_VOLUMES = 16
+MAX_NETWORK_RULES = 64
+# Name servers of a network.
+MAX_NAMESERVERS = 4
 # Capabilities in a Hello, valid or not. MAX_CAPABILITIES limits what is stored.
 MAX_CLAIMED_CAPABILITIES = 4_096
 # Lanes in a heartbeat. There are three, and a later release may add some.

@@ -105,6 +105,7 @@ class Reason(StrEnum):
     # The requested object does not exist, or has the wrong state.
     NOT_FOUND = "not-found"
     CONFLICT = "conflict"
+    NO_ROOM = "no-room"
     # The node has a newer session.
     SUPERSEDED = "superseded"
     # An error of the server.
@@ -170,7 +171,7 @@ _REASONS_BY_STATUS: Mapping[Status, tuple[Reason, ...]] = {
         Reason.INVALID_CONFIG,
     ),
     Status.NOT_FOUND: (Reason.NOT_FOUND,),
-    Status.FAILED_PRECONDITION: (Reason.CONFLICT, Reason.TPM_UNUSABLE),
+    Status.FAILED_PRECONDITION: (Reason.CONFLICT, Reason.NO_ROOM, Reason.TPM_UNUSABLE),
     Status.UNIMPLEMENTED: (Reason.ATTESTOR_UNKNOWN, Reason.COMPRESSED, Reason.UNKNOWN_METHOD),
     Status.ABORTED: (Reason.SUPERSEDED,),
     Status.INTERNAL: (Reason.BUG,),

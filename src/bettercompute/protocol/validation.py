@@ -38,6 +38,7 @@ _PLAIN_CHARS = min(limits.MAX_EVENT_CONTAINERS, limits.MAX_EVENT_PAYLOAD_BYTES /
 
 # Maximum number of entries of each list and map.
 COUNTS: Mapping[str, int] = {
+    "AttestedReportBody.instances": limits.MAX_INSTANCES,
     "AttestedReportBody.inventory": limits.MAX_INVENTORY_SECTIONS,
     "CommandUpdateBatch.updates": limits.MAX_UPDATES_PER_BATCH,
     "DriverManifest.capabilities": limits.MAX_CAPABILITIES,
@@ -52,7 +53,19 @@ COUNTS: Mapping[str, int] = {
     "Hello.drivers": limits.MAX_DRIVERS,
     "Hello.inventory_hashes": limits.MAX_INVENTORY_SECTIONS,
     "Hello.running_command_ids": limits.MAX_RUNNING_COMMANDS,
+    "HostRoom.huge_pages": limits.MAX_LABELS,
+    "HostRoom.processors": limits.MAX_LABELS,
+    "HostRoom.runtimes": limits.MAX_DRIVERS,
+    "InstanceNetwork.addresses": limits.MAX_ADDRESSES,
+    "InstanceNetwork.nameservers": limits.MAX_NAMESERVERS,
+    "InstanceSpec.device_ids": limits.MAX_LABELS,
+    "InstanceSpec.networks": limits.MAX_ADDRESSES,
+    "InstanceSpec.ssh_authorized_keys": limits.MAX_SSH_KEYS,
+    "InstanceSpec.volumes": limits.MAX_VOLUMES,
     "InstanceStatus.addresses": limits.MAX_ADDRESSES,
+    "NetworkPolicy.egress": limits.MAX_NETWORK_RULES,
+    "NetworkPolicy.ingress": limits.MAX_NETWORK_RULES,
+    "NetworkRule.cidrs": limits.MAX_ADDRESSES,
     "SectionState.units": limits.MAX_SPEC_SECTIONS,
     "Signature.certificate_chain": limits.MAX_CHAIN_CERTIFICATES,
     "StatusReport.conditions": limits.MAX_CONDITIONS,
@@ -89,6 +102,9 @@ _LONG_TEXTS: Mapping[str, int] = {
     "message": limits.MAX_SENTENCE_CHARS,
     "ref": limits.MAX_REFERENCE_CHARS,
     "audience": limits.MAX_REFERENCE_CHARS,
+    "url": limits.MAX_REFERENCE_CHARS,
+    "cpus": limits.MAX_SENTENCE_CHARS,
+    "ssh_authorized_keys": limits.MAX_SENTENCE_CHARS,
 }
 
 # Fields with rules of their own, which never cause a refusal here: invalid capabilities are dropped one by one

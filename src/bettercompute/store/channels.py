@@ -25,6 +25,10 @@ GATEWAYS = "bc_gateways"
 # A Hello reported something for the controllers: a restart, another journal, or a spec newer than the stored one.
 # Payload: the node id.
 NODES = "bc_nodes"
+# A gateway has stored the status report of a host of instances. No payload.
+HOST_REPORTS = "bc_host_reports"
+# Rows of `capacity` were marked. No payload.
+CAPACITY = "bc_capacity"
 
 ANY = "*"
 # PostgreSQL accepts payloads of less than 8,000 bytes.

@@ -82,6 +82,14 @@ def parse_size_bytes(text: str) -> int:
     return _scaled(part, unit_bytes)
 
 
+def format_size(size_bytes: int) -> str:
+    """Return a size for people, such as `48 GiB` or `1.5 TiB`."""
+    for name, unit in (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if size_bytes >= unit:
+            return f"{size_bytes / unit:,.1f}".removesuffix(".0") + f" {name}"
+    return f"{size_bytes} B"
+
+
 def format_duration(duration_ms: int) -> str:
     """Return a duration in the largest unit without a fraction. `parse_duration_ms` can read it."""
     for name, unit_ms in (("d", _DAY_MS), ("h", _HOUR_MS), ("m", _MINUTE_MS), ("s", SECOND_MS)):

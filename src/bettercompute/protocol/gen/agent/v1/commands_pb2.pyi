@@ -920,6 +920,9 @@ class SpecAllowPayload(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HOST_FIELD_NUMBER: _builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    instances: _builtins.bool
+    """True to let the node host instances from now on."""
     @_builtins.property
     def host(self) -> _session_pb2.HostSection:
         """The values of `huge_pages` and `k8s_join`. Each is allowed on its own."""
@@ -928,10 +931,11 @@ class SpecAllowPayload(_message.Message):
         self,
         *,
         host: _session_pb2.HostSection | None = ...,
+        instances: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "instances", b"instances"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1580,6 +1580,18 @@ class InstanceSpec(_message.Message):
     SSH_HOST_ONLY_FIELD_NUMBER: _builtins.int
     PLACEMENT_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_MS_FIELD_NUMBER: _builtins.int
+    BOOTS_FIELD_NUMBER: _builtins.int
+    REBUILDS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    SSH_AUTHORIZED_KEYS_FIELD_NUMBER: _builtins.int
+    PASSWORD_REF_FIELD_NUMBER: _builtins.int
+    RESCUE_IMAGE_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    MADE_FIELD_NUMBER: _builtins.int
+    PROTECTED_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -1598,6 +1610,24 @@ class InstanceSpec(_message.Message):
     """Reference of its user data, for example `secret://...`; empty: none."""
     ssh_host_only: _builtins.bool
     """Needs `instance.ssh-host-only`: its port 22 is reachable from the host alone."""
+    changed_at_ms: _builtins.int
+    """When this entry last changed. Each change is later than the one before. Of two entries, the later one counts."""
+    boots: _builtins.int
+    """When it rises, the host starts the guest once more, and stops it first if it runs."""
+    rebuilds: _builtins.int
+    """When it rises, the host makes the root disk from the image once more."""
+    name: _builtins.str
+    """The guest's host name."""
+    owner: _builtins.str
+    """The customer; empty: none."""
+    password_ref: _builtins.str
+    """Reference of the hash of root's password, in the form of /etc/shadow. Each password has another; empty: none."""
+    made: _builtins.bool
+    """The host has reported a disk. A host that lacks it reports DELETED and makes no new one."""
+    protected: _builtins.bool
+    """The control plane refuses delete and rebuild. The host only keeps it, for a database that was restored."""
+    suspended: _builtins.bool
+    """The owner may only look at the instance. The host only keeps it, as above."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -1622,6 +1652,18 @@ class InstanceSpec(_message.Message):
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceVolume]:
         """Needs `instance.volumes`."""
 
+    @_builtins.property
+    def ssh_authorized_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Public keys for cloud-init, each a line of `authorized_keys`."""
+
+    @_builtins.property
+    def rescue_image(self) -> Global___InstanceImage:
+        """Boot a fresh copy of this image, with the instance's own disks behind it; absent: boot the root disk."""
+
+    @_builtins.property
+    def limits(self) -> Global___InstanceLimits:
+        """Absent: none."""
+
     def __init__(
         self,
         *,
@@ -1640,14 +1682,56 @@ class InstanceSpec(_message.Message):
         ssh_host_only: _builtins.bool = ...,
         placement: Global___InstancePlacement | None = ...,
         volumes: _abc.Iterable[Global___InstanceVolume] | None = ...,
+        changed_at_ms: _builtins.int = ...,
+        boots: _builtins.int = ...,
+        rebuilds: _builtins.int = ...,
+        name: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        ssh_authorized_keys: _abc.Iterable[_builtins.str] | None = ...,
+        password_ref: _builtins.str = ...,
+        rescue_image: Global___InstanceImage | None = ...,
+        limits: Global___InstanceLimits | None = ...,
+        made: _builtins.bool = ...,
+        protected: _builtins.bool = ...,
+        suspended: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "network_policy", b"network_policy", "placement", b"placement"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "device_ids", b"device_ids", "image", b"image", "instance_id", b"instance_id", "memory_bytes", b"memory_bytes", "network_policy", b"network_policy", "networks", b"networks", "placement", b"placement", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "ssh_host_only", b"ssh_host_only", "state", b"state", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceSpec: _TypeAlias = InstanceSpec  # noqa: Y015
+
+@_typing.final
+class InstanceLimits(_message.Message):
+    """How fast an instance may use disks and network. 0: no limit."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISK_IOPS_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    BANDWIDTH_BITS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    disk_iops: _builtins.int
+    """Reads and writes a second, of each disk."""
+    disk_bytes_per_second: _builtins.int
+    """Bytes a second, of each disk."""
+    bandwidth_bits_per_second: _builtins.int
+    """Bits a second, in each direction."""
+    def __init__(
+        self,
+        *,
+        disk_iops: _builtins.int = ...,
+        disk_bytes_per_second: _builtins.int = ...,
+        bandwidth_bits_per_second: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bandwidth_bits_per_second", b"bandwidth_bits_per_second", "disk_bytes_per_second", b"disk_bytes_per_second", "disk_iops", b"disk_iops"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceLimits: _TypeAlias = InstanceLimits  # noqa: Y015
 
 @_typing.final
 class InstanceImage(_message.Message):
@@ -1658,22 +1742,30 @@ class InstanceImage(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    FIRMWARE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """Its address."""
     sha256: _builtins.bytes
     """Its SHA-256."""
     format: _builtins.str
     """For example `qcow2` or `raw`."""
+    firmware: _builtins.str
+    """`bios` or `uefi`; empty: `bios`."""
+    name: _builtins.str
+    """Its name in the control plane, for people."""
     def __init__(
         self,
         *,
         url: _builtins.str = ...,
         sha256: _builtins.bytes = ...,
         format: _builtins.str = ...,
+        firmware: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "sha256", b"sha256", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["firmware", b"firmware", "format", b"format", "name", b"name", "sha256", b"sha256", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1688,13 +1780,23 @@ class InstanceNetwork(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     MAC_ADDRESS_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    NAT_FIELD_NUMBER: _builtins.int
+    NAMESERVERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The host's bridge or network."""
     mac_address: _builtins.str
     """Hardware address; empty: the runtime's choice."""
+    nat: _builtins.bool
+    """The addresses are private: the guest leaves by the host's address."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Addresses with prefix length; empty: not fixed."""
+        """Addresses with prefix length; empty: not fixed. A guest's IPv4 address is a /31, and the other address of the pair
+        is its gateway. The whole prefix of its IPv6 address is routed to it.
+        """
+
+    @_builtins.property
+    def nameservers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Name servers; empty: the host's upstream ones."""
 
     def __init__(
         self,
@@ -1702,10 +1804,12 @@ class InstanceNetwork(_message.Message):
         name: _builtins.str = ...,
         mac_address: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        nat: _builtins.bool = ...,
+        nameservers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "mac_address", b"mac_address", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "mac_address", b"mac_address", "name", b"name", "nameservers", b"nameservers", "nat", b"nat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1822,22 +1926,26 @@ class InstanceVolume(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.str
     """Names the volume."""
     size_bytes: _builtins.int
     """Size."""
     read_only: _builtins.bool
     """True to attach it read-only."""
+    deleted: _builtins.bool
+    """True to remove it. A volume that is only left out stays."""
     def __init__(
         self,
         *,
         volume_id: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
         read_only: _builtins.bool = ...,
+        deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_only", b"read_only", "size_bytes", b"size_bytes", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "read_only", b"read_only", "size_bytes", b"size_bytes", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2111,6 +2219,11 @@ class InstanceStatus(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
+    ALLOCATION_ID_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_MS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    MADE_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Which."""
     state: Global___InstanceState.ValueType
@@ -2121,9 +2234,23 @@ class InstanceStatus(_message.Message):
     """A sentence for people."""
     since_ms: _builtins.int
     """When it reached this state."""
+    allocation_id: _builtins.str
+    """The allocation it lives in."""
+    changed_at_ms: _builtins.int
+    """`changed_at_ms` of the entry that this is about."""
+    made: _builtins.bool
+    """The host has made its root disk."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its addresses."""
+
+    @_builtins.property
+    def usage(self) -> Global___InstanceUsage:
+        """What it has used since it was made."""
+
+    @_builtins.property
+    def spec(self) -> Global___InstanceSpec:
+        """The host's entry, where the node's spec has none or an older one. Only in the signed statement."""
 
     def __init__(
         self,
@@ -2134,14 +2261,123 @@ class InstanceStatus(_message.Message):
         message: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         since_ms: _builtins.int = ...,
+        allocation_id: _builtins.str = ...,
+        changed_at_ms: _builtins.int = ...,
+        usage: Global___InstanceUsage | None = ...,
+        spec: Global___InstanceSpec | None = ...,
+        made: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "instance_id", b"instance_id", "message", b"message", "reason", b"reason", "since_ms", b"since_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "instance_id", b"instance_id", "made", b"made", "message", b"message", "reason", b"reason", "since_ms", b"since_ms", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceStatus: _TypeAlias = InstanceStatus  # noqa: Y015
+
+@_typing.final
+class InstanceUsage(_message.Message):
+    """Sums over the life of an allocation. They never fall."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNING_MS_FIELD_NUMBER: _builtins.int
+    CPU_MS_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    SENT_BYTES_FIELD_NUMBER: _builtins.int
+    running_ms: _builtins.int
+    """How long the guest ran."""
+    cpu_ms: _builtins.int
+    """Processor time."""
+    received_bytes: _builtins.int
+    """Bytes that the guest received."""
+    sent_bytes: _builtins.int
+    """Bytes that the guest sent."""
+    def __init__(
+        self,
+        *,
+        running_ms: _builtins.int = ...,
+        cpu_ms: _builtins.int = ...,
+        received_bytes: _builtins.int = ...,
+        sent_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_ms", b"cpu_ms", "received_bytes", b"received_bytes", "running_ms", b"running_ms", "sent_bytes", b"sent_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceUsage: _TypeAlias = InstanceUsage  # noqa: Y015
+
+@_typing.final
+class HostRoom(_message.Message):
+    """All that a host has for instances, before anything is kept for the host or sold."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNTIMES_FIELD_NUMBER: _builtins.int
+    PROCESSORS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    HUGE_PAGES_FIELD_NUMBER: _builtins.int
+    memory_bytes: _builtins.int
+    """Memory, reserved huge pages included."""
+    disk_bytes: _builtins.int
+    """The size of the file system that holds the disks."""
+    @_builtins.property
+    def runtimes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The runtimes that it offers, the default first."""
+
+    @_builtins.property
+    def processors(self) -> _containers.RepeatedCompositeFieldContainer[Global___NumaProcessors]:
+        """Its logical processors by NUMA node. A host without NUMA has the node 0."""
+
+    @_builtins.property
+    def huge_pages(self) -> _containers.RepeatedCompositeFieldContainer[Global___HugePageReservation]:
+        """Reserved huge pages, each with its NUMA node."""
+
+    def __init__(
+        self,
+        *,
+        runtimes: _abc.Iterable[_builtins.str] | None = ...,
+        processors: _abc.Iterable[Global___NumaProcessors] | None = ...,
+        memory_bytes: _builtins.int = ...,
+        disk_bytes: _builtins.int = ...,
+        huge_pages: _abc.Iterable[Global___HugePageReservation] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostRoom: _TypeAlias = HostRoom  # noqa: Y015
+
+@_typing.final
+class NumaProcessors(_message.Message):
+    """The processors of one NUMA node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMA_NODE_FIELD_NUMBER: _builtins.int
+    CPUS_FIELD_NUMBER: _builtins.int
+    numa_node: _builtins.int
+    """The node."""
+    cpus: _builtins.str
+    """Its logical processors, in the kernel's list form."""
+    def __init__(
+        self,
+        *,
+        numa_node: _builtins.int = ...,
+        cpus: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpus", b"cpus", "numa_node", b"numa_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NumaProcessors: _TypeAlias = NumaProcessors  # noqa: Y015
 
 @_typing.final
 class HostPressure(_message.Message):
@@ -2305,6 +2541,9 @@ class AttestedReportBody(_message.Message):
     APPLIED_GENERATION_FIELD_NUMBER: _builtins.int
     SPEC_SHA256_FIELD_NUMBER: _builtins.int
     INVENTORY_FIELD_NUMBER: _builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    ROOM_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     boot_id: _builtins.str
@@ -2317,9 +2556,19 @@ class AttestedReportBody(_message.Message):
     """The generation of which every section converged."""
     spec_sha256: _builtins.bytes
     """SHA-256 that came with that generation."""
+    session_id: _builtins.str
+    """The session in which it was signed."""
     @_builtins.property
     def inventory(self) -> _containers.RepeatedCompositeFieldContainer[Global___SectionHash]:
         """SHA-256 of each inventory section, by name."""
+
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceStatus]:
+        """The instances of the host, all of them. A deleted one is listed while the node's spec names it."""
+
+    @_builtins.property
+    def room(self) -> Global___HostRoom:
+        """From a host that takes instances, once it has looked at its guests. Without it, `instances` says nothing."""
 
     def __init__(
         self,
@@ -2331,10 +2580,13 @@ class AttestedReportBody(_message.Message):
         applied_generation: _builtins.int = ...,
         spec_sha256: _builtins.bytes = ...,
         inventory: _abc.Iterable[Global___SectionHash] | None = ...,
+        instances: _abc.Iterable[Global___InstanceStatus] | None = ...,
+        room: Global___HostRoom | None = ...,
+        session_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "at_ms", b"at_ms", "boot_id", b"boot_id", "daemon_version", b"daemon_version", "inventory", b"inventory", "node_id", b"node_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "at_ms", b"at_ms", "boot_id", b"boot_id", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "node_id", b"node_id", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,1 @@
+"""Virtual machines at their host. See docs/hosts.md."""

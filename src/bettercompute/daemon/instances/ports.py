@@ -1,0 +1,88 @@
+"""What the worker needs of its host besides a runtime. Every method may be repeated, and raises `InstanceFailed`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from bettercompute.daemon.instances.runtime import Disk, Tap
+from bettercompute.protocol import messages
+
+__all__ = ["Disks", "Network", "Seed", "Traffic"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Seed:
+    """What cloud-init is told besides the entry."""
+
+    user_data: bytes = field(default=b"", repr=False)
+    password_hash: str = field(default="", repr=False)
+    nameservers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traffic:
+    """Bytes as the guest counts them, since its tap was made."""
+
+    received_bytes: int
+    sent_bytes: int
+
+
+class Disks(Protocol):
+    """The images, the disks and the trash of a host."""
+
+    async def rebuilds_of(self, allocation_id: str) -> int | None:
+        """Return the `rebuilds` of the entry for which the root disk was made. None: there is no root disk."""
+        ...
+
+    async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
+        """Make the disks of a guest that does not run as its entry says, and return them in the order of booting.
+
+        A root disk of an earlier rebuild goes to the trash once the new one is whole. Disks only grow.
+        """
+        ...
+
+    def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
+        """Return what `prepare` returns, and touch nothing."""
+        ...
+
+    async def discard(self, allocation_id: str) -> None:
+        """Move the disks of an allocation to the trash, and remove all else of it."""
+        ...
+
+    async def tidy(self) -> None:
+        """Remove what has been in the trash for long enough, and images that nobody has used for long."""
+        ...
+
+    async def storage(self) -> messages.VolumeStorage:
+        """Return the space of the file system that holds the disks."""
+        ...
+
+
+class Network(Protocol):
+    """The taps, routes and rules of a host."""
+
+    async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
+        """Make the rules those of these entries: all of the host that are not deleted. It precedes `attach`."""
+        ...
+
+    async def attach(self, entry: messages.InstanceSpec) -> Tap:
+        """Give a guest that starts or runs its tap and routes, and answer for its addresses on the uplink."""
+        ...
+
+    async def detach(self, entry: messages.InstanceSpec) -> None:
+        """Undo `attach`."""
+        ...
+
+    async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
+        """Return the counters of those that have a tap."""
+        ...
+
+    async def nameservers(self) -> tuple[str, ...]:
+        """Return the host's upstream name servers."""
+        ...
+
+    async def forwarding_blocked(self) -> str:
+        """Return a sentence with the cure if another firewall drops what guests send, or else an empty text."""
+        ...

@@ -1,0 +1,112 @@
+"""The port of runtimes. A runtime only runs processes; the worker owns disks, taps and rules."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Literal, Protocol
+
+from bettercompute.protocol import messages
+
+__all__ = ["Disk", "Guest", "GuestState", "InstanceFailed", "Plan", "Runtime", "RuntimeDown", "Tap"]
+
+
+class InstanceFailed(Exception):
+    """A step for one instance has failed: a short stable reason, and a sentence that names the cure."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.message = message
+
+
+class RuntimeDown(Exception):
+    """The runtime does not answer. That says nothing about its guests."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Disk:
+    """A disk as the guest gets it."""
+
+    path: Path
+    format: Literal["qcow2", "raw"]
+    serial: str
+    """Names the disk in the guest, below /dev/disk/by-id. At most 20 characters."""
+    read_only: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tap:
+    """The host's end of a guest's network card."""
+
+    name: str
+    mac_address: str
+    """The guest's."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """All that a runtime needs to start a guest."""
+
+    entry: messages.InstanceSpec
+    disks: tuple[Disk, ...]
+    """The guest boots from the first."""
+    tap: Tap | None
+
+
+class GuestState(StrEnum):
+    """Whether a guest runs, or why it does not."""
+
+    RUNNING = "running"
+    SHUT_DOWN = "shut-down"
+    """It turned itself off, or obeyed the power button."""
+    CRASHED = "crashed"
+    OFF = "off"
+    """Its power was cut, or the runtime has forgotten the reason."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Guest:
+    """What a runtime sees of a guest."""
+
+    state: GuestState
+    cpu_ms: int = 0
+    """Processor time since its last start."""
+
+
+class Runtime(Protocol):
+    """Runs guests, each named by its allocation id. Every method may be repeated.
+
+    The methods raise `InstanceFailed` or `RuntimeDown`.
+    """
+
+    async def start(self, plan: Plan) -> None:
+        """Start the guest, unless it runs."""
+        ...
+
+    async def stop(self, allocation_id: str, *, force: bool) -> None:
+        """Press the power button and return. With `force`, cut the power, and leave nothing of the guest behind."""
+        ...
+
+    async def limit(self, plan: Plan) -> None:
+        """Apply the plan's disk limits to the running guest."""
+        ...
+
+    async def look(self) -> Mapping[str, Guest]:
+        """Return the guests that `start` has made, and no others. One that is missing does not run."""
+        ...
+
+    async def watch(self, changed: Callable[[], None]) -> None:
+        """Call `changed` whenever `look` may have news, until cancelled. It is only a hint."""
+        ...
+
+    async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
+        """Return a connected, non-blocking socket."""
+        ...
+
+    async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
+        """Return the end of what the guest has written to its serial line."""
+        ...
