@@ -21,6 +21,7 @@ from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts, read_spec, spec_json
 from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
 from bettercompute.delivery.spec_generations import SECTIONS
+from bettercompute.delivery.spec_parts import HOSTED_SECTIONS
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.secrets.rules import check_unit_rights
@@ -66,6 +67,10 @@ class SpecShape(BaseModel):
     """`none`, `pending` (not read yet), `converging`, `parked` (it cannot be applied), `applied`, or `replaced`."""
     sections: list[SectionStateShape]
     reported_at: str | None
+    set_generation: int = 0
+    """The newest generation that somebody has set, which `state` is about. Later ones only carry instances."""
+    hosted_sections: list[str] = []
+    """The sections that the control plane writes for this node. A request must leave them out, or as they are."""
 
 
 class GenerationShape(BaseModel):
@@ -94,7 +99,7 @@ class SetRequest(Body):
 
     spec: JsonObject
     expected_generation: Number | None = None
-    """Refuse unless this is the node's current generation. 0: refuse if the node has a spec."""
+    """Refuse if somebody has set the spec since this generation. 0: refuse if it was ever set."""
     why: Text = ""
     dry_run: bool = False
     """Validate and report what would change, without publishing."""
@@ -132,7 +137,7 @@ async def get_spec(
     """Return a node's current spec, or an older generation that is still kept."""
     newest = await _newest(context, node_id)
     if generation is None or generation == newest.generations.generation:
-        return _shape(newest)
+        return _shape(newest, hosted_sections=await _hosted_sections(context, node_id))
     found = await specs.generation(context.database, node_id=node_id, number=generation)
     if found is None:
         raise refuse(
@@ -182,14 +187,13 @@ async def set_spec(
 ) -> SetAnswer:
     """Set the whole spec of a node. The section `access` stays as it is unless it is named; null removes it."""
     spec = read_spec(request.spec)
+    # An unrelated change, such as setting huge pages, must not lift a node's access restrictions or drop its guests.
+    kept = {"access", *await _hosted_sections(context, node_id)} - request.spec.keys()
 
     def edit(current: messages.NodeSpec) -> messages.NodeSpec:
-        # An unrelated change, such as setting huge pages, must not lift a node's access restrictions.
-        if "access" in request.spec or not current.HasField("access"):
-            return spec
-        return with_sections(spec, {"access": messages.NodeSpec(access=current.access)})
+        return with_sections(spec, {field.name: current for field, _ in current.ListFields() if field.name in kept})
 
-    parts = [name for name in SECTIONS if name != "access" or name in request.spec]
+    parts = [name for name in SECTIONS if name not in kept]
     return await _set(context, node_id, request, edit=edit, parts=parts, caller=caller)
 
 
@@ -249,7 +253,11 @@ async def _newest(context: ApiContext, node_id: str) -> NewestSpec:
     return found
 
 
-def _shape(newest: NewestSpec) -> SpecShape:
+async def _hosted_sections(context: ApiContext, node_id: str) -> list[str]:
+    return list(HOSTED_SECTIONS) if await specs.hosts(context.database, node_ids=[node_id]) else []
+
+
+def _shape(newest: NewestSpec, *, hosted_sections: list[str]) -> SpecShape:
     generations = newest.generations
     report = messages.StatusReport.FromString(newest.report)
     return SpecShape(
@@ -267,6 +275,8 @@ def _shape(newest: NewestSpec) -> SpecShape:
         state=_state(newest, report),
         sections=[_section(state) for state in report.sections],
         reported_at=rfc3339(newest.reported_at_ms),
+        set_generation=newest.set_generation,
+        hosted_sections=hosted_sections,
     )
 
 
@@ -274,12 +284,13 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
     generations = newest.generations
     if generations.generation == 0:
         return "none"
+    awaited = newest.set_generation or generations.generation
     # After a database restore, the node's generation may be ahead. The spec is then republished with a higher one.
-    if generations.observed_generation < generations.generation or overtaken_by(generations) is not None:
+    if generations.observed_generation < awaited or overtaken_by(generations) is not None:
         return "pending"
-    if generations.applied_generation >= generations.generation:
+    if generations.applied_generation >= awaited:
         return "applied"
-    sections = [state for state in report.sections if state.generation == generations.generation]
+    sections = [state for state in report.sections if state.generation >= awaited]
     stuck = {messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED}
     return "parked" if any(state.convergence in stuck for state in sections) else "converging"
 
@@ -315,4 +326,5 @@ def _replaced_shape(newest: NewestSpec, item: Generation, body: bytes) -> SpecSh
         state="replaced",
         sections=[],
         reported_at=None,
+        set_generation=newest.set_generation,
     )

@@ -48,7 +48,7 @@ def set_spec(
         str | None, typer.Option(help="Set only this section, or a part such as host.telemetry or daemon.log_level.")
     ] = None,
     expect: Annotated[
-        int | None, typer.Option(min=0, help="Refuse unless the node is at this generation. Default: the current one.")
+        int | None, typer.Option(min=0, help="Refuse if the spec was set after this generation. Default: the newest.")
     ] = None,
     why: Annotated[str, typer.Option(help="The reason, for the audit log and the history.")] = "",
     dry_run: Annotated[bool, typer.Option(help="Check it and show what would change; set nothing.")] = False,
@@ -84,7 +84,7 @@ def set_spec(
         _print_result(result, differences(before["spec"], result["spec"]))
         if status is not None:
             _print_status(status)
-    if status is not None and (status["generation"], status["state"]) != (result["generation"], "applied"):
+    if status is not None and (_is_replaced(status, result["generation"]) or status["state"] != "applied"):
         output.fail(_why_not_applied(status, result["generation"], waited=wait or ""))
 
 
@@ -192,14 +192,19 @@ def _wait(client: ApiClient, node_id: str, generation: int, *, timeout_s: float)
     deadline = time.monotonic() + timeout_s
     while True:
         status: dict[str, Any] = client.get(_path(node_id))
-        if status["generation"] != generation or status["state"] in SETTLED or time.monotonic() >= deadline:
+        if _is_replaced(status, generation) or status["state"] in SETTLED or time.monotonic() >= deadline:
             return status
         time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
 
 
+def _is_replaced(status: dict[str, Any], generation: int) -> bool:
+    """Return whether somebody has set a newer generation. Those that only carry instances replace nothing."""
+    return bool(status.get("set_generation", status["generation"]) > generation)
+
+
 def _why_not_applied(status: dict[str, Any], generation: int, *, waited: str) -> str:
     node_id = status["node_id"]
-    if status["generation"] != generation:
+    if _is_replaced(status, generation):
         return f"generation {generation} of {node_id} was replaced by {status['generation']} meanwhile"
     if status["state"] == "parked":
         stuck = [

@@ -16,6 +16,8 @@ PARTS: Final = (
     *(f"daemon.{field.name}" for field in messages.DaemonSection.DESCRIPTOR.fields),
     *(f"access.{field.name}" for field in messages.AccessSection.DESCRIPTOR.fields),
 )
+HOSTED_SECTIONS: Final = ("devices", "instances")
+"""On a host of instances, the controller composes these sections from its rows."""
 
 
 def section_of(part: str) -> str:

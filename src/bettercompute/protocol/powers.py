@@ -17,7 +17,17 @@ from typing import Final
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import ALLOW_KIND, EVERY_TIER, KINDS
 
-__all__ = ["DENIABLE", "POWERS", "Consent", "Power", "Token", "Way", "approved_values", "value_sha256"]
+__all__ = [
+    "DENIABLE",
+    "HOST_INSTANCES",
+    "POWERS",
+    "Consent",
+    "Power",
+    "Token",
+    "Way",
+    "approved_values",
+    "value_sha256",
+]
 
 
 class Way(StrEnum):
@@ -73,6 +83,8 @@ def _command(
     return Power(name=name, way=Way.COMMAND, does=does, token=token, consent=consent, tiers=tiers, host_keys=host_keys)
 
 
+HOST_INSTANCES: Final = "instances.host"
+
 _RELEASE_KEYS: Final = "`[update] release_keys`"
 _FLEET: Final = frozenset({messages.DESTRUCTIVE_TIER_FLEET})
 _NEW_VALUE: Final = "sign each new value"
@@ -122,6 +134,15 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 way=Way.SPEC,
                 does="names the addresses that get identity tokens",
                 host_keys="`[imds]`",
+            ),
+            Power(
+                name=HOST_INSTANCES,
+                way=Way.SPEC,
+                does="enables the host for virtual machines, which any operator may then create, change and delete",
+                token=Token.ADMIN,
+                tiers=_FLEET,
+                restraint="sign it once for each node",
+                host_keys="`[instances] runtime`",
             ),
             Power(name="devices", way=Way.SPEC, does="nothing: it is stored only", consent=Consent.NONE),
             Power(name="site", way=Way.SPEC, does="nothing: it is stored only", consent=Consent.NONE),

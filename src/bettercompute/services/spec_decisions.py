@@ -18,7 +18,7 @@ from bettercompute.delivery.spec_parts import section_of
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import SPEC_ALLOW
 from bettercompute.protocol.kinds import ALLOW_KIND, KINDS
-from bettercompute.protocol.powers import approved_values
+from bettercompute.protocol.powers import HOST_INSTANCES, POWERS, approved_values
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.approvals import quorum
 from bettercompute.services.commands import payloads
@@ -32,7 +32,7 @@ from bettercompute.store import commands, releases, rollouts, specs, superseding
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 
-__all__ = ["Decision", "allow_payload", "decide", "withdraw_overtaken"]
+__all__ = ["Decision", "allow_instances", "allow_payload", "decide", "withdraw_overtaken"]
 
 _REQUESTS_READ_MAX: Final = 1_000
 _Values = Mapping[str, messages.HostSection]
@@ -97,6 +97,32 @@ async def allow_payload(queries: Queries, values: _Values) -> dict[str, Any] | N
     return MessageToDict(payload, preserving_proto_field_name=True)
 
 
+async def allow_instances(
+    context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], *, asked_by: str
+) -> str | None:
+    """Ask approvers to let these nodes host instances. Return the batch to sign, or None if nobody need be asked."""
+    approvers = await quorum.approvers_for(transaction, KINDS[ALLOW_KIND])
+    if approvers is None or POWERS[HOST_INSTANCES].tiers.isdisjoint(approvers.tiers):
+        return None
+    # A node states its room only once it is allowed.
+    reports = await specs.signed_reports(transaction, node_ids=node_ids)
+    waiting = [node_id for node_id in node_ids if node_id not in reports or not reports[node_id].HasField("room")]
+    if not waiting:
+        return None
+    asked = {one.node_id: one.batch_id for one in await _open_requests(transaction, waiting, instances=True)}
+    unasked = [node_id for node_id in waiting if node_id not in asked]
+    if not unasked:
+        return asked[waiting[0]]
+    run = EnqueueRequest(
+        kind=ALLOW_KIND,
+        payload={"instances": True},
+        targets=Targets(node_ids=unasked),
+        asked_by=asked_by,
+        login=Login.ROOT,
+    )
+    return (await enqueue_in(context, transaction, run)).batch_id
+
+
 async def withdraw_overtaken(
     context: ServiceContext, transaction: Transaction, new_specs: Mapping[str, messages.NodeSpec], *, asked_by: str
 ) -> None:
@@ -108,10 +134,14 @@ async def withdraw_overtaken(
             await _withdraw(context, transaction, request, asked_by=asked_by)
 
 
-def _values_of(request: commands.Command) -> _Values:
+def _payload_of(request: commands.Command) -> messages.SpecAllowPayload:
     payload = payloads.read(KINDS[ALLOW_KIND], request.payload)
     assert isinstance(payload, messages.SpecAllowPayload), "the kind table names the payload"
-    return approved_values(payload.host)
+    return payload
+
+
+def _values_of(request: commands.Command) -> _Values:
+    return approved_values(_payload_of(request).host)
 
 
 def _contains(values: _Values, part: _Values) -> bool:
@@ -148,11 +178,14 @@ async def _parked(queries: Queries, node_id: str) -> set[str]:
     return {unit.unit for state in sections for unit in state.units if unit.reason == TunnelReason.APPROVAL_REQUIRED}
 
 
-async def _open_requests(queries: Queries, node_ids: Sequence[str]) -> list[commands.Command]:
-    """Return the nodes' unsent `spec.allow`, except those that rollouts hold."""
+async def _open_requests(
+    queries: Queries, node_ids: Sequence[str], *, instances: bool = False
+) -> list[commands.Command]:
+    """Return the nodes' unsent `spec.allow` for values, or for instances, except those that rollouts hold."""
     pending = await commands.list_page(
         queries, page_size=_REQUESTS_READ_MAX, node_ids=node_ids, kind=ALLOW_KIND, states=[CommandState.PENDING]
     )
+    pending = [request for request in pending if _payload_of(request).instances == instances]
     if not pending:
         return []
     held = await rollouts.get(queries, rollout_ids=[command.batch_id or "" for command in pending])

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from bettercompute.delivery.access_section import with_ticket_keys
 from bettercompute.delivery.desired_state import next_generation
 from bettercompute.delivery.spec_generations import NewGeneration, SpecContext, changed_sections, compose
-from bettercompute.delivery.spec_parts import replace_part
+from bettercompute.delivery.spec_parts import HOSTED_SECTIONS, replace_part
 from bettercompute.errors import Refused
 from bettercompute.pki.intent import IntentSigner
 from bettercompute.protocol import messages
@@ -20,6 +21,8 @@ from bettercompute.store import audit, specs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.signing import Signing, signer_of
 from bettercompute.store.specs import LockedSpec
+
+CONTROLLER: Final = specs.CONTROLLER
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +47,7 @@ async def set_spec(
 ) -> SpecResult:
     """Apply `edit` to the current spec and publish the result, unless nothing changed.
 
-    Raises `Refused` for an unknown node, or if the node's generation is not `expected_generation`.
+    Raises `Refused` for an unknown node, or if somebody has set its spec since `expected_generation`.
     """
     async with context.database.transaction() as transaction:
         return await set_spec_in(
@@ -116,14 +119,17 @@ async def set_specs_in(
         changed = changed_sections(current, spec)
         generation = before
         if locked.body is None or changed:
-            if expected_generation not in {None, before}:
-                raise _stale_generation_error(node_id, expected=expected_generation, found=before)
+            if expected_generation is not None and expected_generation != before:
+                await _check_not_set_since(transaction, node_id, expected=expected_generation)
+            if "instances" in changed:
+                _check_written_by_hand(spec.instances)
             if not dry_run:
                 signer = signer or await signer_of(context.signing, transaction)
                 new = _compose(locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer)
                 generations[node_id], generation = new, new.generation
                 values[node_id] = audit_content.of_spec_change(current, spec)
         results[node_id] = SpecResult(generation=generation, before_generation=before, changed=changed, spec=spec)
+    await _check_hosted_sections(transaction, results)
     if generations:
         now_ms = next(iter(locked_specs.values())).now_ms
         await specs.publish_many(transaction, generations, issued_at_ms=now_ms, issued_by=issued_by, why=why)
@@ -216,8 +222,33 @@ def _check_unsigned_access(spec: messages.NodeSpec) -> None:
         )
 
 
-def _stale_generation_error(node_id: str, *, expected: int | None, found: int) -> Refused:
-    return refuse(
+async def _check_hosted_sections(queries: Queries, results: Mapping[str, SpecResult]) -> None:
+    changing = [node_id for node_id, result in results.items() if set(result.changed) & set(HOSTED_SECTIONS)]
+    if changing and (hosts := await specs.hosts(queries, node_ids=changing)):
+        raise refuse(
+            Reason.CONFLICT,
+            f"node {hosts[0]} hosts instances, so the control plane writes its sections instances and devices: "
+            "leave them out, and use `better-compute instances`",
+        )
+
+
+def _check_written_by_hand(section: messages.InstancesSection) -> None:
+    """Refuse an entry that a host would obey, or any operator could run guests on a node that nobody has enabled."""
+    if any(entry.changed_at_ms for entry in section.instances):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            "spec: only the control plane writes instances with `changed_at_ms`: use `better-compute instances create`",
+        )
+
+
+async def _check_not_set_since(queries: Queries, node_id: str, *, expected: int) -> None:
+    """Refuse unless all generations after `expected` are the controller's, which undo nobody's work."""
+    newest = await specs.newest(queries, node_id=node_id)
+    assert newest is not None, "its row is locked"
+    found = newest.generations.generation
+    if newest.set_generation <= expected <= found:
+        return
+    raise refuse(
         Reason.CONFLICT,
         f"the spec of node {node_id} is at generation {found}, not {expected}: someone else has changed it; "
         f"`spec diff {node_id}` shows the change; then set yours again on top of generation {found}",

@@ -16,6 +16,10 @@ from bettercompute.store.database import Queries, Row, Transaction
 
 # Generations kept for each node: some weeks of manual changes, and at most 200 MiB.
 KEPT = 50
+# The author of the generations that only carry a change of instances. No API token can have this name.
+CONTROLLER = "the instances controller"
+# They do not count as part of `KEPT`, or a busy host would lose its history within seconds.
+_KEPT_OF_CONTROLLER = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +64,8 @@ class NewestSpec:
     report: bytes
     """The daemon's last StatusReport. Empty: none yet."""
     reported_at_ms: int | None
+    set_generation: int = 0
+    """The newest generation that is not the controller's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,13 +121,20 @@ async def publish_many(
         issued_by=issued_by,
         why=why,
     )
-    await transaction.execute("specs.forget_old", node_ids=node_ids, kept=KEPT)
+    by_controller = issued_by == CONTROLLER
+    await transaction.execute(
+        "specs.forget_old",
+        node_ids=node_ids,
+        controller=CONTROLLER,
+        by_controller=by_controller,
+        kept=_KEPT_OF_CONTROLLER if by_controller else KEPT,
+    )
     await notify_dispatch(transaction, node_ids=node_ids)
 
 
 async def newest(queries: Queries, *, node_id: str) -> NewestSpec | None:
     """Return a node's current generation. None: the node does not exist."""
-    row = await queries.fetch_one("specs.newest", node_id=node_id)
+    row = await queries.fetch_one("specs.newest", node_id=node_id, controller=CONTROLLER)
     if row is None:
         return None
     return NewestSpec(
@@ -135,7 +148,19 @@ async def newest(queries: Queries, *, node_id: str) -> NewestSpec | None:
         why=row["why"],
         report=row["report"] or b"",
         reported_at_ms=row["reported_at_ms"],
+        set_generation=row["set_generation"],
     )
+
+
+async def hosts(queries: Queries, *, node_ids: Sequence[str]) -> list[str]:
+    """Return those of these nodes that are enabled for instances or still have some."""
+    return [row["node_id"] for row in await queries.fetch("specs.hosts", node_ids=list(node_ids))]
+
+
+async def signed_reports(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, messages.AttestedReportBody]:
+    """Return the newest verified statement of each of these nodes that has made one."""
+    rows = await queries.fetch("specs.signed_reports", node_ids=list(node_ids))
+    return {row["node_id"]: messages.AttestedReportBody.FromString(row["attested_body"]) for row in rows}
 
 
 async def signed(queries: Queries, *, node_id: str) -> SignedSpec | None:

@@ -27,7 +27,7 @@ def pages(count):
 
 def test_every_kind_part_and_tunnel_operation_has_a_row():
     assert set(KINDS) <= rows(Way.COMMAND)
-    assert {part if section_of(part) == "host" else section_of(part) for part in PARTS} - {"host"} == rows(Way.SPEC)
+    assert {part if section_of(part) == "host" else section_of(part) for part in PARTS} - {"host"} <= rows(Way.SPEC)
     assert {*TUNNEL_OPS, *tunnel_requests._PARSERS} <= rows(Way.TUNNEL)
 
 

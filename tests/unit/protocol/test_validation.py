@@ -280,7 +280,7 @@ def reachable(descriptor, seen):
 
 def test_every_list_and_byte_string_of_a_daemons_frame_has_a_bound():
     """Builds the checks of every message reachable from AgentFrame: one without a bound is a KeyError here."""
-    found = reachable(messages.AgentFrame.DESCRIPTOR, {})
+    found = reachable(messages.AttestedReportBody.DESCRIPTOR, reachable(messages.AgentFrame.DESCRIPTOR, {}))
     rows = set()
     for descriptor in found.values():
         if descriptor.GetOptions().map_entry or descriptor.name == "AgentFrame":
@@ -288,4 +288,4 @@ def test_every_list_and_byte_string_of_a_daemons_frame_has_a_bound():
         validation._checks_of(descriptor)
         rows |= {f"{descriptor.name}.{field.name}" for field in descriptor.fields}
     unused = (set(validation.COUNTS) | set(validation.EXACT_BYTES) | set(validation.MAX_FIELD_BYTES)) - rows
-    assert unused <= {"AttestedReportBody.inventory"}
+    assert not unused

@@ -253,7 +253,7 @@ class HandlerDependencies:
     """The configured drivers, by name."""
     other_work: Callable[[], Sequence[str]] = tuple
     """Names the open tunnels and the units that run a program. A restart of the daemon would cut them off."""
-    allow_spec_values: Callable[[messages.HostSection], Awaitable[None]] | None = None
+    allow_spec_values: Callable[..., Awaitable[None]] | None = None
     """Stores values of the spec as approved. None: this daemon holds no spec."""
 
 

@@ -17,7 +17,7 @@ __all__ = ["create_handler"]
 class _SpecAllow:
     kind = ALLOW_KIND
 
-    def __init__(self, allow: Callable[[messages.HostSection], Awaitable[None]] | None) -> None:
+    def __init__(self, allow: Callable[..., Awaitable[None]] | None) -> None:
         self._allow = allow
 
     async def run(self, context: HandlerContext) -> bytes:
@@ -25,7 +25,7 @@ class _SpecAllow:
         assert isinstance(payload, messages.SpecAllowPayload), "the kind table names the payload"
         if self._allow is None:
             raise HandlerFailed("unsupported", "this daemon holds no spec")
-        await self._allow(payload.host)
+        await self._allow(payload.host, instances=payload.instances)
         return messages.SpecAllowResult().SerializeToString()
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from bettercompute.daemon.journal.records import SPEC_DOCUMENT, PutDocument
 from bettercompute.pki.quorum import ApproverSet
 from bettercompute.protocol import messages
-from bettercompute.protocol.powers import POWERS, approved_values, value_sha256
+from bettercompute.protocol.powers import HOST_INSTANCES, POWERS, approved_values, value_sha256
 
 __all__ = ["AllowedValues"]
 
@@ -20,6 +20,8 @@ _DOCUMENT: Final = "spec-allowed"
 _FORMAT: Final = b"\x01"
 _DIGEST_BYTES: Final = 32
 _KEPT_MAX: Final = 64
+# A document of its own, so that no number of newer values pushes the approval of instances out.
+_INSTANCES_DOCUMENT: Final = "instances-allowed"
 
 
 class AllowedValues:
@@ -27,6 +29,7 @@ class AllowedValues:
 
     def __init__(self, documents: Mapping[str, bytes], *, approvers: Callable[[], ApproverSet]) -> None:
         self._approvers = approvers
+        self._instances = _INSTANCES_DOCUMENT in documents
         stored = documents.get(_DOCUMENT)
         if stored is None:
             # This document is written with every spec. So a spec without it is from a release that asked nobody, and
@@ -52,6 +55,15 @@ class AllowedValues:
         """Note the values of a new generation. Those that are allowed stay so, even if approvers come later."""
         waiting = self.unapproved(host)
         return self._add([value_sha256(value) for name, value in approved_values(host).items() if name not in waiting])
+
+    def hosts_instances(self) -> bool:
+        """Return whether approvers have let this node host instances, or need not be asked."""
+        return self._instances or not self._needs_approval(HOST_INSTANCES)
+
+    def allow_instances(self) -> PutDocument:
+        """Let this node host instances from now on."""
+        self._instances = True
+        return PutDocument(_INSTANCES_DOCUMENT, _FORMAT)
 
     def _needs_approval(self, name: str) -> bool:
         approvers = self._approvers()

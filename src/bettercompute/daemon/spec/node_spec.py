@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 from bettercompute.daemon.access import check_power
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity.store import IdentityStore
-from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT
+from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT, Write
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.sections.access import AccessSection
 from bettercompute.daemon.sections.daemon import DaemonSection
 from bettercompute.daemon.sections.host import HostSection
+from bettercompute.daemon.sections.instances import InstancesSection
 from bettercompute.daemon.spec.allowed_values import AllowedValues
 from bettercompute.daemon.spec.periodic import Intervals
 from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
@@ -24,6 +25,7 @@ from bettercompute.delivery.spec_values import faults
 from bettercompute.errors import Refused
 from bettercompute.pki.quorum import NO_APPROVERS, ApproverSet
 from bettercompute.protocol import messages
+from bettercompute.protocol.powers import HOST_INSTANCES
 from bettercompute.protocol.references import HOST_SECRET_FIELDS
 from bettercompute.session.tunnels import TunnelReason
 from bettercompute.world import RandomSource
@@ -58,6 +60,8 @@ class NodeSpec:
         self._write = write
         self._allowed = AllowedValues(documents, approvers=approvers)
         self._refused_units: dict[str, SectionFailed] = {}
+        self._instances = InstancesSection(refusal=self.instances_refusal)
+        self._instances_changed: Callable[[], None] = lambda: None
         self.desired = DesiredState(
             owner,
             kept=documents.get(SPEC_DOCUMENT, b""),
@@ -67,17 +71,39 @@ class NodeSpec:
             sections={
                 "access": self.access,
                 "daemon": self.daemon,
+                "instances": self._instances,
                 "host": HostSection(config().host_root, unit_problems=self._unit_problems),
             },
         )
         self.desired.on_change = self._changed
         self.desired.on_reconcile = self._pass_to_units
-        self.desired.stored_with = lambda spec: [self._allowed.arrived(spec.host)]
+        self.desired.on_taken = lambda: self._instances_changed()  # noqa: PLW0108 - `host_instances` replaces it
+        self.desired.stored_with = self._arrived
 
-    async def allow(self, host: messages.HostSection) -> None:
+    async def allow(self, host: messages.HostSection, *, instances: bool = False) -> None:
         """Store values that approvers have signed, and apply those that the spec has."""
-        await self._write(self._allowed.allow(host))
+        await self._write(self._allowed.allow(host), *([self._allowed.allow_instances()] if instances else []))
+        self._instances_changed()
         self.desired.reconcile_soon()
+
+    def host_instances(self, changed: Callable[[], None], problem: Callable[[], SectionFailed | None]) -> None:
+        """Hand the section `instances` to a worker.
+
+        `changed` is called on the event loop when the section or the consent to it may have changed. `problem` is
+        called from a thread, and returns at once what keeps the whole section from being applied.
+        """
+        self._instances_changed, self._instances.problem = changed, problem
+
+    def instances_refusal(self) -> SectionFailed | None:
+        """Return why this node must not host instances: it needs the host's consent, and then the approvers."""
+        try:
+            check_power(self._config().access, HOST_INSTANCES)
+        except Refused as refusal:
+            return SectionFailed(refusal.reason, refusal.message)
+        if self._allowed.hosts_instances():
+            return None
+        cure = "`better-compute approve` lists the request; if there is none, run `capacity enable` again"
+        return SectionFailed(TunnelReason.APPROVAL_REQUIRED, f"approvers must let this node host instances: {cure}")
 
     def instances(self) -> messages.InstancesSection:
         """Return the instances of the signed spec, if the host's owner consents to instances."""
@@ -113,7 +139,14 @@ class NodeSpec:
         """End the units: the background tasks of the section `host`."""
         await asyncio.gather(*(unit.close() for unit in self._units.values()))
 
+    def _arrived(self, spec: messages.NodeSpec) -> list[Write]:
+        writes: list[Write] = [self._allowed.arrived(spec.host)]
+        if spec.HasField("instances") and self._allowed.hosts_instances():
+            writes.append(self._allowed.allow_instances())  # it stays a host when approvers come later
+        return writes
+
     def _pass_to_units(self, body: messages.DesiredStateBody) -> None:
+        self._instances_changed()
         host = body.full.host
         fields_in_spec = set() if faults(body.full, "host") else {field.name for field, _ in host.ListFields()}
         self._refused_units = {

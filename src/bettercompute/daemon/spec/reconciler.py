@@ -69,6 +69,8 @@ class DesiredState:
         """The verdict on the last refused generation, and its number."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when a reconciliation has changed the state of a section."""
+        self.on_taken: Callable[[], None] = lambda: None
+        """Called when a new generation is stored, even while a slow section delays its reconciliation."""
         self.on_reconcile: Callable[[messages.DesiredStateBody], None] = lambda _: None
         """Called on the event loop before each reconciliation."""
         self.stored_with: Callable[[messages.NodeSpec], Sequence[Write]] = lambda _: ()
@@ -141,6 +143,7 @@ class DesiredState:
             await self._write(*mark, *self.stored_with(body.full), PutDocument(SPEC_DOCUMENT, document))
             self._body, self.signed, self.refused = body, signed, None
             self._due.set()
+            self.on_taken()
             log.info("desired state accepted", generation=body.generation)
         elif verdict is SpecVerdict.HELD:
             self._due.set()  # a duplicate: retry, in case this generation has not converged
@@ -171,9 +174,8 @@ class DesiredState:
             return False
         self.on_reconcile(body)
         states = await asyncio.to_thread(self._reconcile_sections, body)
-        if body is not self._body:
-            return False  # a newer generation has come and is next
-        changed = states != self.states
+        # The result counts for its generation even if a newer one has come, or a busy host would never report one.
+        changed, stuck_before = states != self.states, _stuck(self.states)
         self.states = states
         converged = all(state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in states)
         if converged and body.generation > self.applied_generation:
@@ -186,8 +188,7 @@ class DesiredState:
             self.applied_generation = body.generation
             log.info("desired state applied", generation=body.generation)
             return True
-        stuck = {state.section or str(state.field_number): state.reason for state in states if state.reason}
-        if changed and stuck:
+        if (stuck := _stuck(states)) and stuck != stuck_before:
             log.warning("desired state does not converge", generation=body.generation, sections=stuck)
         return changed
 
@@ -239,6 +240,10 @@ class DesiredState:
         for state in states:
             state.generation = body.generation
         return states
+
+
+def _stuck(states: Sequence[messages.SectionState]) -> dict[str, str]:
+    return {state.section or str(state.field_number): state.reason for state in states if state.reason}
 
 
 def _converge_section(

@@ -31,23 +31,37 @@ SELECT node_id, generation, body, spec_sha256, signature, patch_base, patch_body
 FROM input;
 
 -- name: specs.forget_old
--- other: in the transaction that publishes; keeps the newest generations
+-- other: in the transaction that publishes; keeps the newest generations, either of the controller or of all others
 DELETE FROM node_specs s
 USING unnest(:node_ids::text[]) AS u (node_id) CROSS JOIN LATERAL (
-  SELECT k.generation FROM node_specs k WHERE k.node_id = u.node_id
+  SELECT k.generation FROM node_specs k WHERE k.node_id = u.node_id AND (k.issued_by = :controller) = :by_controller::bool
   ORDER BY k.generation DESC OFFSET :kept::int LIMIT 1) too_old
-WHERE s.node_id = u.node_id AND s.generation <= too_old.generation;
+WHERE s.node_id = u.node_id AND s.generation <= too_old.generation AND (s.issued_by = :controller) = :by_controller::bool;
 
 -- name: specs.newest
 -- other: read for users
 SELECT n.node_id, n.spec_generation, n.observed_generation, n.applied_generation, n.spec_body, n.spec_sha256,
   n.spec_signature IS NOT NULL AS signed, to_ms(coalesce(s.issued_at, n.spec_updated_at)) AS issued_at_ms,
-  coalesce(s.issued_by, '') AS issued_by, coalesce(s.why, '') AS why, t.report, to_ms(t.received_at) AS reported_at_ms
+  coalesce(s.issued_by, '') AS issued_by, coalesce(s.why, '') AS why, t.report, to_ms(t.received_at) AS reported_at_ms,
+  CASE WHEN s.issued_by IS DISTINCT FROM :controller THEN n.spec_generation
+       ELSE (SELECT coalesce(max(k.generation), 0) FROM node_specs k
+              WHERE k.node_id = n.node_id AND k.issued_by <> :controller) END AS set_generation
 FROM nodes n
 LEFT JOIN node_specs s ON s.node_id = n.node_id AND s.generation = n.spec_generation
 -- Not n.node_id: it has another collation, so the index of node_status could not be used.
 LEFT JOIN node_status t ON t.node_id = :node_id
 WHERE n.node_id = :node_id;
+
+-- name: specs.hosts
+-- other: read without the lock on capacity; the controller replaces what is set while a node is being enabled
+SELECT c.node_id FROM capacity c
+WHERE c.node_id = ANY (:node_ids::text[])
+  AND (c.enabled OR EXISTS (SELECT FROM allocations a WHERE a.node_id = c.node_id AND a.state <> 'ended'))
+ORDER BY c.node_id;
+
+-- name: specs.signed_reports
+-- other: read when nodes are enabled for instances
+SELECT node_id, attested_body FROM node_status WHERE node_id = ANY (:node_ids::text[]) AND attested_body IS NOT NULL;
 
 -- name: specs.signed
 -- other: read by the secret broker and the issuer of workload tokens, which verify the signature
