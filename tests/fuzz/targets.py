@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.api import spec_json
+from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import profile
 from bettercompute.daemon import config as daemon_config
 from bettercompute.daemon.identity import tpm_key
@@ -84,6 +85,7 @@ from bettercompute.transport.h2_server import H2Server
 from bettercompute.transport.limits import DEFAULT_LIMITS
 from tests import clouds
 from tests.e2e.releases import make_release
+from tests.unit.capacity import test_image_header
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -650,6 +652,10 @@ TARGETS = {
     "release_file": Target(
         lambda tar: read_release(gzip.compress(tar), name="the file"),
         lambda: [gzip.decompress(make_release("9.0.0", KEY).data)],
+    ),
+    "image_header": Target(
+        lambda data: read_header(data, file_bytes=len(data)),
+        lambda: [test_image_header.qcow2(), test_image_header.raw()],
     ),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(

@@ -1,0 +1,149 @@
+"""Reads the beginning of a disk image, and refuses what a host must not copy.
+
+Images are untrusted. A qcow2 may name any file of the host as its backing or data file, and `qemu-img convert` would
+copy that file into a customer's disk. So this check comes before any program of QEMU opens an image. The layout is in
+QEMU's docs/interop/qcow2.txt.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from typing import Literal
+
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Status
+from bettercompute.text.quantities import format_size
+
+__all__ = ["HEADER_BYTES", "Header", "check_fits", "read_header"]
+
+HEADER_BYTES = 1 << 20
+"""How much of a file `read_header` wants. qemu-img puts the first tables there, and they show a truncated file."""
+
+_SECTOR_BYTES = 512
+_QCOW2_MAGIC = b"QFI\xfb"
+_QCOW2_HEADER = struct.Struct(">4xIQ4xIQIIQQI12x")
+_QCOW2_VERSION_3 = struct.Struct(">Q16xI4x")
+_DIRTY, _CORRUPT, _DATA_FILE, _COMPRESSION_TYPE, _EXTENDED_L2 = (1 << bit for bit in range(5))
+_PARTITION = struct.Struct("<B3xB3xII")
+_GPT_PROTECTIVE = 0xEE
+
+_CONVERT = "convert it with `qemu-img convert -O qcow2`"
+_UNPACK = "unpack it, and serve the qcow2 or raw file that it holds"
+# What people add by mistake: the offset and the bytes that identify it, its name, and the cure.
+_OTHER_FILES = (
+    (0, b"\xfd7zXZ\0", "compressed with xz", _UNPACK),
+    (0, b"\x1f\x8b\x08", "compressed with gzip", _UNPACK),
+    (0, b"\x28\xb5\x2f\xfd", "compressed with zstd", _UNPACK),
+    (0, b"BZh", "compressed with bzip2", _UNPACK),
+    (0, b"PK\x03\x04", "a zip archive", _UNPACK),
+    (257, b"ustar", "a tar archive", _UNPACK),
+    (0, b"KDMV", "a VMDK file", _CONVERT),
+    (0, b"# Disk DescriptorFile", "a VMDK file", _CONVERT),
+    (0, b"vhdxfile", "a VHDX file", _CONVERT),
+    (0, b"conectix", "a VHD file", _CONVERT),
+    (64, b"\x7f\x10\xda\xbe", "a VDI file", _CONVERT),
+    (32769, b"CD001", "an ISO file", "use the distribution's cloud image, because instances are not installed"),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Header:
+    """What an image says about itself."""
+
+    format: Literal["qcow2", "raw"]
+    disk_bytes: int
+    """The size of the disk that a guest sees."""
+
+
+def read_header(first_bytes: bytes, *, file_bytes: int, stated_format: str = "") -> Header:
+    """Check the first `HEADER_BYTES` of a file. Without `stated_format` the format is detected, which no host may do.
+
+    Raises `Refused` with the reason `image-not-standalone` or `image-unreadable`.
+    """
+    if stated_format not in ("", "qcow2", "raw"):
+        raise _unreadable(f"has the format {stated_format[:32]!r}, but only qcow2 and raw are supported: {_CONVERT}")
+    if first_bytes.startswith(_QCOW2_MAGIC):
+        if stated_format == "raw":
+            raise _unreadable("is a qcow2 file, but was added as raw: add it with `--format qcow2`")
+        return _read_qcow2(first_bytes, file_bytes)
+    for offset, magic, name, cure in _OTHER_FILES:
+        if first_bytes.startswith(magic, offset):
+            raise _unreadable(f"is {name}: {cure}")
+    if stated_format == "qcow2":
+        raise _unreadable("was added as qcow2, but is not a qcow2 file: check its URL, or add it with `--format raw`")
+    partitioned = first_bytes.startswith(b"\x55\xaa", 510)
+    if not file_bytes or not (partitioned or stated_format):
+        raise _unreadable("is neither a qcow2 file nor a raw disk with a boot sector: check its URL")
+    if partitioned:
+        _check_whole(_end_of_partitions(first_bytes), file_bytes)
+    return Header(format="raw", disk_bytes=-(-file_bytes // _SECTOR_BYTES) * _SECTOR_BYTES)
+
+
+def check_fits(image_bytes: int, *, disk_bytes: int) -> None:
+    """Raise `Refused` with the reason `image-too-large` if a disk cannot hold an image."""
+    if image_bytes > disk_bytes:
+        raise _refuse(
+            "image-too-large",
+            f"needs a disk of {format_size(image_bytes)} ({image_bytes} bytes), but the instance has "
+            f"{format_size(disk_bytes)}: give it a larger `--disk`",
+        )
+
+
+def _read_qcow2(data: bytes, file_bytes: int) -> Header:
+    _check_whole(_QCOW2_HEADER.size + _QCOW2_VERSION_3.size, min(len(data), file_bytes))
+    version, backing_at, cluster_bits, disk_bytes, encryption, l1_entries, l1_at, refcounts_at, refcount_clusters = (
+        _QCOW2_HEADER.unpack_from(data)
+    )
+    if version not in (2, 3):
+        raise _unreadable(f"has the qcow version {version}, but only 2 and 3 are supported: {_CONVERT}")
+    features, refcount_order = _QCOW2_VERSION_3.unpack_from(data, _QCOW2_HEADER.size) if version == 3 else (0, 4)
+    if backing_at or features & _DATA_FILE:
+        other = "a backing file" if backing_at else "an external data file"
+        raise _refuse("image-not-standalone", f"refers to {other}, which hosts never open: {_CONVERT}")
+    if encryption:
+        raise _unreadable(f"is encrypted: {_CONVERT}")
+    if features & (_DIRTY | _CORRUPT):
+        raise _unreadable("is in use, or was not closed cleanly: repair it with `qemu-img check -r all`")
+    if unknown := features & ~(_COMPRESSION_TYPE | _EXTENDED_L2):
+        raise _unreadable(f"needs unknown qcow2 features ({unknown:#x}): {_CONVERT}")
+    if not (9 <= cluster_bits <= 21 and refcount_order <= 6 and refcount_clusters and 0 < disk_bytes < 1 << 62):
+        raise _unreadable("has a damaged qcow2 header: download or build it again")
+    _check_whole(max(l1_at + 8 * l1_entries, refcounts_at + 8), file_bytes)
+    # The last cluster may be incomplete, so only its first byte must be there.
+    last_cluster = _last_used_cluster(data, refcounts_at, cluster_bits=cluster_bits, refcount_order=refcount_order)
+    _check_whole((last_cluster << cluster_bits) + 1, file_bytes)
+    return Header(format="qcow2", disk_bytes=disk_bytes)
+
+
+def _last_used_cluster(data: bytes, refcounts_at: int, *, cluster_bits: int, refcount_order: int) -> int:
+    """Return the last cluster that the first block of reference counts has in use, as far as `data` shows it."""
+    block_at = int.from_bytes(data[refcounts_at : refcounts_at + 8])
+    used = data[block_at : block_at + (1 << cluster_bits)].rstrip(b"\0") if block_at else b""
+    return max(len(used) - 1, 0) * 8 >> refcount_order
+
+
+def _end_of_partitions(data: bytes) -> int:
+    partitions = list(_PARTITION.iter_unpack(data[446:510]))
+    if any(active not in (0, 0x80) for active, *_ in partitions):
+        return 0  # These bytes are boot code, not a table.
+    if data.startswith(b"EFI PART", _SECTOR_BYTES):
+        backup_header_sector = int.from_bytes(data[_SECTOR_BYTES + 32 : _SECTOR_BYTES + 40], "little")
+        return backup_header_sector * _SECTOR_BYTES
+    ends = [start + sectors for _, kind, start, sectors in partitions if kind not in (0, _GPT_PROTECTIVE)]
+    return int(max(ends, default=0)) * _SECTOR_BYTES
+
+
+def _check_whole(needed_bytes: int, file_bytes: int) -> None:
+    if needed_bytes > file_bytes:
+        raise _unreadable(
+            f"is truncated: it has {file_bytes} bytes and needs at least {needed_bytes}; copy it to its server again"
+        )
+
+
+def _unreadable(predicate: str) -> Refused:
+    return _refuse("image-unreadable", predicate)
+
+
+def _refuse(reason: str, predicate: str) -> Refused:
+    return Refused(f"the image {predicate}", status=Status.INVALID_ARGUMENT, reason=reason)
