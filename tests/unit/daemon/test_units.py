@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import gc
+import itertools
 import shutil
 import socket
 import subprocess
@@ -203,8 +204,9 @@ async def test_an_hour_of_exports_to_a_receiver_that_is_away_costs_no_memory_and
         await bytes_after(3)
         tracemalloc.start()
         stack.callback(tracemalloc.stop)
-        before = await bytes_after(20)
-        assert await bytes_after(60) - before < 30_000  # the exports of an hour have 40 kB
+        sizes = [await bytes_after(count) for count in (20, 60, 60, 60)]
+        # A leak shows in every hour. One of the interpreter's own tables may double in any single one.
+        assert min(after - before for before, after in itertools.pairwise(sizes)) < 30_000  # an hour exports 40 kB
     assert (runner.problem.reason, changed.call_count, parts.secret.await_count) == ("receiver-away", 1, 1)
 
 
