@@ -19,11 +19,17 @@ function written(spec) {
   return JSON.stringify({ ...others, access }, null, 2);
 }
 
+/** A spec without the sections that the control plane writes for a host. @param {string} id @param {any} spec */
+function editable(id, spec) {
+  const hosted = read(`/v1/nodes/${id}/spec`).value?.hosted_sections ?? [];
+  return Object.fromEntries(Object.entries(spec ?? {}).filter(([name]) => !hosted.includes(name)));
+}
+
 /** @param {string} id */
 export function specEditor(id) {
   const reading = read(`/v1/nodes/${id}/spec`), current = reading.value;
   if (!current) return missing(reading);
-  const { generation, spec } = current, kept = drafts.get(id);
+  const generation = current.set_generation, spec = editable(id, current.spec), kept = drafts.get(id);
   const isEdited = kept !== undefined && kept.text !== written(kept.spec);
   const draft = kept && (isEdited || kept.generation >= generation) ? kept : { text: written(spec), generation, spec };
   drafts.set(id, draft);
@@ -38,7 +44,8 @@ export function specEditor(id) {
     h(
       "p",
       { role: "alert" },
-      `${current.issued_by} has saved generation ${generation} meanwhile. Copy your changes and discard them.`,
+      `${current.generation === generation ? current.issued_by : "Somebody"} has saved generation ${generation} ` +
+        "meanwhile. Copy your changes and discard them.",
     ),
     h(
       "div",
@@ -99,8 +106,8 @@ function saveDialog(id, draft) {
     button: "Save",
     content: () => [diffView(changes(draft).lines), field("Why", body, "why", { autofocus: true })],
     submit: async () => {
-      const { generation, spec } = await ask(`/v1/nodes/${id}/spec`, { method: "PUT", body });
-      drafts.set(id, { text: written(spec), generation, spec });
+      const saved = await ask(`/v1/nodes/${id}/spec`, { method: "PUT", body }), spec = editable(id, saved.spec);
+      drafts.set(id, { text: written(spec), generation: saved.generation, spec });
     },
   });
 }
@@ -115,6 +122,6 @@ const generations = (id, draft) =>
     "": ({ generation }) =>
       generation !== draft.generation && act("Open in the editor", {}, () =>
         attempt(async () =>
-          draft.text = written((await ask(`/v1/nodes/${id}/spec?generation=${generation}`)).spec)
+          draft.text = written(editable(id, (await ask(`/v1/nodes/${id}/spec?generation=${generation}`)).spec))
         )),
   });
