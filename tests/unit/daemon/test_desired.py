@@ -9,8 +9,9 @@ import asyncio
 
 import pytest
 
-from bettercompute.daemon.journal.records import SPEC_DOCUMENT, PutDocument, Write
+from bettercompute.daemon.journal.records import SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT, PutDocument, Write
 from bettercompute.daemon.sections import SectionFailed
+from bettercompute.daemon.spec import reconciler
 from bettercompute.daemon.spec.reconciler import DesiredState, SpecOwner
 from bettercompute.delivery.desired_state import SpecVerdict
 from bettercompute.delivery.spec_generations import SpecContext, compose
@@ -255,3 +256,25 @@ async def test_a_repeat_changes_nothing() -> None:
     await bench.take(full(1, daemon("info")))
     await bench.take(full(1, daemon("info")))
     assert len(bench.writes) == 1
+
+
+async def test_a_result_counts_for_its_generation_although_a_newer_one_has_come() -> None:
+    bench, loop = Bench(), asyncio.get_running_loop()
+    taken = []
+    bench.held.on_taken = lambda: taken.append(bench.held.held.observed_generation)
+
+    def overtaken(_: messages.NodeSpec) -> str:
+        asyncio.run_coroutine_threadsafe(bench.held.take(full(4, daemon("debug"))), loop).result()
+        return ""
+
+    bench.levels.converge = overtaken
+    await bench.take(full(3, daemon("info")))
+    assert [(state.generation, state.convergence) for state in bench.held.states] == [(3, CONVERGED)]
+    assert (bench.held.held.applied_generation, taken) == (3, [3, 4]), "the worker does not wait for the slow section"
+
+
+async def test_a_spec_and_the_mark_of_its_signature_are_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reconciler, "check_desired_state", lambda *_, **__: None)
+    bench = Bench()
+    await bench.held.take(full(3, daemon("info")), roots=[object()])
+    assert (len(bench.order), {write.name for write in bench.writes}) == (1, {SPEC_DOCUMENT, SPEC_SIGNED_DOCUMENT})
