@@ -149,3 +149,24 @@ async def not_told(queries: Queries, *, urls: Sequence[str]) -> list[AffectedNod
     """Return the connected nodes whose old daemon has not been sent all of these addresses."""
     rows = await queries.fetch("doctor.not_told", urls=list(urls), learns=GATEWAY_LIST, named_max=NAMED_MAX + 1)
     return [AffectedNode(node_id=row["node_id"]) for row in rows]
+
+
+async def hosts_away(queries: Queries) -> list[AffectedNode]:
+    """Return the nodes that have allocations and no session."""
+    rows = await queries.fetch("doctor.hosts_away", named_max=NAMED_MAX + 1)
+    return [AffectedNode(node_id=row["node_id"]) for row in rows]
+
+
+async def hosts_without_room(queries: Queries, *, connected_ms: int) -> list[AffectedNode]:
+    """Return the enabled nodes that have been connected for this long and have signed no room in this session."""
+    rows = await queries.fetch("doctor.hosts_without_room", connected_ms=connected_ms, named_max=NAMED_MAX + 1)
+    return [AffectedNode(node_id=row["node_id"]) for row in rows]
+
+
+async def hosts_of_instances(queries: Queries, *, states: Sequence[str], for_ms: int) -> list[AffectedNode]:
+    """Return the connected nodes with instances that have been in one of these states for this long."""
+    rows = await queries.fetch("doctor.hosts_of_instances", states=list(states), for_ms=for_ms, named_max=NAMED_MAX + 1)
+    return [
+        AffectedNode(node_id=row["node_id"], about=row["name"] + (f" and {row['more']} more" if row["more"] else ""))
+        for row in rows
+    ]

@@ -243,3 +243,42 @@ async def test_a_node_with_two_conditions_counts_once(database: Database, around
     finding = await fleet.check_refusals(around)
     assert finding.sentence.startswith("1 node refused")
     assert finding.nodes == (AffectedNode(node_id="n1", about="SpecRefused (bad-signature), TrustBundleRefused"),)
+
+
+HOSTS = """
+INSERT INTO capacity (node_id, enabled, vcpu_factor, keep_memory_bytes, keep_disk_bytes, room, reported_session_id)
+  VALUES ('away', false, 4, 0, 0, '', 's'), ('empty', true, 4, 0, 0, '', 's'), ('mute', true, 4, 0, 0, '', 'earlier'),
+         ('host', true, 4, 0, 0, '', 's');
+UPDATE node_sessions SET connected_at = compute_now() - interval '2 minutes';
+INSERT INTO allocations (allocation_id, node_id, vcpus, memory_bytes, disk_bytes)
+  SELECT id, CASE id WHEN 'a' THEN 'away' ELSE 'host' END, 1, 1, 1 FROM unnest('{a,b,c,d,e,f}'::text[]) id;
+INSERT INTO instances (instance_id, allocation_id, entry, name, owner, created_by, state, state_since)
+  SELECT id, id, '', id, '', '', state, compute_now() - age::interval FROM (VALUES ('a', 'deleting', '1 day'),
+    ('b', 'failed', '0'), ('c', 'failed', '0'), ('d', 'lost', '0'), ('e', 'starting', '1 hour'), ('f', 'starting', '0'))
+    AS given (id, state, age);
+INSERT INTO node_conditions (node_id, type, source, status, reason) VALUES
+  ('host', 'RuntimeDown', 'daemon', 'true', ''),
+  ('mute', 'ForwardingBlocked', 'daemon', 'true', ''), ('empty', 'CapacityShort', 'daemon', 'true', '');
+"""
+
+
+async def test_hosts_are_found_by_what_is_wrong_with_them_or_their_instances(database, around):
+    await seed.add_lease(database)
+    for node_id in ("away", "empty", "mute", "host"):
+        await seed.add_node(database, node_id)
+    for node_id in ("mute", "host"):
+        await seed.connect_node(database, SessionKey(node_id=node_id, session_id="s", epoch=1))
+    async with database.transaction() as transaction:
+        await transaction.script(HOSTS)
+    names = [check.name for check in CHECKS if check.name.startswith(("hosts.", "instances."))]
+    results = await DoctorService(around).examine(names)
+    assert {one.name: [f"{node.node_id} {node.about}" for node in one.finding.nodes] for one in results} == {
+        "hosts.connected": ["away "],
+        "hosts.reported": ["mute "],
+        "hosts.runtime": ["host RuntimeDown"],
+        "hosts.forwarding": ["mute ForwardingBlocked"],
+        "hosts.room": ["empty CapacityShort"],
+        "instances.failed": ["host b and 1 more"],
+        "instances.lost": ["host d"],
+        "instances.stuck": ["host e"],
+    }

@@ -14,7 +14,7 @@ import structlog
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.doctor import database, fleet, gateways, host, trust
+from bettercompute.services.doctor import capacity, database, fleet, gateways, host, trust
 from bettercompute.services.doctor.finding import Check, DoctorContext, Finding, failed
 
 log = structlog.get_logger("bettercompute.services.doctor")
@@ -46,6 +46,14 @@ CHECKS: tuple[Check, ...] = (
     Check("nodes.disks", fleet.check_disks),
     Check("nodes.refusals", fleet.check_refusals),
     Check("rollouts.halted", fleet.check_rollouts),
+    Check("hosts.connected", capacity.check_away),
+    Check("hosts.reported", capacity.check_reported),
+    Check("hosts.runtime", capacity.check_runtime),
+    Check("hosts.forwarding", capacity.check_forwarding),
+    Check("hosts.room", capacity.check_room),
+    Check("instances.failed", capacity.check_failed),
+    Check("instances.lost", capacity.check_lost),
+    Check("instances.stuck", capacity.check_stuck),
 )
 
 

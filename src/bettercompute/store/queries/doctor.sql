@@ -86,3 +86,23 @@ SELECT s.node_id FROM node_sessions s JOIN node_certs c ON c.serial = s.cert_ser
    AND c.issued_at < (SELECT max(since) FROM (SELECT min(started_at) AS since FROM leases
                                                WHERE advertise_url = ANY (:urls::text[]) GROUP BY advertise_url) firsts)
  ORDER BY s.node_id LIMIT :named_max;
+
+-- name: doctor.hosts_away
+-- other: read
+SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
+ WHERE s.gateway_id IS NULL AND EXISTS (SELECT FROM allocations a WHERE a.node_id = c.node_id AND a.state <> 'ended')
+ ORDER BY c.node_id LIMIT :named_max;
+
+-- name: doctor.hosts_without_room
+-- other: read
+SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
+ WHERE c.enabled AND s.gateway_id IS NOT NULL AND s.connected_at <= compute_now() - ms(:connected_ms)
+   AND (c.room IS NULL OR c.reported_session_id IS DISTINCT FROM s.session_id)
+ ORDER BY c.node_id LIMIT :named_max;
+
+-- name: doctor.hosts_of_instances
+-- other: read; one scan of the instances
+SELECT a.node_id, min(i.name) AS name, count(*) - 1 AS more
+  FROM instances i JOIN allocations a USING (allocation_id) JOIN node_sessions s USING (node_id)
+ WHERE i.state = ANY (:states::text[]) AND i.state_since <= compute_now() - ms(:for_ms) AND s.gateway_id IS NOT NULL
+ GROUP BY a.node_id ORDER BY a.node_id LIMIT :named_max;

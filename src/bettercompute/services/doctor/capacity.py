@@ -1,0 +1,129 @@
+"""Checks of instances and their hosts. See docs/instance-states.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
+from bettercompute.store import doctor
+from bettercompute.store.doctor import AffectedNode
+
+__all__ = [
+    "check_away",
+    "check_failed",
+    "check_forwarding",
+    "check_lost",
+    "check_reported",
+    "check_room",
+    "check_runtime",
+    "check_stuck",
+]
+
+# A host that has just connected first looks at its guests.
+_REPORT_WITHIN_MS: Final = 60_000
+# Long enough to download a large image.
+_CHANGE_WITHIN_MS: Final = 30 * 60_000
+
+
+async def check_away(context: DoctorContext) -> Finding:
+    """Whether the hosts of instances are connected."""
+    away = await doctor.hosts_away(context.database)
+    if not away:
+        return ok("every host of instances is connected")
+    return warning(
+        f"{count_of(away)} with instances not connected: the guests may still run, and changes to them wait",
+        cure="bring the host back (`bcd status` there says why it is away); its instances keep their room meanwhile",
+        nodes=away,
+    )
+
+
+async def check_reported(context: DoctorContext) -> Finding:
+    """Whether the enabled hosts that are connected have stated their room."""
+    silent = await doctor.hosts_without_room(context.database, connected_ms=_REPORT_WITHIN_MS)
+    if not silent:
+        return ok("every enabled host has stated its room")
+    return warning(
+        f"{count_of(silent)} enabled without stating room: no instance is placed there",
+        cure="install libvirt and a bcd that hosts instances, allow them in `[access]`, and with approvers sign the "
+        "request of `capacity enable`",
+        nodes=silent,
+    )
+
+
+async def check_runtime(context: DoctorContext) -> Finding:
+    """Whether the hosts' runtimes answer."""
+    down = await doctor.conditions(context.database, types=("RuntimeDown",))
+    if not down:
+        return ok("every host's runtime answers")
+    return failed(
+        f"{count_of(down)} with a runtime that does not answer: guests run on, but none starts or stops",
+        cure="start it on the host (`systemctl start libvirtd`)",
+        nodes=down,
+    )
+
+
+async def check_forwarding(context: DoctorContext) -> Finding:
+    """Whether another firewall cuts guests off."""
+    blocked = await doctor.conditions(context.database, types=("ForwardingBlocked",))
+    if not blocked:
+        return ok("no other firewall drops the traffic of guests")
+    return failed(
+        f"{count_of(blocked)} with another firewall that drops the traffic of guests",
+        cure="`nodes show` has the command that lets it through",
+        nodes=blocked,
+    )
+
+
+async def check_room(context: DoctorContext) -> Finding:
+    """Whether hosts still have what was sold."""
+    short = await doctor.conditions(context.database, types=("CapacityShort",))
+    if not short:
+        return ok("every host has the room that its instances take")
+    return warning(
+        f"{count_of(short)} with less room than is sold: nothing new is placed there",
+        cure="`capacity show NODE` says what is short; repair the host, keep less for it, or delete instances",
+        nodes=short,
+    )
+
+
+async def check_failed(context: DoctorContext) -> Finding:
+    """Whether instances have failed."""
+    hosts = await _hosts_of(context, "failed")
+    if not hosts:
+        return ok("no instance has failed")
+    return warning(
+        f"{count_of(hosts)} with instances that have failed",
+        cure="`instances list --state failed` has the reasons; the host tries again by itself",
+        nodes=hosts,
+    )
+
+
+async def check_lost(context: DoctorContext) -> Finding:
+    """Whether hosts have lost disks."""
+    hosts = await _hosts_of(context, "lost")
+    if not hosts:
+        return ok("no instance has lost its disk")
+    return failed(
+        f"{count_of(hosts)} without the disks of some instances",
+        cure="mount the folder of instances again if it is only missing; otherwise delete what "
+        "`instances list --state lost` shows",
+        nodes=hosts,
+    )
+
+
+async def check_stuck(context: DoctorContext) -> Finding:
+    """Whether connected hosts carry out what they were told."""
+    hosts = await _hosts_of(context, "starting", "stopping", "deleting", for_ms=_CHANGE_WITHIN_MS)
+    minutes = _CHANGE_WITHIN_MS // 60_000
+    if not hosts:
+        return ok(f"no instance has been changing for {minutes} min")
+    return warning(
+        f"{count_of(hosts)} with instances that have been changing for more than {minutes} min",
+        cure="`spec get NODE` says whether the host accepts its section instances, and bcd's log what it is doing",
+        nodes=hosts,
+    )
+
+
+async def _hosts_of(context: DoctorContext, *states: str, for_ms: int = 0) -> Sequence[AffectedNode]:
+    return await doctor.hosts_of_instances(context.database, states=states, for_ms=for_ms)
