@@ -1,9 +1,116 @@
-"""`/v1/images`: the files that instances are made from."""
+"""`/v1/images`: the files that instances are made from. See docs/instances.md, "Images"."""
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+import re
+from typing import Annotated, Literal
+
+from fastapi import APIRouter, Depends, Query
+from pydantic import BaseModel, Field
+
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import AnyCase, Body, Id, LowerText, Storable, Text
+from bettercompute.api.idempotent import Once
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
+from bettercompute.api.schemas import rfc3339
+from bettercompute.capacity.images import URL_CHARACTERS_MAX, without_query
+from bettercompute.protocol.limits import MAX_BIGINT
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.instances import images
+from bettercompute.store import images as stored_images
+from bettercompute.store.database import Transaction
+from bettercompute.store.images import Image, NewImage
 
 __all__ = ["router"]
 
+_SHA256 = re.compile("[0-9a-f]{64}")
+
 router = APIRouter(prefix="/v1/images", tags=["images"])
+
+
+class ImageRequest(Body):
+    """A file on a web server. The API does not fetch it: `better-compute images add` finds its hash and format."""
+
+    name: Text
+    url: Annotated[str, Field(max_length=URL_CHARACTERS_MAX), Storable]
+    sha256: LowerText
+    """The digest of the file, in hex."""
+    format: Annotated[Literal["qcow2", "raw"], AnyCase]
+    firmware: Annotated[Literal["bios", "uefi"], AnyCase] = "bios"
+    owner: Text = ""
+    """The only customer who may use it. Empty: all."""
+    disk_bytes: Annotated[int, Field(ge=1, le=MAX_BIGINT)] | None = None
+    """The size of the disk in it. With it, a create whose disk is too small is refused at once."""
+    replace: bool = False
+    """Replace an image of this name and owner. Existing instances are not affected."""
+
+
+class ImageShape(BaseModel):
+    """An image."""
+
+    name: str
+    url: str | None
+    """Without its query, which may be a signature. A customer's token gets null."""
+    sha256: str
+    format: str
+    firmware: str
+    owner: str
+    disk_bytes: int | None
+    created_at: str | None
+    created_by: str | None
+    """A customer's token gets null."""
+
+
+@router.get("")
+async def list_images(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))],
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[ImageShape]:
+    """List images by name. A customer sees its own, and those without an owner."""
+    page = await stored_images.list_page(context.database, owner=caller.owner, after=after or "", page_size=limit)
+    return Page(items=[_shape(image, caller) for image in page], next=page[-1].name if len(page) == limit else None)
+
+
+@router.post("", status_code=201)
+async def add_image(
+    request: ImageRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))], once: Once
+) -> ImageShape:
+    """Add an image. Adding the same one again changes nothing."""
+    if not _SHA256.fullmatch(request.sha256):
+        raise refuse(Reason.BAD_REQUEST, "sha256 is not 64 hexadecimal digits: `sha256sum FILE` prints them")
+    image = NewImage(
+        **request.model_dump(exclude={"sha256", "replace"}),
+        sha256=bytes.fromhex(request.sha256),
+        created_by=caller.name,
+    )
+
+    async def work(transaction: Transaction) -> ImageShape:
+        return _shape(await images.add(context, transaction, image, replace=request.replace), caller)
+
+    return await once(ImageShape, work)
+
+
+@router.delete("/{name}", status_code=204)
+async def remove_image(
+    name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+) -> None:
+    """Remove an image. Instances that were made from it are not affected."""
+    await images.remove(context, name, removed_by=caller.name)
+
+
+def _shape(image: Image, caller: Principal) -> ImageShape:
+    is_provider = caller.owner is None
+    return ImageShape(
+        name=image.name,
+        url=without_query(image.url) if is_provider else None,
+        sha256=image.sha256.hex(),
+        format=image.format,
+        firmware=image.firmware,
+        owner=image.owner,
+        disk_bytes=image.disk_bytes,
+        created_at=rfc3339(image.created_at_ms),
+        created_by=image.created_by if is_provider else None,
+    )

@@ -1,0 +1,73 @@
+"""Add and remove images, and find the one that an instance may use.
+
+An instance's entry holds a copy of its image's URL and hash. So removing or replacing an image changes no instance,
+and nothing has to be locked. The control plane never fetches a URL: a token must not be a way into its network.
+"""
+
+from __future__ import annotations
+
+from bettercompute.capacity.images import check_name, check_url, without_query
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import images
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.images import Image, NewImage
+from bettercompute.text.quoting import shown
+
+__all__ = ["add", "remove", "usable"]
+
+
+async def add(context: ServiceContext, transaction: Transaction, image: NewImage, *, replace: bool = False) -> Image:
+    """Store an image. Adding the same one again changes nothing; another under that name needs `replace`."""
+    check_name(image.name)
+    check_url(image.url)
+    before = await images.get(transaction, image.name)
+    if before is not None and replace:
+        # A forgotten option must not publish a customer's private image.
+        if before.owner != image.owner:
+            raise refuse(
+                Reason.CONFLICT,
+                f"image {image.name} is for {before.owner or 'all customers'}, and replacing it keeps that: give the "
+                f"same owner, or first run `better-compute images remove {image.name}`",
+            )
+        await images.delete(transaction, image.name)
+    if await images.insert(transaction, image):
+        details = {"url": without_query(image.url), "sha256": image.sha256.hex(), "owner": image.owner}
+        await context.record(
+            transaction,
+            actor=image.created_by,
+            action="image.add",
+            target=f"image/{image.name}",
+            details=details | ({"replaced_sha256": before.sha256.hex()} if before else {}),
+        )
+    stored = await images.get(transaction, image.name)
+    if stored is None or (stored.message, stored.owner) != (image.message, image.owner):
+        raise refuse(
+            Reason.CONFLICT, f"a different image is already named {image.name}: choose another name, or add --replace"
+        )
+    return stored
+
+
+async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:
+    """Remove an image, so that no new instance can name it. Instances that were made from it are not affected."""
+    async with context.database.transaction() as transaction:
+        if not await images.delete(transaction, name):
+            raise _not_found(name)
+        await context.record(transaction, actor=removed_by, action="image.remove", target=f"image/{name}")
+
+
+async def usable(queries: Queries, name: str, *, owner: str | None) -> Image:
+    """Return an image for an instance of `owner`. Another customer's is refused like one that does not exist."""
+    image = await images.get(queries, name)
+    if image is None or (owner and image.owner not in ("", owner)):
+        raise _not_found(name, owner=owner)
+    # Only the provider acts on an instance without an owner, so this tells no customer about another.
+    if image.owner and not owner:
+        raise refuse(Reason.NOT_FOUND, f"image {name} is only for instances that have `--owner {image.owner}`")
+    return image
+
+
+def _not_found(name: str, *, owner: str | None = None) -> Refused:
+    whose = f" for {owner}" if owner else ""
+    return refuse(Reason.NOT_FOUND, f"there is no image {shown(name)}{whose}: `better-compute images list` shows them")
