@@ -22,10 +22,12 @@ from bettercompute.world import Clock
 
 log = structlog.get_logger("bettercompute.gateway.node_requests")
 
-# Concurrent requests per session, counted separately for secrets and tokens.
+# Concurrent requests per session, counted separately for each of the three kinds below.
 AT_ONCE_MAX: Final = 16
 # Requests for secrets per session.
 PER_MINUTE_MAX: Final = 60
+# Requests for the secrets of instances per session. They count apart, so customers cannot use up those of commands.
+INSTANCE_SECRETS_PER_MINUTE_MAX: Final = 600
 # Requests for tokens per session: enough for 100 instances at one a second each.
 TOKENS_PER_MINUTE_MAX: Final = 6_000
 # The timeout for an answer: just under the 10 s after which the node gives up.
@@ -80,6 +82,7 @@ class NodeRequestRelay:
         self._requests = requests
         self._clock = clock
         self._secrets: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
+        self._instance_secrets: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
         self._tokens: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
 
     def secret(self, session: LiveSession, request: messages.SecretRequest) -> None:
@@ -89,7 +92,11 @@ class NodeRequestRelay:
             return SecretAnswered(await self._requests.secret(request, session.node_id))
 
         fallback = SecretAnswered(messages.SecretResponse(request_id=request.request_id, error=UNAVAILABLE))
-        self._relay(session, self._secrets.setdefault(session, _Requests(PER_MINUTE_MAX)), ask, fallback)
+        if request.allocation_id:
+            requests = self._instance_secrets.setdefault(session, _Requests(INSTANCE_SECRETS_PER_MINUTE_MAX))
+        else:
+            requests = self._secrets.setdefault(session, _Requests(PER_MINUTE_MAX))
+        self._relay(session, requests, ask, fallback)
 
     def workload_token(self, session: LiveSession, request: messages.WorkloadTokenRequest) -> None:
         """Relay a request for an instance's token. The session gets the answer as an input."""

@@ -67,7 +67,7 @@ async def limited_to_any(queries: Queries, *, labels: Mapping[str, str]) -> tupl
 
 
 async def count(queries: Queries) -> int:
-    """Return the number of secrets."""
+    """Return the number of secrets, without the control plane's own."""
     [row] = await queries.fetch("secrets.count")
     return int(row["secrets"])
 
@@ -75,6 +75,17 @@ async def count(queries: Queries) -> int:
 async def delete(transaction: Transaction, *, name: str) -> bool:
     """Delete a secret. Return whether there was one."""
     return await transaction.fetch_one("secrets.delete", name=name) is not None
+
+
+async def delete_below(transaction: Transaction, *, prefix: str, keep: list[str]) -> None:
+    """Delete the secrets whose names begin with `prefix`, except those in `keep`."""
+    await transaction.execute("secrets.delete_below", prefix=prefix, keep=keep)
+
+
+async def one_used_key(queries: Queries) -> str | None:
+    """Return the id of a key under which a secret is sealed. None: there is no secret."""
+    row = await queries.fetch_one("secrets.one_used_key")
+    return None if row is None else str(row["key_id"])
 
 
 async def used_keys(queries: Queries) -> frozenset[str]:

@@ -61,20 +61,27 @@ class SecretClient:
 
     async def fetch(self, ref: str, *, command: messages.CommandBody) -> bytes:
         """Return the value of a reference. Raises `HandlerFailed` with the reason and the cure."""
-        return await self._fetch(ref, workflow_id=command.workflow_id, step_id=command.command_id, kind=command.kind)
+        need = messages.SecretRequest(ref=ref, workflow_id=command.workflow_id, step_id=command.command_id)
+        return await self._fetch(need, kind=command.kind)
 
     async def fetch_for_unit(self, ref: str, *, unit: str) -> bytes:
         """Like `fetch`, for a unit: a field of the spec's `host` section, such as `telemetry`."""
         workflow_id, step_id = HOST_SECRET_FIELDS[unit]
-        return await self._fetch(ref, workflow_id=workflow_id, step_id=step_id, kind=intent.DESIRED_STATE)
+        need = messages.SecretRequest(ref=ref, workflow_id=workflow_id, step_id=step_id)
+        return await self._fetch(need, kind=intent.DESIRED_STATE)
 
-    async def _fetch(self, ref: str, *, workflow_id: str, step_id: str, kind: str) -> bytes:
-        error = "unavailable"
+    async def fetch_for_instance(self, ref: str, *, allocation_id: str) -> bytes:
+        """Like `fetch`, for an entry of the spec's section `instances`."""
+        need = messages.SecretRequest(ref=ref, allocation_id=allocation_id)
+        return await self._fetch(need, kind=intent.DESIRED_STATE)
+
+    async def _fetch(self, need: messages.SecretRequest, *, kind: str) -> bytes:
+        ref, error = need.ref, "unavailable"
         for attempt in range(ATTEMPTS):
             if attempt:
                 await asyncio.sleep(RETRY_S)
             ephemeral_key = certificates.generate_key()
-            request = self._request(ref, ephemeral_key, workflow_id=workflow_id, step_id=step_id)
+            request = self._request(need, ephemeral_key)
             response = await self._ask(request)
             if response is not None and not response.error:
                 return self._unseal(request, response, ephemeral_key, kind=kind)
@@ -88,15 +95,12 @@ class SecretClient:
         self._answers.deliver(response.request_id, response)
 
     def _request(
-        self, ref: str, ephemeral_key: ec.EllipticCurvePrivateKey, *, workflow_id: str, step_id: str
+        self, need: messages.SecretRequest, ephemeral_key: ec.EllipticCurvePrivateKey
     ) -> messages.SecretRequest:
         request = messages.SecretRequest(
-            ref=ref,
-            workflow_id=workflow_id,
-            step_id=step_id,
-            epk=write_point(ephemeral_key.public_key()),
-            request_id=self._world.ids.uuid7(),
+            epk=write_point(ephemeral_key.public_key()), request_id=self._world.ids.uuid7()
         )
+        request.MergeFrom(need)
         request.node_sig.CopyFrom(signatures.sign(self._node_key(), secret_request_input(request)))
         return request
 

@@ -26,9 +26,12 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import (
+    STORED_SCHEME,
     EnvironmentReference,
     Reference,
+    StoredReference,
     VaultReference,
+    instance_prefix,
     parse_reference,
 )
 from bettercompute.services.secrets.rules import check_node_access
@@ -71,8 +74,7 @@ class SecretBroker:
         response = messages.SecretResponse(request_id=request.request_id)
         try:
             now_ms = await controller_runs.now_ms(self._database)
-            await self._check_entitled(request, node_id=node_id, now_ms=now_ms)
-            value = await self._value(parse_reference(request.ref))
+            value = await self._value(await self._entitled(request, node_id=node_id, now_ms=now_ms))
             signer = await self._signing().signer(self._database)
             response.jwe = _seal(request, value, signer=signer, now_ms=now_ms)
         except NoSecret as refusal:
@@ -85,14 +87,16 @@ class SecretBroker:
             log.info("secret sent", node_id=node_id, ref=request.ref, command_id=request.step_id)
         return response
 
-    async def _check_entitled(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> None:
-        """Refuse a reference unless it is in the node's signed spec or in one of its signed, running commands."""
+    async def _entitled(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> Reference:
+        """Return the reference, if it is in the node's signed spec or in one of its signed, running commands."""
         try:
             await check_node_signature(
                 self._database, request.node_sig, secret_request_input(request), node_id=node_id, now_ms=now_ms
             )
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
+        if request.allocation_id:
+            return _of_instance(request, await self._spec(node_id=node_id, now_ms=now_ms))
         # Fixed workflow and step ids mark a request for a field (unit) of the spec's section `host`. Any other ids name
         # a batch and a command.
         unit = next(
@@ -102,12 +106,16 @@ class SecretBroker:
             await self._check_command(request, node_id=node_id, now_ms=now_ms)
         else:
             await self._check_spec(request.ref, unit=unit, node_id=node_id, now_ms=now_ms)
+        return parse_reference(request.ref)
 
-    async def _check_spec(self, ref: str, *, unit: str, node_id: str, now_ms: int) -> None:
+    async def _spec(self, *, node_id: str, now_ms: int) -> messages.NodeSpec:
         try:
-            spec = await verified_spec(self._database, node_id=node_id, now_ms=now_ms)
+            return await verified_spec(self._database, node_id=node_id, now_ms=now_ms)
         except Refused as refused:
             raise NoSecret(SecretError.NOT_BOUND, f"the node's spec: {refused.message}") from refused
+
+    async def _check_spec(self, ref: str, *, unit: str, node_id: str, now_ms: int) -> None:
+        spec = await self._spec(node_id=node_id, now_ms=now_ms)
         if ref not in references_in(getattr(spec.host, unit)):
             raise NoSecret(SecretError.NOT_BOUND, f"host.{unit} of the node's spec does not name this reference")
         try:
@@ -165,6 +173,27 @@ class SecretBroker:
         if value is None:
             raise NoSecret(SecretError.NOT_FOUND, f"there is no secret {reference.name}")
         return value
+
+
+def _of_instance(request: messages.SecretRequest, spec: messages.NodeSpec) -> StoredReference:
+    """Return the reference, if the entry of the request's allocation has it and it is a secret of that instance.
+
+    The entry alone is not enough. Operators write entries by hand, though none with `changed_at_ms`, and the controller
+    adopts the entries that a host reports: neither may lead to the secret of another instance.
+    """
+    for entry in spec.instances.instances:
+        if (
+            entry.allocation_id == request.allocation_id
+            and entry.changed_at_ms > 0
+            and request.ref in references_in(entry)
+            and request.ref.startswith(STORED_SCHEME + instance_prefix(entry.instance_id))
+            # With a dot, the id `A.password` would have a prefix within that of `A`.
+            and "." not in entry.instance_id
+        ):
+            return StoredReference(request.ref.removeprefix(STORED_SCHEME))
+    raise NoSecret(
+        SecretError.NOT_BOUND, f"allocation {request.allocation_id[:64]} of the node's spec has no such secret"
+    )
 
 
 def _seal(request: messages.SecretRequest, value: bytes, *, signer: intent.IntentSigner, now_ms: int) -> str:

@@ -19,8 +19,9 @@ NAME_FORM: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 
 OWN_PREFIX: Final = "system."
 """The prefix of the control plane's own secrets. No command may refer to them."""
+STORED_SCHEME: Final = "secret://"
 
-_STORED = re.compile(rf"secret://({NAME_FORM})", re.ASCII)
+_STORED = re.compile(rf"{STORED_SCHEME}({NAME_FORM})", re.ASCII)
 _VAULT = re.compile(r"vault://([^/#?\s]+)/([^#?\s]+)#([^#\s]+)")
 _ENVIRONMENT = re.compile(r"env://([A-Za-z_][A-Za-z0-9_]{0,127})", re.ASCII)
 
@@ -67,6 +68,11 @@ def parse_reference(text: str) -> Reference:
         Reason.BAD_REQUEST,
         f"{shown(text)} is not a secret reference: write secret://NAME, vault://MOUNT/PATH#FIELD or env://NAME",
     )
+
+
+def instance_prefix(instance_id: str) -> str:
+    """Return how the names of an instance's secrets begin."""
+    return f"{OWN_PREFIX}instance.{instance_id}."
 
 
 def is_allowed(text: str, patterns: Sequence[str]) -> bool:

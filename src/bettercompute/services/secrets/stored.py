@@ -78,11 +78,19 @@ class SecretStore:
             await secrets.lock(transaction)
             await self._ensure_key(transaction)
             value = change(await self.value(transaction, name=name))
-            sealed = self.keys.seal(name, value)
-            await secrets.put(
-                transaction, name=name, sealed=sealed.sealed, key_id=sealed.key_id, labels={}, updated_by=OWN_AUTHOR
-            )
+            await self.put_internal(transaction, name=name, value=value)
         return value
+
+    async def put_internal(self, transaction: Transaction, *, name: str, value: bytes) -> None:
+        """Store one of the control plane's own secrets in the caller's transaction."""
+        # The table's lock would make all creates of instances wait for one another. Only the first secret needs it.
+        if await secrets.one_used_key(transaction) not in key_ids(self.keys.keys()):
+            await secrets.lock(transaction)
+            await self._ensure_key(transaction)
+        sealed = self.keys.seal(name, value)
+        await secrets.put(
+            transaction, name=name, sealed=sealed.sealed, key_id=sealed.key_id, labels={}, updated_by=OWN_AUTHOR
+        )
 
     async def value(self, queries: Queries, *, name: str) -> bytes | None:
         """Return the value of a secret. None: there is none. Raises Unavailable without its key."""

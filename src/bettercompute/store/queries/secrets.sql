@@ -5,7 +5,7 @@
 LOCK TABLE secrets IN SHARE ROW EXCLUSIVE MODE;
 
 -- name: secrets.put
--- other: under the table's lock
+-- other: under the table's lock, or the lock of the host of the secret's instance
 INSERT INTO secrets (name, sealed, key_id, labels, updated_by)
 VALUES (:name, :sealed, :key_id, :labels::jsonb, :updated_by)
 ON CONFLICT (name) DO UPDATE
@@ -32,15 +32,23 @@ SELECT name, sealed, key_id, labels::text AS labels, to_ms(created_at) AS create
   FROM secrets WHERE name > :after AND name NOT LIKE 'system.%' ORDER BY name LIMIT :page_size;
 
 -- name: secrets.count
--- other: read; at most 10,000 rows
-SELECT count(*) AS secrets FROM secrets;
+-- other: read, when an administrator adds a secret
+SELECT count(*) AS secrets FROM secrets WHERE name NOT LIKE 'system.%';
 
 -- name: secrets.delete
 -- other: by an administrator
 DELETE FROM secrets WHERE name = :name RETURNING name;
 
+-- name: secrets.delete_below
+-- other: under the lock of the instance's host; `~` sorts after every character of a name
+DELETE FROM secrets WHERE name > :prefix::text AND name < :prefix::text || '~' AND name <> ALL (:keep::text[]);
+
+-- name: secrets.one_used_key
+-- other: read
+SELECT key_id FROM secrets ORDER BY name LIMIT 1;
+
 -- name: secrets.used_keys
--- other: read; at most 10,000 rows
+-- other: read, when an administrator sets a secret
 SELECT DISTINCT key_id FROM secrets;
 
 -- name: secrets.under_other_keys
@@ -54,6 +62,6 @@ SELECT name, sealed, key_id, labels::text AS labels, to_ms(created_at) AS create
 UPDATE secrets SET sealed = :sealed, key_id = :key_id WHERE name = :name;
 
 -- name: secrets.limited_to_any
--- other: read; at most 10,000 rows
+-- other: read, when an operator labels nodes
 SELECT s.name, label.key FROM secrets s, jsonb_each_text(s.labels) AS label
- WHERE :labels::jsonb ->> label.key = label.value ORDER BY s.name, label.key LIMIT 1;
+ WHERE s.labels <> '{}' AND :labels::jsonb ->> label.key = label.value ORDER BY s.name, label.key LIMIT 1;

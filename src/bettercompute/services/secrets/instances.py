@@ -1,0 +1,32 @@
+"""The secrets of instances: user data, and the hash of root's password.
+
+They are stored under the control plane's own prefix, so no route lists or changes them and no command can refer to
+them. Only the host of the instance gets them, from the broker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import secrets
+from bettercompute.store.database import Transaction
+
+__all__ = ["delete", "put"]
+
+
+async def put(transaction: Transaction, store: SecretStore, *, instance_id: str, what: str, value: bytes) -> str:
+    """Store a secret of an instance, and return the reference for its entry. `what` is, for example, `password.3`.
+
+    A host keeps a value for as long as the reference stays the same, so each new value needs another `what`.
+    """
+    name = instance_prefix(instance_id) + what
+    await store.put_internal(transaction, name=name, value=value)
+    return STORED_SCHEME + name
+
+
+async def delete(transaction: Transaction, *, instance_id: str, keep: Collection[str] = ()) -> None:
+    """Delete the secrets of an instance, except those whose references are in `keep`."""
+    kept = [ref.removeprefix(STORED_SCHEME) for ref in keep]
+    await secrets.delete_below(transaction, prefix=instance_prefix(instance_id), keep=kept)
