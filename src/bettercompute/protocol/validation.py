@@ -135,6 +135,11 @@ def validate_for_store(frame: messages.AgentFrame) -> None:
         raise
 
 
+def validate_message(message: messages.ProtoMessage) -> None:
+    """Like `validate_for_store`, for a message that a frame carries as bytes, such as a signed report."""
+    _check_message(message.DESCRIPTOR.name, message)
+
+
 def _check_message(path: Path, message: messages.ProtoMessage) -> None:
     checks = _checks_of(message.DESCRIPTOR)
     for field, value in message.ListFields():

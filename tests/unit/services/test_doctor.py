@@ -257,7 +257,7 @@ INSERT INTO instances (instance_id, allocation_id, entry, name, owner, created_b
     ('b', 'failed', '0'), ('c', 'failed', '0'), ('d', 'lost', '0'), ('e', 'starting', '1 hour'), ('f', 'starting', '0'))
     AS given (id, state, age);
 INSERT INTO node_conditions (node_id, type, source, status, reason) VALUES
-  ('host', 'RuntimeDown', 'daemon', 'true', ''),
+  ('host', 'RuntimeDown', 'daemon', 'true', ''), ('away', 'InstancesOutOfStep', 'controller', 'true', ''),
   ('mute', 'ForwardingBlocked', 'daemon', 'true', ''), ('empty', 'CapacityShort', 'daemon', 'true', '');
 """
 
@@ -278,6 +278,7 @@ async def test_hosts_are_found_by_what_is_wrong_with_them_or_their_instances(dat
         "hosts.runtime": ["host RuntimeDown"],
         "hosts.forwarding": ["mute ForwardingBlocked"],
         "hosts.room": ["empty CapacityShort"],
+        "hosts.in-step": ["away InstancesOutOfStep"],
         "instances.failed": ["host b and 1 more"],
         "instances.lost": ["host d"],
         "instances.stuck": ["host e"],

@@ -13,6 +13,7 @@ __all__ = [
     "check_away",
     "check_failed",
     "check_forwarding",
+    "check_in_step",
     "check_lost",
     "check_reported",
     "check_room",
@@ -84,6 +85,18 @@ async def check_room(context: DoctorContext) -> Finding:
         f"{count_of(short)} with less room than is sold: nothing new is placed there",
         cure="`capacity show NODE` says what is short; repair the host, keep less for it, or delete instances",
         nodes=short,
+    )
+
+
+async def check_in_step(context: DoctorContext) -> Finding:
+    """Whether the control plane takes in what hosts report."""
+    apart = await doctor.conditions(context.database, types=("InstancesOutOfStep",))
+    if not apart:
+        return ok("every host's report was taken in")
+    return failed(
+        f"{count_of(apart)} with instances that the control plane could not bring into step",
+        cure="`nodes show` says which instance and why, and the worker's log has details",
+        nodes=apart,
     )
 
 

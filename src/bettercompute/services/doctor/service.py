@@ -51,6 +51,7 @@ CHECKS: tuple[Check, ...] = (
     Check("hosts.runtime", capacity.check_runtime),
     Check("hosts.forwarding", capacity.check_forwarding),
     Check("hosts.room", capacity.check_room),
+    Check("hosts.in-step", capacity.check_in_step),
     Check("instances.failed", capacity.check_failed),
     Check("instances.lost", capacity.check_lost),
     Check("instances.stuck", capacity.check_stuck),
