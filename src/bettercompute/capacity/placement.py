@@ -1,0 +1,387 @@
+"""Choose the host of an instance, and give the first reason against every other node. See docs/capacity.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from bettercompute.capacity.room import EMULATOR_BYTES, SIZE_BYTES_MAX, Amounts, Host, Share, parse_cpus
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.errors import Refused
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import printable
+
+__all__ = [
+    "RUNTIME_LABEL",
+    "Demand",
+    "Fit",
+    "Outcome",
+    "choose",
+    "demand_of",
+    "fit",
+    "meets",
+    "refit",
+    "share_of",
+    "why_closed",
+]
+
+RUNTIME_LABEL: Final = capabilities.LABEL_PREFIX + capabilities.TUNNEL_INSTANCE_DIAL
+"""Only a daemon with a runtime has this label. No other will ever state its room."""
+
+DISABLED: Final = "disabled"
+LOCKED: Final = "locked"
+NOT_CONNECTED: Final = "not-connected"
+UPGRADE_ONLY: Final = "upgrade-only"
+NOT_REPORTED: Final = "not-reported"
+LABEL: Final = "label"
+RUNTIME: Final = "runtime"
+CAPABILITY: Final = "capability:"
+NETWORK: Final = "network"
+NO_MEMORY: Final = "no-memory"
+NO_VCPUS: Final = "no-vcpus"
+NO_DISK: Final = "no-disk"
+
+# What to do if no host is even considered. For the other reasons, the refusal's numbers say what would fit.
+_CURES: Final = {
+    DISABLED: "`better-compute capacity enable NODE` lets a node host instances",
+    NOT_REPORTED: "a host states its room within seconds, unless it is closed or waits for approvers",
+    RUNTIME: "install libvirt and a current bcd on a host, or ask for another runtime",
+}
+_INTEGER_MAX: Final = 2**31 - 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Demand:
+    """What an instance needs of its host."""
+
+    vcpus: int
+    memory_bytes: int
+    """As the guest sees it."""
+    disk_bytes: int
+    """The root disk and the volumes."""
+    dedicated: bool = False
+    huge_pages: bool = False
+    runtime: str = ""
+    """Empty: the host's default."""
+    node_id: str | None = None
+    """Only this node is considered."""
+    selector: tuple[Requirement, ...] = ()
+    scope: tuple[Requirement, ...] = ()
+    """The label scope of the caller's token. Other nodes are neither named nor counted."""
+    network: tuple[Requirement, ...] = ()
+    """The selector of its network."""
+    capabilities: tuple[str, ...] = ()
+    """`instance.placement` need not be named: it is asked for wherever the instance would be pinned."""
+
+    @property
+    def requirements(self) -> tuple[Requirement, ...]:
+        """Return all that it asks of a host's labels."""
+        claimed = (
+            Requirement(key=capabilities.LABEL_PREFIX + name, values=(capabilities.LABEL_VALUE,))
+            for name in self.capabilities
+        )
+        return (*self.scope, *self.selector, *self.network, *claimed)
+
+    @property
+    def label_keys(self) -> set[str]:
+        """Return the keys that `Host.labels` must have for this demand."""
+        placement = capabilities.LABEL_PREFIX + capabilities.INSTANCE_PLACEMENT
+        return {RUNTIME_LABEL, placement, *(requirement.key for requirement in self.requirements)}
+
+
+class Fit(NamedTuple):
+    """What an instance would get on a host that has room for it."""
+
+    node_id: str
+    runtime: str
+    share: Share
+    free_memory_bytes: int
+    """Before the instance is there, in the kind of pages that it asks for."""
+
+    @property
+    def rank(self) -> tuple[int, str]:
+        """Return a key that sorts the best host first. Instances spread out, so that a dead host hits few."""
+        return -self.free_memory_bytes, self.node_id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """Where an instance fits, and why it fits nowhere else."""
+
+    demand: Demand
+    fits: Sequence[Fit]
+    """The best first."""
+    against: Mapping[str, Sequence[Host]]
+    """The other nodes by the first reason against them."""
+
+    @property
+    def text(self) -> str:
+        """Return one line, such as `fits nowhere: 120 nodes. no-memory 97 (node-7 has 48 GiB free), label 23`."""
+        count = len(self.fits) + sum(len(hosts) for hosts in self.against.values())
+        nodes = f"{count} node{'' if count == 1 else 's'}"
+        if self.fits:
+            head = f"goes to {self.fits[0].node_id}: fits on {len(self.fits)} of {nodes}"
+        else:
+            head = f"fits nowhere: {nodes}"
+        commonest = sorted(self.against.items(), key=lambda item: (-len(item[1]), item[0]))
+        reasons = ", ".join(
+            f"{reason} {len(hosts)}{_example(reason, hosts, self.demand)}" for reason, hosts in commonest
+        )
+        enabled = self.against.keys() - {DISABLED} or {DISABLED}
+        cure = _CURES.get(next(iter(enabled)), "") if len(enabled) == 1 and not self.fits else ""
+        return head + (f". {reasons}" if reasons else "") + (f"; {cure}" if cure else "")
+
+    def refusal(self) -> Refused:
+        """Return the error `no-room`. The caller raises it."""
+        return refuse(Reason.NO_ROOM, self.text)
+
+
+def demand_of(entry: messages.InstanceSpec) -> Demand:
+    """Return what an entry needs. The entry does not say which labels or which node were asked for."""
+    volumes = [volume.size_bytes for volume in entry.volumes if not volume.deleted]
+    needed = {
+        capabilities.INSTANCE_NETWORK_POLICY: bool(entry.network_policy.ingress or entry.network_policy.egress),
+        capabilities.INSTANCE_SSH_HOST_ONLY: entry.ssh_host_only,
+        capabilities.INSTANCE_VOLUMES: bool(volumes),
+    }
+    return Demand(
+        vcpus=entry.vcpus,
+        memory_bytes=entry.memory_bytes,
+        disk_bytes=entry.root_disk_bytes + sum(volumes),
+        dedicated=bool(entry.placement.cpus),
+        huge_pages=entry.placement.huge_page_bytes > 0,
+        runtime=entry.runtime,
+        capabilities=tuple(name for name, is_needed in needed.items() if is_needed),
+    )
+
+
+def share_of(entry: messages.InstanceSpec) -> Share:
+    """Return what an entry takes of the host that has it. A host may have written it, so every number is bounded."""
+    placement = entry.placement
+    share = _plain_share(demand_of(entry))
+    is_bound = share.huge_bytes > 0 and placement.HasField("numa_node")
+    return Share(
+        vcpus=min(share.vcpus, _INTEGER_MAX),
+        memory_bytes=min(share.memory_bytes, SIZE_BYTES_MAX),
+        disk_bytes=min(share.disk_bytes, SIZE_BYTES_MAX),
+        cpus=parse_cpus(placement.cpus),
+        huge_bytes=min(share.huge_bytes, SIZE_BYTES_MAX),
+        huge_page_bytes=min(placement.huge_page_bytes, SIZE_BYTES_MAX),
+        numa_node=min(placement.numa_node, _INTEGER_MAX) if is_bound else None,
+    )
+
+
+def choose(hosts: Iterable[Host], demand: Demand) -> Outcome:
+    """Judge every host within the caller's scope."""
+    fits: list[Fit] = []
+    against: dict[str, list[Host]] = {}
+    for host in hosts:
+        if demand.node_id in (None, host.node_id) and meets(host, demand.scope):
+            found = fit(host, demand)
+            if isinstance(found, Fit):
+                fits.append(found)
+            else:
+                against.setdefault(found, []).append(host)
+    return Outcome(demand=demand, fits=sorted(fits, key=lambda one: one.rank), against=against)
+
+
+def fit(host: Host, demand: Demand) -> Fit | str:
+    """Return what the instance would get on this host, or the first reason against the host."""
+    reason = _why_unavailable(host) or _why_unsuited(host, demand)
+    if reason:
+        return reason
+    free = host.free
+    if free.memory_bytes < EMULATOR_BYTES + (0 if demand.huge_pages else demand.memory_bytes):
+        return NO_MEMORY
+    # A host that is short of anything gets nothing new.
+    if host.pinned and host.lacks_huge_pages():
+        return NO_MEMORY
+    share = _pinned_share(host, demand, free)
+    if isinstance(share, str):
+        return share
+    if free.disk_bytes < demand.disk_bytes:
+        return NO_DISK
+    free_bytes = sum(host.free_huge_bytes().values()) if demand.huge_pages else free.memory_bytes
+    return Fit(host.node_id, demand.runtime or host.room.runtimes[0], share, free_bytes)
+
+
+def refit(host: Host, held: Share, demand: Demand) -> Share:
+    """Return the share of an instance that is resized where it is. `host` includes `held`. Raises `no-room`.
+
+    An instance that does not grow is not refused for its host's state or room. One that keeps its vCPUs and its memory
+    keeps its processors and pages, because its guest may be running.
+    """
+    rest = host.without(held)
+    wanted = _plain_share(demand)
+    grows = (
+        wanted.vcpus > held.vcpus
+        or wanted.memory_bytes > held.memory_bytes
+        or wanted.huge_bytes > held.huge_bytes
+        or wanted.huge_bytes % (held.huge_page_bytes or 1) > 0
+    )
+    reason = _missing_capability(rest, demand.capabilities)
+    if grows or wanted.disk_bytes > held.disk_bytes:
+        found = fit(rest, demand)
+        if isinstance(found, str):
+            reason = found
+        elif grows:
+            return found.share
+    if reason:
+        raise refuse(
+            Reason.NO_ROOM,
+            f"it does not fit on its host {host.node_id}: {reason}{_example(reason, [rest], demand, 'for it')}; ask "
+            "for less, or make room there",
+        )
+    return replace(
+        wanted, cpus=held.cpus[: wanted.vcpus], huge_page_bytes=held.huge_page_bytes, numa_node=held.numa_node
+    )
+
+
+def why_closed(host: Host) -> str:
+    """Return the first reason why the host takes no instance at all. Empty: it takes one that is small enough."""
+    found = fit(host, Demand(vcpus=1, memory_bytes=0, disk_bytes=1))
+    return found if isinstance(found, str) else ""
+
+
+def meets(host: Host, requirements: Iterable[Requirement]) -> bool:
+    """Return whether the host's labels meet every requirement."""
+    for requirement in requirements:
+        value = host.labels.get(requirement.key)
+        if (value is not None and (requirement.values is None or value in requirement.values)) == requirement.negated:
+            return False
+    return True
+
+
+def _why_unavailable(host: Host) -> str:
+    if not host.enabled:
+        return DISABLED
+    # A lock ends the session, and a daemon that may only upgrade reports nothing. So each cause precedes its effect.
+    if host.barred:
+        return LOCKED
+    if not host.is_connected:
+        return NOT_CONNECTED
+    if host.upgrade_only:
+        return UPGRADE_ONLY
+    if not host.is_reported and host.labels.get(RUNTIME_LABEL):
+        return NOT_REPORTED
+    return ""
+
+
+def _why_unsuited(host: Host, demand: Demand) -> str:
+    if not meets(host, demand.selector):
+        return LABEL
+    runtimes = host.room.runtimes
+    if not host.is_reported or not runtimes or (demand.runtime and demand.runtime not in runtimes):
+        return RUNTIME
+    names = demand.capabilities
+    if demand.dedicated or demand.huge_pages or host.terms.vcpu_factor == 1:
+        names = (*names, capabilities.INSTANCE_PLACEMENT)
+    return _missing_capability(host, names) or ("" if meets(host, demand.network) else NETWORK)
+
+
+def _missing_capability(host: Host, names: Iterable[str]) -> str:
+    for name in names:
+        if host.labels.get(capabilities.LABEL_PREFIX + name) != capabilities.LABEL_VALUE:
+            return CAPABILITY + name
+    return ""
+
+
+def _plain_share(demand: Demand) -> Share:
+    huge_bytes = demand.memory_bytes if demand.huge_pages else 0
+    return Share(
+        vcpus=demand.vcpus,
+        memory_bytes=demand.memory_bytes - huge_bytes + EMULATOR_BYTES,
+        disk_bytes=demand.disk_bytes,
+        huge_bytes=huge_bytes,
+    )
+
+
+def _pinned_share(host: Host, demand: Demand, free: Amounts) -> Share | str:
+    """Return the share with its processors and huge pages, or which of the two is lacking."""
+    pins = host.terms.vcpu_factor == 1
+    free_cpus = host.free_cpus() if pins else {}
+    # The fullest NUMA node first, so that room for a large guest stays in one piece.
+    numa_nodes = sorted(free_cpus, key=lambda numa: (len(free_cpus[numa]), numa))
+    page_bytes: dict[int | None, int] = {}
+    if demand.huge_pages:
+        choices: Sequence[int | None] = numa_nodes if pins else [None]
+        page_bytes = {numa: size for numa in choices if (size := _page_bytes(host, demand.memory_bytes, numa))}
+        if not page_bytes:
+            return NO_MEMORY
+    if demand.vcpus > _free_vcpus(host, demand, free):
+        return NO_VCPUS
+    share = _plain_share(demand)
+    if not pins:
+        return replace(share, huge_page_bytes=page_bytes[None]) if demand.huge_pages else share
+    # The highest numbers first: processor 0 serves most of the host's own interrupts.
+    for numa in numa_nodes:
+        cpus = tuple(free_cpus[numa][-demand.vcpus :])
+        if len(cpus) == demand.vcpus and not demand.huge_pages:
+            return replace(share, cpus=cpus)
+        if len(cpus) == demand.vcpus and numa in page_bytes:
+            return replace(share, cpus=cpus, huge_page_bytes=page_bytes[numa], numa_node=numa)
+    spanning = [cpu for numa in numa_nodes for cpu in free_cpus[numa]][-demand.vcpus :]
+    if demand.huge_pages or len(spanning) < demand.vcpus:
+        return NO_VCPUS
+    return replace(share, cpus=tuple(sorted(spanning)))
+
+
+def _page_bytes(host: Host, memory_bytes: int, numa_node: int | None) -> int:
+    """Return the largest size of page that the memory fits into without a remainder. 0: there is none."""
+    anywhere = host.free_huge_bytes()
+    sizes = host.free_huge_bytes(numa_node).items()
+    return max(
+        (size for size, free in sizes if min(free, anywhere[size]) >= memory_bytes and memory_bytes % size == 0),
+        default=0,
+    )
+
+
+def _free_vcpus(host: Host, demand: Demand, free: Amounts) -> int:
+    """Return the most vCPUs that this instance could get. No guest has more than its host has processors."""
+    if (demand.dedicated and host.terms.vcpu_factor > 1) or (host.pinned and host.lost_cpus()):
+        return 0
+    return min(free.vcpus, host.processors)
+
+
+def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "free") -> str:
+    """Return a remark in brackets about the host that came nearest. Empty: the reason says it all."""
+    if reason == LOCKED:
+        return f" ({hosts[0].node_id} is {hosts[0].barred})"
+    if reason == RUNTIME:
+        host = max(hosts, key=lambda host: host.is_reported)
+        runtimes = printable(" and ".join(host.room.runtimes))[:100] if host.is_reported else ""
+        return f" ({host.node_id} has {runtimes or 'none'})"
+    if reason not in (NO_MEMORY, NO_VCPUS, NO_DISK):
+        return ""
+    amount, host = max(((_usable(reason, host, demand), host) for host in hosts), key=lambda pair: pair[0])
+    if shortage := host.shortage():
+        return f" ({host.node_id} lacks {shortage} for the instances that it has)"
+    if reason == NO_VCPUS:
+        if demand.dedicated and host.terms.vcpu_factor > 1:
+            return f" ({host.node_id} shares its processors: dedicated ones need --vcpu-factor 1)"
+        beside = " beside its huge pages" if demand.huge_pages and amount >= demand.vcpus else ""
+        return f" ({host.node_id} has {'too few' if beside else amount} {free}{beside})"
+    text = f"{host.node_id} has {format_size(amount)} {free}"
+    if reason == NO_MEMORY and demand.huge_pages:
+        text += " in huge pages"
+        if amount >= demand.memory_bytes:
+            sizes = " or ".join(format_size(size) for size in sorted(host.free_huge_bytes()))
+            text += f" of {sizes}: the guest needs whole pages, and {format_size(EMULATOR_BYTES)} of ordinary memory"
+    elif reason == NO_MEMORY and amount >= demand.memory_bytes:
+        text += f", and the emulator takes {format_size(EMULATOR_BYTES)}"
+    return f" ({text})"
+
+
+def _usable(reason: str, host: Host, demand: Demand) -> int:
+    """Return how much the host has of what the reason is about."""
+    if reason == NO_VCPUS:
+        return _free_vcpus(host, demand, host.free)
+    if reason == NO_DISK:
+        return host.free.disk_bytes
+    if not demand.huge_pages:
+        return host.free.memory_bytes
+    numa_nodes: Iterable[int | None] = host.free_cpus() if host.terms.vcpu_factor == 1 else [None]
+    return max((free for numa in numa_nodes for free in host.free_huge_bytes(numa).values()), default=0)

@@ -1,0 +1,213 @@
+"""The room of one host: what it has, what it keeps for itself, what is sold, and what is free.
+
+Processors may be oversold by the host's factor. Memory and disk never are. See docs/capacity.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from bettercompute.protocol import messages
+from bettercompute.text.quantities import format_size
+
+__all__ = [
+    "DEFAULT_TERMS",
+    "EMULATOR_BYTES",
+    "SIZE_BYTES_MAX",
+    "VCPU_FACTOR_MAX",
+    "Amounts",
+    "Host",
+    "Share",
+    "Terms",
+    "format_cpus",
+    "parse_cpus",
+]
+
+EMULATOR_BYTES: Final = 128 << 20
+"""The memory that an instance takes besides what its guest sees."""
+VCPU_FACTOR_MAX: Final = 64
+SIZE_BYTES_MAX: Final = 1 << 56
+"""More than any host has. Larger numbers are cut to it, so that they fit the database's columns."""
+# Linux supports 8,192 processors.
+CPUS_MAX: Final = 8_192
+
+_CPU_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
+
+
+class Amounts(NamedTuple):
+    """Processors, ordinary memory and disk."""
+
+    vcpus: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+
+
+class Terms(NamedTuple):
+    """How an operator sells a host."""
+
+    vcpu_factor: int
+    """How many vCPUs are sold for each logical processor. With 1, each instance has processors of its own."""
+    keep_memory_bytes: int
+    keep_disk_bytes: int
+
+
+DEFAULT_TERMS: Final = Terms(vcpu_factor=4, keep_memory_bytes=4 << 30, keep_disk_bytes=20 << 30)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Share:
+    """What one allocation takes of its host."""
+
+    vcpus: int
+    memory_bytes: int
+    """Ordinary memory, with the emulator's."""
+    disk_bytes: int
+    cpus: tuple[int, ...] = ()
+    """The logical processors that it has to itself."""
+    huge_bytes: int = 0
+    huge_page_bytes: int = 0
+    numa_node: int | None = None
+    """Where its huge pages are. None: anywhere."""
+
+    @property
+    def placement(self) -> messages.InstancePlacement | None:
+        """Return what the instance's entry must say. None: it needs no placement."""
+        if not self.cpus and not self.huge_bytes:
+            return None
+        return messages.InstancePlacement(
+            cpus=format_cpus(self.cpus), numa_node=self.numa_node, huge_page_bytes=self.huge_page_bytes
+        )
+
+
+@dataclass(slots=True, kw_only=True)
+class Host:
+    """The facts about a node that placement needs. It is not frozen, because a refusal builds thousands of them."""
+
+    node_id: str
+    enabled: bool = True
+    terms: Terms = DEFAULT_TERMS
+    room: messages.HostRoom = field(default_factory=messages.HostRoom)
+    """From its last signed report. Empty: it has never stated any."""
+    is_connected: bool = True
+    is_reported: bool = True
+    """`room` was signed in the node's present session."""
+    upgrade_only: bool = False
+    barred: str = ""
+    """`locked`, `revoked`, `quarantined` or `tenant-controlled`; empty: none of them."""
+    away_since_ms: int | None = None
+    labels: Mapping[str, str | None] = field(default_factory=dict)
+    """Its values for the keys that were asked for. Each comes from the source that the key's name implies."""
+    allocations: int = 0
+    sold: Amounts = field(default_factory=Amounts)
+    pinned: tuple[Share, ...] = ()
+    """The allocations that have processors of their own or huge pages. `sold` includes them."""
+
+    @property
+    def processors(self) -> int:
+        """Return the number of logical processors."""
+        return sum([len(parse_cpus(numa.cpus)) for numa in self.room.processors])
+
+    @property
+    def total(self) -> Amounts:
+        """Return what may be sold. Reserved huge pages are no room for ordinary guests."""
+        room, terms = self.room, self.terms
+        memory_bytes = room.memory_bytes - terms.keep_memory_bytes
+        for pages in room.huge_pages:
+            memory_bytes -= pages.size_bytes * pages.count
+        return Amounts(
+            self.processors * terms.vcpu_factor,
+            min(max(memory_bytes, 0), SIZE_BYTES_MAX),
+            min(max(room.disk_bytes - terms.keep_disk_bytes, 0), SIZE_BYTES_MAX),
+        )
+
+    @property
+    def free(self) -> Amounts:
+        """Return what is left. A number is negative if the host has returned with less than was sold."""
+        total, sold = self.total, self.sold
+        return Amounts(total[0] - sold[0], total[1] - sold[1], total[2] - sold[2])
+
+    def free_cpus(self) -> dict[int, list[int]]:
+        """Return the processors that nobody has to itself, by NUMA node and in rising order."""
+        taken = {cpu for share in self.pinned for cpu in share.cpus}
+        free: dict[int, list[int]] = {}
+        for numa in self.room.processors:
+            cpus = [cpu for cpu in parse_cpus(numa.cpus) if cpu not in taken]
+            taken.update(cpus)
+            free.setdefault(numa.numa_node, []).extend(cpus)
+        return free
+
+    def free_huge_bytes(self, numa_node: int | None = None) -> dict[int, int]:
+        """Return the free memory in huge pages by the size of a page, on one NUMA node or on all.
+
+        A guest that is bound to no NUMA node may have its pages on any, so it counts against each.
+        """
+        free: Counter[int] = Counter()
+        for pages in self.room.huge_pages:
+            if pages.size_bytes and numa_node in (None, pages.numa_node):
+                free[pages.size_bytes] += pages.size_bytes * pages.count
+        for share in self.pinned:
+            if share.huge_bytes and (numa_node is None or share.numa_node in (None, numa_node)):
+                free[share.huge_page_bytes] -= share.huge_bytes
+        return dict(free)
+
+    def lacks_huge_pages(self) -> bool:
+        """Return whether huge pages were sold that the host does not have."""
+        numa_nodes = {share.numa_node for share in self.pinned if share.huge_bytes}
+        return any(free < 0 for numa in numa_nodes for free in self.free_huge_bytes(numa).values())
+
+    def lost_cpus(self) -> set[int]:
+        """Return the processors that an instance has to itself and the host does not have."""
+        taken = {cpu for share in self.pinned for cpu in share.cpus}
+        return taken and taken.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
+
+    def shortage(self) -> str:
+        """Return what was sold and is not there, such as `2 GiB of memory`. Empty: nothing."""
+        free, lost = self.free, self.lost_cpus()
+        lacking = (
+            (free.memory_bytes < 0, f"{format_size(-free.memory_bytes)} of memory"),
+            (self.lacks_huge_pages(), "huge pages"),
+            (free.vcpus < 0, f"{-free.vcpus} vCPUs"),
+            (bool(lost), f"the processors {format_cpus(lost)}"),
+            (free.disk_bytes < 0, f"{format_size(-free.disk_bytes)} of disk"),
+        )
+        return " and ".join(text for is_lacking, text in lacking if is_lacking)
+
+    def without(self, share: Share) -> Host:
+        """Return the host as it would be without one of its allocations."""
+        pinned = list(self.pinned)
+        if share in pinned:
+            pinned.remove(share)
+        vcpus, memory_bytes, disk_bytes = self.sold
+        sold = Amounts(vcpus - share.vcpus, memory_bytes - share.memory_bytes, disk_bytes - share.disk_bytes)
+        return replace(self, allocations=self.allocations - 1, sold=sold, pinned=tuple(pinned))
+
+
+@lru_cache(maxsize=256)
+def parse_cpus(text: str) -> tuple[int, ...]:
+    """Return the processors of a kernel list such as `0-3,8`, in rising order. A malformed list names none."""
+    mask = 0
+    for part in text.strip().split(","):
+        match = _CPU_RANGE.fullmatch(part)
+        if match is None:
+            return ()
+        first, last = int(match[1]), int(match[2] or match[1])
+        if not first <= last < CPUS_MAX:
+            return ()
+        mask |= (2 << last) - (1 << first)
+    return tuple(cpu for cpu in range(mask.bit_length()) if mask >> cpu & 1)
+
+
+def format_cpus(cpus: Iterable[int]) -> str:
+    """Return processors as a kernel list."""
+    runs: list[list[int]] = []
+    for cpu in sorted(set(cpus)):
+        if runs and runs[-1][1] == cpu - 1:
+            runs[-1][1] = cpu
+        else:
+            runs.append([cpu, cpu])
+    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)

@@ -1,0 +1,221 @@
+"""Take and free room on hosts, under the one lock: a node's row in `capacity`. See docs/capacity.md.
+
+Every function runs in the caller's transaction, which keeps the lock until it ends. The lock comes before all others:
+take it before an instance's row is changed, a spec is published or an address is leased.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute.capacity import placement
+from bettercompute.capacity.placement import Demand, Fit, Outcome
+from bettercompute.capacity.room import Host
+from bettercompute.errors import Bug
+from bettercompute.protocol import messages
+from bettercompute.services.unknown_node import no_node
+from bettercompute.store import capacity, conditions, nodes
+from bettercompute.store.capacity import Locked
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = [
+    "CAPACITY_SHORT",
+    "Placed",
+    "adopt",
+    "lock_host",
+    "mark",
+    "marked",
+    "place",
+    "preview",
+    "resize",
+    "set_state",
+    "settle",
+    "take_room",
+    "unmark",
+]
+
+CAPACITY_SHORT: Final = "CapacityShort"
+"""The condition of a host that has less than was sold."""
+# How many hosts a placement reads before it reads all.
+FIRST_HOSTS: Final = 64
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Placed:
+    """What placement has decided, for the instance's entry."""
+
+    node_id: str
+    runtime: str
+    placement: messages.InstancePlacement | None
+    """None: the entry has none."""
+
+
+async def place(transaction: Transaction, demand: Demand, *, allocation_id: str) -> Placed:
+    """Choose a host, insert the allocation, and mark the host. The transaction must hold no host's lock yet.
+
+    Raises:
+        Refused: NO_ROOM with the reasons; NOT_FOUND if the demand names a node that does not exist.
+    """
+    found: Fit | Outcome | None = None
+    if demand.node_id is None:
+        node_ids = await capacity.roomiest(
+            transaction, demand.requirements, dedicated=demand.dedicated, page_size=FIRST_HOSTS
+        )
+        first = await capacity.hosts(transaction, node_ids=node_ids, label_keys=demand.label_keys)
+        found = await _lock_best(transaction, first, demand)
+    if not isinstance(found, Fit):
+        everyone = await _candidates(transaction, demand)
+        found = await _lock_best(transaction, everyone, demand)
+    if not isinstance(found, Fit):
+        raise found.refusal()
+    await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=found.node_id, share=found.share)
+    await settle(transaction, [found.node_id])
+    await mark(transaction, [found.node_id])
+    return Placed(node_id=found.node_id, runtime=found.runtime, placement=found.share.placement)
+
+
+async def preview(queries: Queries, demand: Demand) -> Outcome:
+    """Return where an instance would go now, and the reason against every other node. It locks nothing."""
+    hosts = await _candidates(queries, demand)
+    return placement.choose(hosts, demand)
+
+
+async def resize(transaction: Transaction, *, allocation_id: str, node_id: str, demand: Demand) -> Placed:
+    """Change an allocation where it is, and mark its host. Raises NO_ROOM if it grows by more than is free there."""
+    await lock_host(transaction, node_id)
+    held = await capacity.allocation(transaction, allocation_id=allocation_id)
+    hosts = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
+    if held is None or not hosts or held.node_id != node_id or held.state == "ended":
+        raise Bug(f"allocation {allocation_id} is resized, but it does not count on {node_id}")
+    share = placement.refit(hosts[0], held.share, demand)
+    if share != held.share:
+        await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=node_id, share=share)
+        await settle(transaction, [node_id])
+    return Placed(node_id=node_id, runtime=demand.runtime, placement=share.placement)
+
+
+async def lock_host(
+    transaction: Transaction, node_id: str, *, mark: bool = True, create: bool = False
+) -> Locked | None:
+    """Take the node's lock and return its row as it was. None: it was never enabled, or does not exist.
+
+    `mark` makes the controller compose its section. `create` gives a node without a row a disabled one, as for a host
+    whose instances a restored database has forgotten.
+    """
+    if create:
+        await capacity.insert(transaction, node_ids=[node_id])
+    rows = await capacity.lock(transaction, node_ids=[node_id])
+    if rows and mark:
+        await capacity.mark(transaction, node_ids=[node_id])
+    return rows[0] if rows else None
+
+
+async def adopt(transaction: Transaction, node_id: str, entry: messages.InstanceSpec) -> bool:
+    """Count an entry that the host has, whether it fits or not. The caller holds the node's lock.
+
+    A new allocation is active, and a known one keeps its state. False: it is another node's, and stays as it is.
+    """
+    share = placement.share_of(entry)
+    if not await capacity.put_allocation(transaction, allocation_id=entry.allocation_id, node_id=node_id, share=share):
+        return False
+    await settle(transaction, [node_id])
+    return True
+
+
+async def set_state(transaction: Transaction, allocation_id: str, state: str) -> None:
+    """Make an allocation `active`, `ending` or `ended`. Only `ended` frees its room. The caller holds the lock."""
+    node_id = await capacity.set_state(transaction, allocation_id=allocation_id, state=state)
+    if node_id is not None:
+        await settle(transaction, [node_id])
+
+
+async def take_room(
+    transaction: Transaction, node_id: str, room: messages.HostRoom | None, *, at_ms: int, session_id: str
+) -> None:
+    """Store the room of a signed report. The caller holds the lock, and adopts the report's instances too.
+
+    None stands for a report without `room`: the host gets nothing new until it states one.
+    """
+    await capacity.set_room(
+        transaction, node_id=node_id, room=room, at_ms=at_ms, session_id=None if room is None else session_id
+    )
+    await settle(transaction, [node_id])
+
+
+async def mark(transaction: Transaction, node_ids: Sequence[str]) -> None:
+    """Make the controller look at those of the nodes that are or were enabled. It takes their locks, in order."""
+    await capacity.mark(transaction, node_ids=node_ids)
+
+
+async def marked(queries: Queries, *, after: str = "", limit: int = 500) -> list[str]:
+    """Return the next nodes that the controller must look at, by id."""
+    return await capacity.marked(queries, after=after, page_size=limit)
+
+
+async def unmark(transaction: Transaction, node_id: str) -> None:
+    """Record that the controller has looked. It has held the lock since before it read the node's rows."""
+    await capacity.unmark(transaction, node_ids=[node_id])
+
+
+async def settle(transaction: Transaction, node_ids: Sequence[str]) -> None:
+    """Bring the order of hosts and the condition `CapacityShort` up to date. The caller holds the locks."""
+    hosts = await capacity.hosts(transaction, node_ids=node_ids)
+    hints = {host.node_id: host.free.memory_bytes for host in hosts}
+    were_short = await capacity.set_hints(transaction, hints, condition=CAPACITY_SHORT)
+    changes = []
+    for host in hosts:
+        shortage = host.shortage() if host.room.runtimes else ""
+        fine = conditions.NewCondition(
+            node_id=host.node_id, type=CAPACITY_SHORT, source="controller", status=conditions.FALSE
+        )
+        if shortage:
+            message = f"it lacks {shortage} for its instances, and gets no new one: repair it, or delete instances"
+            changes.append(replace(fine, status=conditions.TRUE, reason="oversold", message=message))
+        elif host.node_id in were_short:
+            changes.append(fine)
+    await conditions.set_all(transaction, changes)
+
+
+async def _candidates(queries: Queries, demand: Demand) -> list[Host]:
+    """Return every node that the demand could be about. Of one that was never enabled, the id is enough."""
+    if demand.node_id is not None:
+        named = await capacity.hosts(queries, node_ids=[demand.node_id], label_keys=demand.label_keys)
+        # A token with a label scope does not learn which nodes exist.
+        if not named and not demand.scope:
+            raise await no_node(queries, [demand.node_id])
+        return named
+    node_ids, others = await capacity.node_ids(queries, with_others=True)
+    if demand.scope and others:
+        outside = set(await nodes.outside(queries, demand.scope, node_ids=others))
+        node_ids += [node_id for node_id in others if node_id not in outside]
+        others = []
+    hosts = await capacity.hosts(queries, node_ids=node_ids, label_keys=demand.label_keys)
+    return hosts + [Host(node_id=node_id, enabled=False) for node_id in others]
+
+
+async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: Demand) -> Fit | Outcome:
+    """Lock the best host that still has room under its lock, or return why none has.
+
+    At most one lock is held at a time, so placements cannot deadlock, whatever order they try hosts in.
+    """
+    outcome = placement.choose(hosts, demand)
+    waiting = list(reversed(outcome.fits))
+    seen: dict[str, Host] = {}
+    while waiting:
+        node_id = waiting.pop().node_id
+        await capacity.begin_attempt(transaction)
+        locked = await capacity.lock(transaction, node_ids=[node_id])
+        fresh = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
+        host = fresh[0] if locked else Host(node_id=node_id, enabled=False)
+        found = placement.fit(host, demand)
+        if isinstance(found, Fit):
+            # Requests that come together all see the same best host. Each host is passed over once, which spreads them.
+            if node_id in seen or not waiting or found.free_memory_bytes >= waiting[-1].free_memory_bytes:
+                await capacity.end_attempt(transaction, keep=True)
+                return found
+            waiting = sorted([*waiting, found], key=lambda one: one.rank, reverse=True)
+        seen[node_id] = host
+        await capacity.end_attempt(transaction, keep=False)
+    return placement.choose([seen.get(host.node_id, host) for host in hosts], demand) if seen else outcome

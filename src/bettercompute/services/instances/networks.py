@@ -1,0 +1,168 @@
+"""Add and remove networks, and lease their addresses to instances. See docs/networks.md."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from typing import Final
+
+from bettercompute.capacity import addresses
+from bettercompute.capacity.addresses import Lease, Range
+from bettercompute.delivery import selectors
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import networks
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.networks import Network
+from bettercompute.text.quoting import shown
+
+__all__ = ["DEFAULT", "add", "adopt", "check_free", "lease", "release", "remove", "requirements"]
+
+DEFAULT: Final = "nat"
+"""The network of an instance that names none."""
+NETWORKS_MAX: Final = 1_000
+
+
+async def add(context: ServiceContext, transaction: Transaction, network: Network, *, added_by: str) -> None:
+    """Store a network. Refuses a name that is taken, and a range that overlaps another."""
+    await networks.lock_all(transaction)
+    others = {other.name: other.ranges for other in await networks.page(transaction)}
+    if network.name in others:
+        raise refuse(
+            Reason.CONFLICT, f"there is a network {network.name} already: choose another name, or remove it first"
+        )
+    if len(others) >= NETWORKS_MAX:
+        raise refuse(Reason.CONFLICT, f"there are {NETWORKS_MAX} networks, which is the limit: remove one first")
+    addresses.check_apart(network.ranges, others)
+    await networks.insert(transaction, network, created_by=added_by)
+    await _record(context, transaction, network, actor=added_by, action="network.add")
+
+
+async def remove(context: ServiceContext, name: str, *, removed_by: str) -> Network:
+    """Remove a network and return it. Refuses one of which an instance has an address."""
+    async with context.database.transaction() as transaction:
+        await networks.lock_all(transaction)
+        network = await networks.lock(transaction, name)
+        if network is None:
+            raise _no_network(name)
+        if used := sum(await networks.used(transaction, network.ranges)):
+            raise refuse(
+                Reason.CONFLICT,
+                f"instances have {used} address{'' if used == 1 else 'es'} of the network {name}: delete them "
+                "first; `better-compute instances list` shows their addresses",
+            )
+        await networks.delete(transaction, network)
+        await _record(context, transaction, network, actor=removed_by, action="network.remove")
+    return network
+
+
+async def requirements(queries: Queries, name: str) -> tuple[selectors.Requirement, ...]:
+    """Return what a host must meet to use the network. Refuses an unknown name."""
+    network = await _existing(queries, name)
+    return selectors.parse(network.selector) if network.selector else ()
+
+
+async def check_free(queries: Queries, name: str) -> None:
+    """Raise NO_ROOM if `lease` would."""
+    network = await _existing(queries, name)
+    for ranges in _families(network):
+        await _next_lease(queries, ranges, name=name)
+
+
+async def lease(transaction: Transaction, name: str, *, instance_id: str) -> messages.InstanceNetwork:
+    """Give an instance one address of each family that the network has. Call it after the host's lock was taken.
+
+    Raises:
+        Refused: NO_ROOM if a family has no free address; NOT_FOUND for an unknown network.
+    """
+    network = await networks.lock(transaction, name)
+    if network is None:
+        raise _no_network(name)
+    leased = []
+    for ranges in _families(network):
+        found = await _next_lease(transaction, ranges, name=name)
+        # Only `adopt` can have come between, because it does not lock the network.
+        while not await networks.take(transaction, found, network=name, instance_id=instance_id):
+            found = await _next_lease(transaction, ranges, name=name)
+        leased.append(addresses.guest_address(found))
+    return messages.InstanceNetwork(
+        name=name,
+        # No other guest shares its link, so the hardware address need not be unique. The prefix is QEMU's.
+        mac_address="52:54:00:" + hashlib.sha256(instance_id.encode()).digest()[:3].hex(":"),
+        addresses=leased,
+        nat=network.nat,
+        nameservers=network.nameservers,
+    )
+
+
+async def adopt(transaction: Transaction, entry: messages.InstanceSpec) -> list[str]:
+    """Record the addresses of an entry that a host has. Return those that another instance has, and keeps."""
+    contested = []
+    for network in entry.networks:
+        for text in network.addresses:
+            found = addresses.lease_of(text)
+            if found is not None and not await networks.take(
+                transaction, found, network=network.name, instance_id=entry.instance_id
+            ):
+                contested.append(text)
+    return contested
+
+
+async def release(transaction: Transaction, instance_id: str) -> None:
+    """Free an instance's addresses. Call it only when its host has signed that it is gone."""
+    await networks.release(transaction, instance_id=instance_id)
+
+
+async def _next_lease(queries: Queries, ranges: Sequence[Range], *, name: str) -> Lease:
+    """Return a lease that nobody has had, or else the one that has been free for longest.
+
+    Name servers, block lists and firewalls remember an address, so the next customer should get it as late as possible.
+    """
+    for one, highest in zip(ranges, await networks.highest(queries, ranges), strict=True):
+        index = 0 if highest is None else one.index(highest) + 1
+        if index < one.count:
+            return one.lease(index)
+    freed = await networks.longest_free(queries, ranges)
+    if freed is not None:
+        return freed
+    # Adopted addresses leave gaps below them. These come last, because another forgotten instance may be in one.
+    for one in ranges:
+        low, high = 0, one.count - 1
+        if await networks.known(queries, first=one.lease(low), last=one.lease(high)) < one.count:
+            while low < high:
+                middle = (low + high) // 2
+                is_full = await networks.known(queries, first=one.lease(low), last=one.lease(middle)) > middle - low
+                low, high = (middle + 1, high) if is_full else (low, middle)
+            return one.lease(low)
+    raise refuse(
+        Reason.NO_ROOM,
+        f"the network {name} has no free IPv{ranges[0].version} address: all {sum(one.count for one in ranges)} are "
+        "in use; delete an instance, or add a network with `better-compute networks add`",
+    )
+
+
+def _families(network: Network) -> list[list[Range]]:
+    return [found for version in (4, 6) if (found := [one for one in network.ranges if one.version == version])]
+
+
+async def _existing(queries: Queries, name: str) -> Network:
+    network = await networks.get(queries, name)
+    if network is None:
+        raise _no_network(name)
+    return network
+
+
+def _no_network(name: str) -> Refused:
+    return refuse(Reason.NOT_FOUND, f"no network {shown(name)}: `better-compute networks list` shows all networks")
+
+
+async def _record(context: ServiceContext, queries: Queries, network: Network, *, actor: str, action: str) -> None:
+    details = {
+        "ranges": [str(one) for one in network.ranges],
+        "nat": network.nat,
+        "selector": network.selector,
+        "nameservers": list(network.nameservers),
+    }
+    await context.record(queries, actor=actor, action=action, target=f"network/{network.name}", details=details)

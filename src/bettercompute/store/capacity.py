@@ -1,0 +1,204 @@
+"""Hosts of instances and their allocations. The lock order is `capacity`, `node_sessions`, `nodes`, then the rest."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from bettercompute.capacity.room import DEFAULT_TERMS, Amounts, Host, Share, Terms
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.protocol import messages
+from bettercompute.store import channels
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.notifications import notify_after_commit
+
+__all__ = [
+    "Allocation",
+    "Locked",
+    "allocation",
+    "begin_attempt",
+    "configure",
+    "end_attempt",
+    "hosts",
+    "insert",
+    "lock",
+    "mark",
+    "marked",
+    "node_ids",
+    "put_allocation",
+    "roomiest",
+    "set_hints",
+    "set_room",
+    "set_state",
+    "unmark",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Locked:
+    """A node's row of `capacity`, whose lock the transaction holds."""
+
+    node_id: str
+    enabled: bool
+    marked: bool
+    reported_at_ms: int | None
+    """When the last report that was taken into the rows was signed."""
+    reported_session_id: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Allocation:
+    """A share of one node. `state` is booked, active, ending or ended."""
+
+    node_id: str
+    state: str
+    share: Share
+
+
+async def insert(transaction: Transaction, *, node_ids: Sequence[str]) -> None:
+    """Give each of these nodes a row, disabled, unless it has one or does not exist."""
+    await transaction.execute("capacity.insert", node_ids=list(node_ids), **DEFAULT_TERMS._asdict())
+
+
+async def lock(transaction: Transaction, *, node_ids: Sequence[str]) -> list[Locked]:
+    """Lock the rows of those nodes that have one, in the order of their ids."""
+    rows = await transaction.fetch("capacity.lock", node_ids=list(node_ids))
+    return [Locked(**{name: row[name] for name in Locked.__dataclass_fields__}) for row in rows]
+
+
+async def begin_attempt(transaction: Transaction) -> None:
+    """Set a savepoint, so that a lock which is taken next can be given back."""
+    await transaction.script("SAVEPOINT attempt")
+
+
+async def end_attempt(transaction: Transaction, *, keep: bool) -> None:
+    """Keep what was done since `begin_attempt`, or undo it and release its locks."""
+    await transaction.script(("" if keep else "ROLLBACK TO SAVEPOINT attempt; ") + "RELEASE SAVEPOINT attempt")
+
+
+async def mark(transaction: Transaction, *, node_ids: Sequence[str]) -> None:
+    """Lock and mark the rows of those nodes that have one, and wake the controller after the commit."""
+    await transaction.execute("capacity.set_marked", node_ids=list(node_ids), marked=True)
+    notify_after_commit(transaction, {channels.CAPACITY: [""]})
+
+
+async def unmark(transaction: Transaction, *, node_ids: Sequence[str]) -> None:
+    """Record that the controller has looked at these nodes. It must have held their locks since before it looked."""
+    await transaction.execute("capacity.set_marked", node_ids=list(node_ids), marked=False)
+
+
+async def marked(queries: Queries, *, after: str = "", page_size: int) -> list[str]:
+    """Return the next marked nodes after the id `after`."""
+    return [row["node_id"] for row in await queries.fetch("capacity.marked", after=after, page_size=page_size)]
+
+
+async def configure(
+    transaction: Transaction, *, node_ids: Sequence[str], enabled: bool, terms: Mapping[str, int]
+) -> None:
+    """Enable or disable nodes that have a row. `terms` has the fields of `Terms` that change."""
+    changes = {name: terms.get(name) for name in Terms._fields}
+    await transaction.execute("capacity.configure", node_ids=list(node_ids), enabled=enabled, **changes)
+
+
+async def set_room(
+    transaction: Transaction, *, node_id: str, room: messages.HostRoom | None, at_ms: int, session_id: str | None
+) -> None:
+    """Store what a signed report says. Without `room`, the last one stays."""
+    body = None if room is None else room.SerializeToString()
+    await transaction.execute("capacity.set_room", node_id=node_id, room=body, at_ms=at_ms, session_id=session_id)
+
+
+async def set_hints(transaction: Transaction, free_memory_bytes: Mapping[str, int], *, condition: str) -> set[str]:
+    """Store the order in which hosts are tried. Return those of the nodes for which `condition` is true."""
+    rows = await transaction.fetch(
+        "capacity.set_hints",
+        node_ids=list(free_memory_bytes),
+        hints=list(free_memory_bytes.values()),
+        condition=condition,
+    )
+    return {row["node_id"] for row in rows}
+
+
+async def roomiest(
+    queries: Queries, requirements: Sequence[Requirement], *, dedicated: bool, page_size: int
+) -> list[str]:
+    """Return the enabled and connected hosts that meet the requirements and had most free memory when last written."""
+    rows = await queries.fetch(
+        "capacity.roomiest",
+        dedicated=dedicated,
+        page_size=page_size,
+        keys=[item.key for item in requirements],
+        sources=[item.source.value for item in requirements],
+        value_sets=[None if item.values is None else json.dumps(item.values) for item in requirements],
+        negations=[item.negated for item in requirements],
+    )
+    return [row["node_id"] for row in rows]
+
+
+async def node_ids(queries: Queries, *, with_others: bool = False) -> tuple[list[str], list[str]]:
+    """Return the nodes that are or were enabled and, if asked, those with the role `node` that never were."""
+    [row] = await queries.fetch("capacity.node_ids", with_others=with_others)
+    return row["hosts"], row["others"]
+
+
+async def hosts(queries: Queries, *, node_ids: Sequence[str], label_keys: Collection[str] = ()) -> list[Host]:
+    """Return those of the nodes that exist, by id, with their allocations added up and the labels of these keys."""
+    keys = sorted(label_keys)
+    sources = [Requirement(key=key, values=None).source.value for key in keys]
+    rows = await queries.fetch("capacity.hosts", node_ids=list(node_ids), keys=keys, sources=sources)
+    return [
+        Host(
+            node_id=row["node_id"],
+            enabled=bool(row["enabled"]),
+            terms=DEFAULT_TERMS
+            if row["enabled"] is None
+            else Terms(row["vcpu_factor"], row["keep_memory_bytes"], row["keep_disk_bytes"]),
+            room=messages.HostRoom.FromString(row["room"] or b""),
+            is_connected=row["away_since_ms"] is None,
+            is_reported=row["is_reported"],
+            upgrade_only=row["upgrade_only"],
+            barred=row["barred"],
+            away_since_ms=row["away_since_ms"],
+            labels=dict(zip(keys, row["label_values"], strict=True)),
+            allocations=row["allocations"],
+            sold=Amounts(row["vcpus"], row["memory_bytes"], row["disk_bytes"]),
+            pinned=tuple(map(_share, row["pinned"])),
+        )
+        for row in rows
+    ]
+
+
+async def allocation(queries: Queries, *, allocation_id: str) -> Allocation | None:
+    """Return one allocation."""
+    row = await queries.fetch_one("capacity.allocation", allocation_id=allocation_id)
+    return None if row is None else Allocation(node_id=row["node_id"], state=row["state"], share=_share(row["share"]))
+
+
+async def put_allocation(transaction: Transaction, *, allocation_id: str, node_id: str, share: Share) -> bool:
+    """Insert an active allocation, or change its share. False: it is another node's, and stays as it is."""
+    return bool(
+        await transaction.fetch(
+            "capacity.put_allocation", allocation_id=allocation_id, node_id=node_id, **asdict(share)
+        )
+    )
+
+
+async def set_state(transaction: Transaction, *, allocation_id: str, state: str) -> str | None:
+    """Change an allocation's state and return its node. None: nothing has changed."""
+    row = await transaction.fetch_one("capacity.set_state", allocation_id=allocation_id, state=state)
+    return None if row is None else str(row["node_id"])
+
+
+def _share(record: Sequence[Any]) -> Share:
+    vcpus, memory_bytes, disk_bytes, cpus, huge_bytes, huge_page_bytes, numa_node = record
+    return Share(
+        vcpus=vcpus,
+        memory_bytes=memory_bytes,
+        disk_bytes=disk_bytes,
+        cpus=tuple(cpus),
+        huge_bytes=huge_bytes,
+        huge_page_bytes=huge_page_bytes,
+        numa_node=numa_node,
+    )

@@ -1,0 +1,123 @@
+"""Networks, and the addresses that instances have or had."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bettercompute.capacity.addresses import Lease, Range, parse_range
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = [
+    "Network",
+    "delete",
+    "get",
+    "highest",
+    "insert",
+    "known",
+    "lock",
+    "lock_all",
+    "longest_free",
+    "page",
+    "release",
+    "take",
+    "used",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Network:
+    """A pool of addresses."""
+
+    name: str
+    ranges: tuple[Range, ...]
+    nat: bool = False
+    selector: str = ""
+    """The hosts that may use it. Empty: all."""
+    nameservers: tuple[str, ...] = ()
+
+
+async def get(queries: Queries, name: str) -> Network | None:
+    """Return one network."""
+    row = await queries.fetch_one("networks.get", name=name)
+    return None if row is None else _network(row)
+
+
+async def lock(transaction: Transaction, name: str) -> Network | None:
+    """Return one network, and keep other leases and its removal waiting."""
+    row = await transaction.fetch_one("networks.lock", name=name)
+    return None if row is None else _network(row)
+
+
+async def lock_all(transaction: Transaction) -> None:
+    """Keep other transactions from adding or removing a network."""
+    await transaction.execute("networks.lock_all")
+
+
+async def page(queries: Queries, *, after: str = "", page_size: int | None = None) -> list[Network]:
+    """Return the next networks after the name `after`, by name. Without `page_size`, all of them."""
+    return [_network(row) for row in await queries.fetch("networks.page", after=after, page_size=page_size)]
+
+
+async def insert(transaction: Transaction, network: Network, *, created_by: str) -> None:
+    """Store a new network."""
+    await transaction.execute(
+        "networks.insert",
+        name=network.name,
+        ranges=[str(one) for one in network.ranges],
+        nat=network.nat,
+        selector=network.selector,
+        nameservers=list(network.nameservers),
+        created_by=created_by,
+    )
+
+
+async def delete(transaction: Transaction, network: Network) -> None:
+    """Remove a network, and forget which of its addresses were once leased."""
+    await transaction.execute("networks.delete", name=network.name, **_spans(network.ranges))
+
+
+async def used(queries: Queries, ranges: Sequence[Range]) -> list[int]:
+    """Return for each range how many of its leases an instance has."""
+    return [row["used"] for row in await queries.fetch("networks.used", **_spans(ranges))]
+
+
+async def highest(queries: Queries, ranges: Sequence[Range]) -> list[Lease | None]:
+    """Return for each range the highest lease that an instance has or had."""
+    return [row["highest"] for row in await queries.fetch("networks.highest", **_spans(ranges))]
+
+
+async def longest_free(queries: Queries, ranges: Sequence[Range]) -> Lease | None:
+    """Return the lease of these ranges that was given back longest ago."""
+    row = await queries.fetch_one("networks.longest_free", **_spans(ranges))
+    return None if row is None else row["address"]
+
+
+async def known(queries: Queries, *, first: Lease, last: Lease) -> int:
+    """Return how many leases from `first` to `last` an instance has or had."""
+    [row] = await queries.fetch("networks.known", first=first, last=last)
+    return int(row["known"])
+
+
+async def take(transaction: Transaction, lease: Lease, *, network: str, instance_id: str) -> bool:
+    """Give a lease to an instance. False: another instance has it."""
+    return bool(await transaction.fetch("networks.take", address=lease, network=network, instance_id=instance_id))
+
+
+async def release(transaction: Transaction, *, instance_id: str) -> None:
+    """Free the leases of an instance."""
+    await transaction.execute("networks.release", instance_id=instance_id)
+
+
+def _spans(ranges: Sequence[Range]) -> dict[str, list[Lease]]:
+    return {"firsts": [one.lease(0) for one in ranges], "lasts": [one.lease(one.count - 1) for one in ranges]}
+
+
+def _network(row: Row) -> Network:
+    return Network(
+        name=row["name"],
+        ranges=tuple(map(parse_range, row["ranges"])),
+        nat=row["nat"],
+        selector=row["selector"],
+        nameservers=tuple(row["nameservers"]),
+    )

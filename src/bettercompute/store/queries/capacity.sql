@@ -1,0 +1,138 @@
+-- Hosts of instances and their allocations. A node's allocations change only under the lock of its row in `capacity`.
+
+-- name: capacity.insert
+-- other: a node's first row, disabled; a second caller waits here for the first
+INSERT INTO capacity (node_id, enabled, vcpu_factor, keep_memory_bytes, keep_disk_bytes)
+SELECT n.node_id, false, :vcpu_factor, :keep_memory_bytes, :keep_disk_bytes
+  FROM nodes n WHERE n.node_id = ANY (:node_ids::text[])
+ ORDER BY n.node_id
+ON CONFLICT (node_id) DO NOTHING;
+
+-- name: capacity.lock
+-- other: the one lock; sums are read by a later statement, whose snapshot has what the last holder wrote
+SELECT node_id, enabled, marked, to_ms(reported_at) AS reported_at_ms, reported_session_id
+  FROM capacity WHERE node_id = ANY (:node_ids::text[])
+ ORDER BY node_id
+   FOR NO KEY UPDATE;
+
+-- name: capacity.set_marked
+-- other: asks the controller to look at the nodes, or records that it has
+WITH held AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c SET marked = :marked FROM held WHERE c.node_id = held.node_id AND c.marked <> :marked;
+
+-- name: capacity.marked
+-- other: read by the controller
+SELECT node_id FROM capacity WHERE marked AND node_id > :after ORDER BY node_id LIMIT :page_size;
+
+-- name: capacity.configure
+-- other: an operator's request
+WITH held AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c
+   SET enabled = :enabled, vcpu_factor = coalesce(:vcpu_factor, c.vcpu_factor),
+       keep_memory_bytes = coalesce(:keep_memory_bytes, c.keep_memory_bytes),
+       keep_disk_bytes = coalesce(:keep_disk_bytes, c.keep_disk_bytes)
+  FROM held WHERE c.node_id = held.node_id;
+
+-- name: capacity.set_room
+-- other: from a statement whose signature was verified
+UPDATE capacity
+   SET room = coalesce(:room, room), reported_at = at_ms(:at_ms), reported_session_id = :session_id
+ WHERE node_id = :node_id;
+
+-- name: capacity.set_hints
+-- other: under the lock; returns the nodes that have the condition
+WITH held AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE
+), hinted AS (
+  UPDATE capacity c SET free_memory_hint = given.hint
+    FROM held JOIN unnest(:node_ids::text[], :hints::bigint[]) AS given (node_id, hint) USING (node_id)
+   WHERE c.node_id = held.node_id AND c.free_memory_hint <> given.hint)
+SELECT node_id FROM node_conditions
+ WHERE node_id = ANY (:node_ids::text[]) AND type = :condition AND status = 'true';
+
+-- name: capacity.roomiest
+-- other: read; only narrows what a placement reads first. OFFSET 0 sorts first, so that few nodes are looked up
+SELECT c.node_id
+  FROM (SELECT node_id, reported_session_id, free_memory_hint FROM capacity
+         WHERE enabled AND (vcpu_factor = 1 OR NOT :dedicated)
+         ORDER BY free_memory_hint DESC, node_id OFFSET 0) c
+ CROSS JOIN LATERAL (
+       SELECT FROM nodes n
+        WHERE n.node_id = c.node_id AND n.state = 'connected'
+          AND NOT EXISTS (
+                SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
+                            AS wanted (key, source, value_set, negated)
+                 CROSS JOIN LATERAL (
+                   SELECT CASE WHEN wanted.source <> 'field'
+                               THEN (SELECT l.value FROM node_labels l
+                                      WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
+                               ELSE CASE wanted.key {node_fields} END END AS value OFFSET 0) held
+                 WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
+                       = wanted.negated)
+       OFFSET 0) suited
+ ORDER BY c.free_memory_hint DESC, c.node_id
+ LIMIT :page_size;
+
+-- name: capacity.node_ids
+-- other: read; the nodes that are or were enabled, and the others that could be
+SELECT ARRAY (SELECT node_id FROM capacity ORDER BY node_id) AS hosts,
+       ARRAY (SELECT n.node_id FROM nodes n
+               WHERE :with_others AND n.role = 'node' AND NOT EXISTS (SELECT FROM capacity c WHERE c.node_id = n.node_id)
+               ORDER BY n.node_id) AS others;
+
+-- name: capacity.hosts
+-- other: read; no sum is stored, so none can drift
+SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_bytes, c.room,
+       CASE WHEN n.state <> 'connected' THEN to_ms(n.state_changed_at) END AS away_since_ms,
+       coalesce(c.reported_session_id = s.session_id, false) AS is_reported, s.upgrade_only,
+       CASE WHEN n.revoked_at IS NOT NULL THEN 'revoked'
+            WHEN n.quarantined_at IS NOT NULL THEN 'quarantined'
+            WHEN n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()) THEN 'locked'
+            WHEN n.tenant_controlled THEN 'tenant-controlled'
+            ELSE '' END AS barred,
+       ARRAY (SELECT CASE WHEN wanted.source <> 'field'
+                          THEN (SELECT l.value FROM node_labels l
+                                 WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
+                          ELSE CASE wanted.key {node_fields} END END
+                FROM unnest(:keys::text[], :sources::text[]) WITH ORDINALITY AS wanted (key, source, position)
+               ORDER BY wanted.position) AS label_values,
+       sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes,
+       ARRAY (SELECT ROW (a.vcpus, a.memory_bytes, a.disk_bytes, a.cpus, a.huge_bytes, a.huge_page_bytes, a.numa_node)
+                FROM allocations a
+               WHERE a.node_id = n.node_id AND a.state <> 'ended' AND (a.cpus <> '{}' OR a.huge_bytes > 0)) AS pinned
+  FROM nodes n
+  JOIN node_sessions s ON s.node_id = n.node_id
+  LEFT JOIN capacity c ON c.node_id = n.node_id
+ CROSS JOIN LATERAL (
+       SELECT count(*) AS allocations, coalesce(sum(a.vcpus), 0) AS vcpus,
+              least(coalesce(sum(a.memory_bytes), 0), 4e18)::bigint AS memory_bytes,
+              least(coalesce(sum(a.disk_bytes), 0), 4e18)::bigint AS disk_bytes
+         FROM allocations a WHERE a.node_id = n.node_id AND a.state <> 'ended') sold
+ WHERE n.node_id = ANY (:node_ids::text[])
+ ORDER BY n.node_id;
+
+-- name: capacity.allocation
+-- other: read
+SELECT node_id, state, ROW (vcpus, memory_bytes, disk_bytes, cpus, huge_bytes, huge_page_bytes, numa_node) AS share
+  FROM allocations WHERE allocation_id = :allocation_id;
+
+-- name: capacity.put_allocation
+-- other: under the lock; an allocation never changes its node
+INSERT INTO allocations AS a
+       (allocation_id, node_id, vcpus, memory_bytes, disk_bytes, cpus, huge_bytes, huge_page_bytes, numa_node)
+VALUES (:allocation_id, :node_id, :vcpus, :memory_bytes, :disk_bytes, :cpus::integer[], :huge_bytes, :huge_page_bytes,
+        :numa_node)
+ON CONFLICT (allocation_id) DO UPDATE
+   SET vcpus = excluded.vcpus, memory_bytes = excluded.memory_bytes, disk_bytes = excluded.disk_bytes,
+       cpus = excluded.cpus, huge_bytes = excluded.huge_bytes, huge_page_bytes = excluded.huge_page_bytes,
+       numa_node = excluded.numa_node
+ WHERE a.node_id = excluded.node_id
+RETURNING allocation_id;
+
+-- name: capacity.set_state
+-- other: under the lock
+UPDATE allocations SET state = :state, ended_at = CASE WHEN :state = 'ended' THEN compute_now() END
+ WHERE allocation_id = :allocation_id AND state <> :state
+RETURNING node_id;
