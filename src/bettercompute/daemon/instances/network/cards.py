@@ -1,0 +1,114 @@
+"""Read a guest's network card from its entry.
+
+`ip` and `nft` get only what is printed from these parsed values, never a text of the entry.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_interface, ip_network
+from typing import Final
+
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.protocol import messages
+
+__all__ = ["TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
+
+Address = IPv4Address | IPv6Address
+Prefix = IPv4Network | IPv6Network
+
+TAP_PREFIX: Final = "bcvm"
+_INTERFACE_CHARS_MAX: Final = 15
+_MAC_ADDRESS: Final = re.compile(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
+_PREFIX_LENGTHS: Final = {4: (31,), 6: (64, 112)}
+_NOT_UNICAST: Final = tuple(
+    map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"))
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rule:
+    """One firewall rule. An empty field fits every packet."""
+
+    peers: tuple[Prefix, ...] = ()
+    protocol: str = ""
+    ports: tuple[int, int] | None = None
+    allow: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Card:
+    """All that the host's network needs to know of a guest."""
+
+    tap: str
+    mac_address: str
+    addresses: tuple[Address, ...]
+    prefixes: tuple[Prefix, ...]
+    """For each address, what is routed to the guest: the IPv4 address alone, or the whole IPv6 prefix."""
+    nat: bool
+    ingress: tuple[Rule, ...]
+    egress: tuple[Rule, ...]
+    ssh_host_only: bool
+    bandwidth_bits_per_second: int
+
+
+def tap_name(allocation_id: str) -> str:
+    """Return the name of an allocation's tap."""
+    return (TAP_PREFIX + hashlib.sha256(allocation_id.encode()).hexdigest())[:_INTERFACE_CHARS_MAX]
+
+
+def card_of(entry: messages.InstanceSpec) -> Card:
+    """Parse the network of an entry. Raises `InstanceFailed` with the reason `invalid-network`."""
+    try:
+        if len(entry.networks) != 1:
+            raise ValueError(f"it has {len(entry.networks)} networks, and needs exactly one")
+        network = entry.networks[0]
+        if network.mac_address and not _MAC_ADDRESS.fullmatch(network.mac_address.lower()):
+            raise ValueError(f"{network.mac_address!r} is not a unicast MAC address")
+        routed = dict(map(_address, network.addresses))
+        if not routed or len({address.version for address in routed}) != len(network.addresses):
+            raise ValueError("it needs one IPv4 address, one IPv6 address, or one of each")
+        return Card(
+            tap=tap_name(entry.allocation_id),
+            mac_address=network.mac_address.lower(),
+            addresses=tuple(routed),
+            prefixes=tuple(routed.values()),
+            nat=network.nat,
+            ingress=tuple(map(_rule, entry.network_policy.ingress)),
+            egress=tuple(map(_rule, entry.network_policy.egress)),
+            ssh_host_only=entry.ssh_host_only,
+            bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
+        )
+    except ValueError as error:
+        raise InstanceFailed(
+            "invalid-network", f"the host cannot use the instance's network: {error}; correct it, or create it again"
+        ) from None
+
+
+def _address(text: str) -> tuple[Address, Prefix]:
+    interface = ip_interface(_without_zone(text))
+    lengths = _PREFIX_LENGTHS[interface.version]
+    if interface.network.prefixlen not in lengths:
+        raise ValueError(f"the prefix length of {text} is not {' or '.join(map(str, lengths))}")
+    if any(interface.ip in reserved for reserved in _NOT_UNICAST):
+        raise ValueError(f"{text} is a loopback, link-local, multicast or reserved address")
+    return interface.ip, ip_network(interface.ip) if interface.version == 4 else interface.network
+
+
+def _rule(rule: messages.NetworkRule) -> Rule:
+    if rule.protocol not in ("", "tcp", "udp", "icmp"):
+        raise ValueError(f"the protocol {rule.protocol!r} is not tcp, udp or icmp")
+    ports = (rule.port_min, rule.port_max or rule.port_min) if rule.port_min or rule.port_max else None
+    if ports and (rule.protocol == "icmp" or not 1 <= ports[0] <= ports[1] <= 0xFFFF):
+        raise ValueError(f"{ports[0]}-{ports[1]} is not a range of TCP or UDP ports")
+    peers = tuple(ip_network(_without_zone(text), strict=False) for text in rule.cidrs)
+    return Rule(peers=peers, protocol=rule.protocol, ports=ports, allow=rule.allow)
+
+
+def _without_zone(text: str) -> str:
+    """Python takes any text after `%` as the zone of an IPv6 address, and prints it again."""
+    if "%" in text:
+        raise ValueError(f"the address {text!r} has a zone")
+    return text

@@ -1,0 +1,376 @@
+"""The port `Network` on a Linux host.
+
+Each method compares the kernel with the entries and makes what is missing, so a daemon that was killed between two
+steps needs no memory of them. Rules come before forwarding and before a tap, and go after both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables
+from bettercompute.daemon.instances.network.cards import Address, Card, card_of, tap_name
+from bettercompute.daemon.instances.network.firewalls import find_obstacle
+from bettercompute.daemon.instances.network.routing import (
+    Interface,
+    Routing,
+    interface_towards,
+    new_tap,
+    proxy_command,
+    read_routing,
+    run_ip,
+    wiring,
+)
+from bettercompute.daemon.instances.ports import Traffic
+from bettercompute.daemon.instances.programs import ProgramFailed, run_program
+from bettercompute.daemon.instances.runtime import InstanceFailed, Tap
+from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.errors import Unavailable
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_NAMESERVERS
+
+__all__ = ["HostNetwork"]
+
+log = structlog.get_logger("bcd.network")
+
+# Behind a local cache, the first has only a loopback address. systemd-resolved, NetworkManager and dnsmasq keep the
+# real ones in the others.
+_RESOLVER_FILES: Final = tuple(
+    map(
+        Path,
+        (
+            "/etc/resolv.conf",
+            "/run/systemd/resolve/resolv.conf",
+            "/run/NetworkManager/no-stub-resolv.conf",
+            "/run/dnsmasq/resolv.conf",
+        ),
+    )
+)
+# The kernel does not report every change, such as that of a proxy entry.
+_CHECK_EVERY_S: Final = 120
+# The least time between two repairs, for hosts whose routes or rules change all the time.
+_RULES_PAUSE_S: Final = 0.1
+_ROUTING_PAUSE_S: Final = 2
+
+
+class HostNetwork:
+    """Taps, routes and rules, by `ip` and `nft`. Nothing is touched before `apply` has an entry."""
+
+    def __init__(
+        self, settings: InstancesSettings, *, metadata_listen: str, resolver_files: Sequence[Path] = _RESOLVER_FILES
+    ) -> None:
+        self._uplink = settings.uplink
+        self._closed = tuple(ip_network(text, strict=False) for text in settings.closed_networks)
+        self._metadata = _metadata_service(metadata_listen)
+        self._resolver_files = resolver_files
+        self._kernel = kernel_settings.KernelSettings(settings.folder / "kernel-settings.json")
+        self._lock = asyncio.Lock()
+        # By tap. None until the first `apply`: guests may run whose entries are not known yet.
+        self._cards: dict[str, Card] | None = None
+        self._applied = False
+        self._ruleset: nftables.Ruleset | None = None
+        self._began = asyncio.Event()
+
+    async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
+        """Make the rules those of these entries. One that is invalid gets none, and fails in `attach`."""
+        cards = {}
+        for entry in entries:
+            with contextlib.suppress(InstanceFailed):
+                card = card_of(entry)
+                cards[card.tap] = card
+        async with self._lock:
+            if cards == self._cards and self._applied:
+                return
+            self._cards, self._applied = cards, False
+            with _as_failure():
+                if cards or self._kernel.in_use():
+                    self._began.set()
+                    await self._enforce(await self._look())
+            self._applied = True
+
+    async def attach(self, entry: messages.InstanceSpec) -> Tap:
+        """Give a guest its tap and routes, and answer for its addresses. Unless it runs, they must be free."""
+        card = card_of(entry)
+        with _as_failure():
+            routing = await self._look()
+            tap = routing.interfaces.get(card.tap)
+            running = tap is not None and tap.carrier
+            try:
+                if not running:
+                    await _check_addresses(card, routing)
+                async with self._lock:
+                    await self._connect(card, running=running)
+            except (InstanceFailed, OSError):
+                await self._remove(card.tap, even_if_held=False)
+                raise
+        return Tap(name=card.tap, mac_address=card.mac_address)
+
+    async def detach(self, entry: messages.InstanceSpec) -> None:
+        """Remove a guest's tap, and with it its routes, and stop answering for its addresses."""
+        with _as_failure():
+            await self._remove(tap_name(entry.allocation_id), even_if_held=True)
+
+    async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
+        """Return the counters of those that have a tap."""
+        counters = _counters()
+        return {each: counters[name] for each in allocation_ids if (name := tap_name(each)) in counters}
+
+    async def nameservers(self) -> tuple[str, ...]:
+        """Return the host's upstream name servers, without those that the rules keep from guests."""
+        uplinks = (await self._look()).uplinks
+        closed = (*nftables.NEVER_REACHED, *self._closed)
+        for path in self._resolver_files:
+            usable = [
+                str(address)
+                for address in _nameservers_in(path)
+                if not any(address in network for network in closed)
+                and await interface_towards(address) in (None, *uplinks[address.version])
+            ]
+            if usable:
+                return tuple(usable[:MAX_NAMESERVERS])
+        return ()
+
+    async def forwarding_blocked(self) -> str:
+        """Return a sentence with the cure if another firewall drops what guests send, or else an empty text."""
+        versions = {address.version for card in (self._cards or {}).values() for address in card.addresses}
+        return await find_obstacle(versions) if versions else ""
+
+    async def watch(self) -> None:
+        """Put back what others remove, and follow the uplink, until cancelled."""
+        await self._began.wait()
+        # Without the rules guests reach everything, so they do not wait for a look at the routes.
+        async with asyncio.TaskGroup() as tasks:
+            table = nftables.TABLE.encode()
+            tasks.create_task(self._keep(self._load_rules, netlink.changes_of_rules, table, _RULES_PAUSE_S))
+            tasks.create_task(self._keep(self._repair, netlink.changes_of_routing, b"", _ROUTING_PAUSE_S))
+
+    async def _keep(
+        self,
+        repair: Callable[[], Awaitable[None]],
+        subscribe: Callable[[], socket.socket],
+        about: bytes,
+        pause_s: float,
+    ) -> None:
+        while True:
+            try:
+                with _as_failure(), subscribe() as changes:
+                    while True:
+                        async with self._lock:
+                            await repair()
+                        await asyncio.sleep(pause_s)
+                        with contextlib.suppress(TimeoutError):
+                            async with asyncio.timeout(_CHECK_EVERY_S):
+                                await netlink.heard(changes, about=about)
+            except InstanceFailed as failure:
+                log.warning("the guests' network cannot be repaired", problem=failure.message)
+                await asyncio.sleep(5)
+
+    async def _look(self) -> Routing:
+        return await read_routing(uplink=self._uplink, ipv6=kernel_settings.has_ipv6())
+
+    async def _connect(self, card: Card, *, running: bool) -> None:
+        if card.tap not in (self._cards or {}):
+            raise InstanceFailed("invalid-network", "the host has no rules for the instance: start it again")
+        routing = await self._look()
+        await self._enforce(routing)
+        if not running:
+            # Another guest with the same address may have passed its probe at the same time.
+            _check_routes(card, routing)
+            await run_blocking(lambda: netlink.forget_connections(card.prefixes))
+        if card.tap not in routing.interfaces:
+            await run_ip(new_tap(card.tap))
+        kernel_settings.configure_tap(card)
+        await run_ip(self._wiring(card, routing))
+        await _answer_for(_proxies(card, routing) - (routing.proxies if running else set()), routing)
+
+    async def _remove(self, name: str, *, even_if_held: bool) -> None:
+        async with self._lock:
+            if name not in _counters():
+                return
+            routing = await self._look()
+            if not even_if_held and (name not in routing.interfaces or routing.interfaces[name].carrier):
+                return
+            prefixes = [prefix for prefix, tap in routing.routes.items() if tap == name]
+            answered = [proxy for proxy in routing.proxies if ip_network(proxy[0]) in prefixes]
+            await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
+            await run_blocking(lambda: netlink.forget_connections(prefixes))
+            if self._cards == {}:
+                await self._enforce(await self._look())
+
+    async def _repair(self) -> None:
+        if not self._kernel.in_use():
+            return
+        routing = await self._look()
+        await self._enforce(routing)
+        attached = [card for card in (self._cards or {}).values() if card.tap in routing.interfaces]
+        await run_blocking(lambda: list(map(kernel_settings.configure_tap, attached)))
+        wanted: set[tuple[Address, str]] = set()
+        for card in attached:
+            try:
+                await run_ip(self._wiring(card, routing))
+                wanted |= _proxies(card, routing)
+            except ProgramFailed as failure:
+                log.warning("a guest's routes cannot be repaired", tap=card.tap, problem=failure.message)
+                wanted |= _proxies(card, routing) & routing.proxies
+        await run_ip(proxy_command("delete", *proxy) for proxy in routing.proxies - wanted)
+        await _answer_for(wanted - routing.proxies, routing)
+
+    def _wiring(self, card: Card, routing: Routing) -> Iterator[str]:
+        metadata = self._metadata[0] if self._metadata and not self._metadata[0].is_unspecified else None
+        return wiring(card, routing, metadata=metadata)
+
+    async def _enforce(self, routing: Routing) -> None:
+        """Make the rules and the kernel's settings those of the cards."""
+        cards = (self._cards or {}).values()
+        wanted = self._kernel.wanted(cards, routing.uplinks)
+        self._kernel.restore(keep=wanted)
+        if not cards and not routing.taps:
+            self._ruleset = None
+            await run_program("nft", "-f", "-", stdin=nftables.REMOVAL.encode())
+            self._kernel.forget()
+            return
+        self._kernel.remember(wanted)
+        around = nftables.Surroundings(
+            uplinks=routing.uplinks,
+            closed_networks=self._closed,
+            metadata=self._metadata,
+            guests_only_from=[name for name in routing.uplinks[4] if kernel_settings.forwarding4(name) in wanted],
+            guests_only_ipv6=kernel_settings.FORWARDING6 in wanted,
+        )
+        self._ruleset = nftables.ruleset(cards, around)
+        await self._load_rules()
+        self._kernel.change(wanted)
+
+    async def _load_rules(self) -> None:
+        if self._ruleset is None:
+            return
+        # Replacing the same rules would refill the buckets of the bandwidth limits, and wake `watch` for ever.
+        with contextlib.suppress(ProgramFailed):
+            if (await run_program("nft", "-f", "-", stdin=nftables.LIST_MARKS.encode())).count(self._ruleset.mark) == 2:
+                return
+        await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
+
+
+@contextlib.contextmanager
+def _as_failure() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, Unavailable) as error:
+        raise InstanceFailed("network-failed", f"the host cannot set up its network: {error}") from None
+
+
+async def _check_addresses(card: Card, routing: Routing) -> None:
+    """Raise `InstanceFailed` unless the host can give a guest its addresses without taking them from anybody."""
+    _check_routes(card, routing)
+    others = [each for name, each in routing.interfaces.items() if name not in routing.taps]
+    probes: list[tuple[Address, Interface]] = []
+    for address, prefix in zip(card.addresses, card.prefixes, strict=True):
+        if address.version == 6 and not kernel_settings.ipv6_is_on():
+            raise InstanceFailed(
+                "no-ipv6",
+                "IPv6 is switched off on the host: set net.ipv6.conf.all.disable_ipv6=0, and boot without "
+                "ipv6.disable=1",
+            )
+        uplinks = () if card.nat else routing.uplinks[address.version]
+        if not card.nat and not any(routing.interfaces[name].carrier for name in uplinks):
+            raise InstanceFailed(
+                "no-uplink",
+                f"the host has no uplink for {address}: give it an IPv{address.version} default route, or correct "
+                "`uplink` under [instances]",
+            )
+        for router in routing.routers:
+            if router in prefix:
+                raise _in_use(f"{router} is the host's router")
+        for interface in others:
+            for own in interface.addresses:
+                if own.ip in prefix:
+                    raise _in_use(f"{own.ip} is the host's own address on {interface.name}")
+                # The kernel answers no ARP request for a broadcast address, so the guest would find no gateway.
+                has_broadcast = address.version == own.version == 4 and own.network.prefixlen < 31
+                if has_broadcast and int(address) | 1 == int(own.network.broadcast_address):
+                    raise _in_use(f"{address} or its gateway is the broadcast address of {own.network}")
+            on_segment = any(address in own.network for own in interface.addresses)
+            if interface.mac_address and interface.carrier and (on_segment or interface.name in uplinks):
+                probes.append((address, interface))
+    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
+    for (address, interface), holder in zip(probes, holders, strict=True):
+        if holder:
+            raise InstanceFailed(
+                "address-in-use",
+                f"the machine {holder} on {interface.name} answers for {address}: stop it, or leave the address out "
+                "of the network's ranges",
+            )
+
+
+def _check_routes(card: Card, routing: Routing) -> None:
+    for routed, tap in routing.routes.items():
+        if tap != card.tap and any(
+            routed.network_address in own or own.network_address in routed for own in card.prefixes
+        ):
+            raise InstanceFailed(
+                "address-in-use", f"another guest of this host has {routed}: stop or delete one of the two"
+            )
+
+
+def _in_use(problem: str) -> InstanceFailed:
+    return InstanceFailed("address-in-use", f"{problem}: leave it out of the network's ranges")
+
+
+def _proxies(card: Card, routing: Routing) -> set[tuple[Address, str]]:
+    """Return the addresses of a guest that the host answers for, each with the uplink."""
+    return {
+        (address, name)
+        for address in card.addresses
+        for name in routing.uplinks[address.version]
+        if not card.nat and routing.interfaces[name].mac_address and routing.interfaces[name].carrier
+    }
+
+
+async def _answer_for(proxies: set[tuple[Address, str]], routing: Routing) -> None:
+    await run_ip(proxy_command("replace", *proxy) for proxy in proxies)
+    for address, name in proxies:
+        neighbours.announce(address, routing.interfaces[name])
+
+
+def _counters() -> dict[str, Traffic]:
+    """Return the bytes of each interface as its other end counts them."""
+    counters = {}
+    for line in Path("/proc/thread-self/net/dev").read_bytes().split(b"\n")[2:-1]:
+        name, _, rest = line.rpartition(b":")
+        numbers = rest.split()
+        counters[name.strip().decode(errors="replace")] = Traffic(
+            sent_bytes=int(numbers[0]), received_bytes=int(numbers[8])
+        )
+    return counters
+
+
+def _metadata_service(listen: str) -> tuple[Address, int] | None:
+    """Return where guests reach the metadata service. A host name or a loopback address is not for them."""
+    host, _, port = listen.rpartition(":")
+    try:
+        address = ip_address(host.strip("[]").partition("%")[0])
+    except ValueError:
+        return None
+    return None if address.is_loopback else (address, int(port))
+
+
+def _nameservers_in(path: Path) -> list[Address]:
+    try:
+        lines = path.read_text(encoding="utf-8-sig", errors="replace").splitlines()
+    except OSError:
+        return []
+    found = []
+    for words in map(str.split, lines):
+        if words[:1] == ["nameserver"] and len(words) > 1 and "%" not in words[1]:
+            with contextlib.suppress(ValueError):
+                found.append(ip_address(words[1]))
+    return [each for each in dict.fromkeys(found) if not each.is_loopback and not each.is_unspecified]

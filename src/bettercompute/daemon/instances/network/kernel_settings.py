@@ -1,0 +1,148 @@
+"""Change the kernel's network settings for the guests, and put them back when no guest needs them.
+
+A file keeps what they were. It also tells a restarted daemon whether the host forwards only for its guests, or is a
+router of its own, as under Docker or Kubernetes. It counts for one boot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Card
+
+__all__ = ["FORWARDING6", "KernelSettings", "configure_tap", "forwarding4", "has_ipv6", "ipv6_is_on"]
+
+_NET: Final = Path("/proc/sys/net")
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+FORWARDING6: Final = "ipv6/conf/all/forwarding"
+
+
+def forwarding4(interface: str) -> str:
+    """Return the setting that forwards what arrives on an interface."""
+    return f"ipv4/conf/{interface}/forwarding"
+
+
+def has_ipv6() -> bool:
+    """Return whether the kernel was booted with IPv6."""
+    return _read(FORWARDING6) is not None
+
+
+def ipv6_is_on() -> bool:
+    """Return whether nobody has switched IPv6 off."""
+    return _read("ipv6/conf/all/disable_ipv6") == "0"
+
+
+def configure_tap(card: Card) -> None:
+    """Give a tap its settings. They go with it, so nothing is kept."""
+    settings = {
+        forwarding4(card.tap): "1",
+        f"ipv4/conf/{card.tap}/proxy_arp": "1",
+        f"ipv4/neigh/{card.tap}/proxy_delay": "0",
+        # The guest's gateway may be an address of the host. Of this and the value of `all`, the greater counts.
+        f"ipv4/conf/{card.tap}/arp_ignore": "3",
+        f"ipv6/conf/{card.tap}/accept_ra": "0",
+        f"ipv6/conf/{card.tap}/addr_gen_mode": "1",
+        f"ipv6/conf/{card.tap}/disable_ipv6": "0" if any(each.version == 6 for each in card.addresses) else "1",
+    }
+    for name, value in settings.items():
+        _write(name, value)
+
+
+class KernelSettings:
+    """The settings of the host that were changed for its guests."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._originals: dict[str, str] | None = None
+
+    def in_use(self) -> bool:
+        """Return whether the host's network may have anything of ours."""
+        return self._path.exists()
+
+    def wanted(self, cards: Collection[Card], uplinks: Mapping[int, Sequence[str]]) -> dict[str, str]:
+        """Return the settings that differ from the host's own, in the order in which they must be made."""
+        wanted = {}
+        versions = {each.version for card in cards for each in card.addresses}
+        if 4 in versions and _read(forwarding4("all")) == "0":
+            wanted |= {forwarding4(name): "1" for name in uplinks[4]}
+        if 6 in versions and ipv6_is_on():
+            if self._original(FORWARDING6) == "0":
+                # With forwarding on, the value 1 ignores router advertisements and drops the routes that they gave.
+                for folder in sorted((_NET / "ipv6/conf").iterdir()):
+                    name = f"ipv6/conf/{folder.name}/accept_ra"
+                    if folder.name != "all" and not folder.name.startswith(TAP_PREFIX) and self._original(name) == "1":
+                        wanted[name] = "2"
+            wanted[FORWARDING6] = "1"
+        for version in {each.version for card in cards if not card.nat for each in card.addresses}:
+            # By default the kernel delays its answers for others by up to 0.8 s, and a probe may miss them.
+            wanted |= {f"ipv{version}/neigh/{name}/proxy_delay": "0" for name in uplinks[version]}
+            if version == 6:
+                wanted["ipv6/conf/all/proxy_ndp"] = "1"
+        return {name: value for name, value in wanted.items() if self._original(name) not in (value, None)}
+
+    def restore(self, *, keep: Collection[str]) -> None:
+        """Put back the settings that are not named."""
+        originals = self._load()
+        restored = [name for name in reversed(originals) if name not in keep]
+        for name in restored:
+            # Somebody has made the host a router since, and counts on this.
+            if not (name.startswith("ipv4/conf/") and _read(forwarding4("all")) == "1"):
+                _write(name, originals[name])
+        if restored:
+            self._store({name: value for name, value in originals.items() if name in keep})
+
+    def remember(self, names: Collection[str]) -> None:
+        """Write down the present values. It precedes every change to the host's network."""
+        originals = self._load()
+        new = {name: value for name in names if name not in originals and (value := _read(name)) is not None}
+        if new or not self.in_use():
+            self._store(originals | new)
+
+    def change(self, settings: Mapping[str, str]) -> None:
+        """Make settings that were remembered."""
+        for name, value in settings.items():
+            _write(name, value)
+
+    def forget(self) -> None:
+        """Note that nothing of ours is left."""
+        self._path.unlink(missing_ok=True)
+
+    def _original(self, name: str) -> str | None:
+        return self._load().get(name) or _read(name)
+
+    def _load(self) -> dict[str, str]:
+        if self._originals is None:
+            try:
+                self._originals = dict(json.loads(self._path.read_bytes())[_BOOT_ID.read_text().strip()])
+            except (FileNotFoundError, ValueError, KeyError, TypeError):
+                self._originals = {}
+        return self._originals
+
+    def _store(self, originals: dict[str, str]) -> None:
+        if not self._path.parent.exists():
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            # QEMU runs as another user, and the guests' disks are below this folder.
+            self._path.parent.chmod(0o711)
+        # No fsync: after a power cut the file says nothing.
+        new = self._path.with_suffix(".new")
+        new.write_text(json.dumps({_BOOT_ID.read_text().strip(): originals}))
+        new.replace(self._path)
+        self._originals = originals
+
+
+def _read(name: str) -> str | None:
+    try:
+        return (_NET / name).read_text().strip()
+    except FileNotFoundError:
+        return None
+
+
+def _write(name: str, value: str) -> None:
+    # An interface may go at any moment, and the kernel may lack IPv6.
+    if _read(name) not in (value, None):
+        with contextlib.suppress(FileNotFoundError):
+            (_NET / name).write_text(value)

@@ -1,0 +1,258 @@
+"""The firewall of a host's guests, as a pure function of their cards.
+
+A packet meets the same few rules however many guests there are: sets and maps lead from its tap to the rules of that
+guest alone. Taps are named, not numbered, so the rules are in force before a tap exists. A tap that the sets do not
+know can neither send nor receive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from typing import Final
+
+from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix, Rule
+
+__all__ = ["LIST_MARKS", "NEVER_REACHED", "REMOVAL", "TABLE", "TAPS", "Ruleset", "Surroundings", "ruleset"]
+
+TABLE: Final = "bettercompute"
+TAPS: Final = f'"{TAP_PREFIX}*"'
+# nft refuses to delete a table that does not exist.
+REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
+LIST_MARKS: Final = f"list chain inet {TABLE} sources\nlist chain arp {TABLE} sources\n"
+# A cloud's metadata service hands out the credentials of the host. The last is that of AWS, which is not link-local.
+NEVER_REACHED: Final = tuple(map(ip_network, ("169.254.0.0/16", "fe80::/10", "fd00:ec2::/32")))
+
+_HEADER: Final = {4: "ip", 6: "ip6"}
+_ICMP: Final = "meta l4proto { icmp, ipv6-icmp }"
+_PROTOCOLS: Final = {"": "", "tcp": "meta l4proto tcp", "udp": "meta l4proto udp", "icmp": _ICMP}
+_SOLICITATIONS_LIMIT: Final = "limit rate over 5/second burst 20 packets"
+# Offloading makes packets of up to 64 KiB, and one that is larger than the bucket would never pass.
+_BURST_BYTES: Final = 128 << 10
+# The kernel refuses a limit whose bytes times nanoseconds overflow 64 bits.
+_BYTES_PER_SECOND_MAX: Final = 16_000_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings:
+    """What the rules need to know of the host."""
+
+    uplinks: Mapping[int, Sequence[str]]
+    """By IP version."""
+    closed_networks: Sequence[Prefix] = ()
+    metadata: tuple[Address, int] | None = None
+    """Where the metadata service listens."""
+    guests_only_from: Sequence[str] = ()
+    """Interfaces whose IPv4 packets are forwarded only because the guests need it."""
+    guests_only_ipv6: bool = False
+    """IPv6 is forwarded only because the guests need it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ruleset:
+    """A script for `nft -f`, which runs it as one transaction."""
+
+    script: str
+    mark: str
+    """Stands twice in the output of `LIST_MARKS` while exactly these rules are loaded."""
+
+
+def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
+    """Return the script that replaces all our rules."""
+    ordered = sorted(cards, key=lambda card: card.tap)
+    inet = [
+        *_sets(ordered, around),
+        *_sources(),
+        *_input(around),
+        *_sending(ordered, around),
+        *_receiving(ordered),
+        *_bandwidth(ordered),
+        *_chain(
+            "nat_guests",
+            [f"iifname @nat_taps oifname != {TAPS} masquerade"],
+            hook="nat hook postrouting priority srcnat",
+        ),
+    ]
+    # Without this table a guest could fill the host's neighbour table with made-up senders.
+    arp = [
+        *_set("sources4", "ifname . ipv4_addr", _sources_of(ordered, 4)),
+        *_chain(
+            "sources",
+            [f'iifname {TAPS} iifname . arp saddr ip != @sources4 drop comment "MARK"'],
+            hook="filter hook input priority filter",
+        ),
+    ]
+    script = REMOVAL + "\n".join([f"table inet {TABLE} {{", *inet, "}", f"table arp {TABLE} {{", *arp, "}", ""])
+    mark = hashlib.sha256(script.encode()).hexdigest()[:32]
+    return Ruleset(script=script.replace('comment "MARK"', f'comment "{mark}"'), mark=mark)
+
+
+def _sets(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    yield from _set("nat_taps", "ifname", [f'"{card.tap}"' for card in cards if card.nat])
+    yield from _set("sources4", "ifname . ipv4_addr", _sources_of(cards, 4))
+    yield from _set("sources6", "ifname . ipv6_addr; flags interval", _sources_of(cards, 6))
+    yield from _set("solicitations", "ifname; flags dynamic, timeout; timeout 1m", [])
+    for version in _HEADER:
+        closed = _merged([*NEVER_REACHED, *around.closed_networks], version)
+        yield from _set(f"closed{version}", f"ipv{version}_addr; flags interval", closed)
+        yield from _set(f"uplinks{version}", "ifname", [f'"{name}"' for name in around.uplinks[version]])
+
+
+def _sources_of(cards: Sequence[Card], version: int) -> list[str]:
+    return [
+        f'"{card.tap}" . {prefix if version == 6 else prefix.network_address}'
+        for card in cards
+        for prefix in card.prefixes
+        if prefix.version == version
+    ]
+
+
+def _sources() -> Iterator[str]:
+    """Drop false source addresses before connection tracking sees them."""
+    yield from _chain(
+        "sources",
+        [
+            f'iifname != {TAPS} accept comment "MARK"',
+            "iifname . ip saddr @sources4 accept",
+            "iifname . ip6 saddr @sources6 accept",
+            "ip6 saddr fe80::/64 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, echo-request } accept",
+            "drop",
+        ],
+        hook="filter hook prerouting priority raw",
+    )
+
+
+def _input(around: Surroundings) -> Iterator[str]:
+    rules = [
+        f"iifname != {TAPS} accept",
+        # The host's own connections, such as tunnels.
+        "ct direction reply accept",
+        "ct state related accept",
+        "icmp type echo-request accept",
+        # Each sender takes a place in the host's neighbour table, and a guest has a whole prefix of them.
+        f"icmpv6 type nd-neighbor-solicit update @solicitations {{ iifname {_SOLICITATIONS_LIMIT} }} drop",
+        "icmpv6 type { echo-request, nd-neighbor-solicit, nd-neighbor-advert } accept",
+    ]
+    if around.metadata:
+        address, port = around.metadata
+        only = "" if address.is_unspecified else f"{_HEADER[address.version]} daddr {address} "
+        rules.append(f"{only}tcp dport {port} accept")
+    yield from _chain("to_host", [*rules, "drop"], hook="filter hook input priority filter")
+
+
+def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Say which interfaces a packet may cross, and then apply the sender's egress rules."""
+    rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", "ct status dnat accept"]
+    rules += [f'meta nfproto ipv4 iifname "{name}" drop' for name in around.guests_only_from]
+    if around.guests_only_ipv6:
+        rules.append("meta nfproto ipv6 drop")
+    yield from _chain("crossing", rules, hook="filter hook forward priority filter")
+    yield from _chain(
+        "from_tap",
+        [
+            f"oifname {TAPS} goto egress",
+            "ip daddr != @closed4 oifname @uplinks4 goto egress",
+            "ip6 daddr != @closed6 oifname @uplinks6 goto egress",
+            "drop",
+        ],
+    )
+    yield from _chain(
+        "to_tap",
+        [
+            # A sender outside claims the address of a guest of this host, which another guest's rules may trust.
+            f"fib saddr oifname {TAPS} drop",
+            "oifname @nat_taps ct state invalid, untracked drop",
+            "oifname @nat_taps ct state new ct status ! dnat drop",
+            "meta nfproto ipv4 iifname @uplinks4 accept",
+            "meta nfproto ipv6 iifname @uplinks6 accept",
+            "drop",
+        ],
+    )
+    ruled = [card for card in cards if card.egress]
+    yield from _map("egress", {card.tap: f"goto egress_{card.tap}" for card in ruled})
+    # An invalid packet passes NAT unchanged, and would leave with a private address.
+    yield from _chain(
+        "egress", ["ct state established, related accept", "ct state invalid drop", "iifname vmap @egress"]
+    )
+    for card in ruled:
+        yield from _chain(f"egress_{card.tap}", [*_rules(card.egress, peer="daddr"), "drop"])
+
+
+def _receiving(cards: Sequence[Card]) -> Iterator[str]:
+    """Apply the receiver's ingress rules. They need a base chain of their own, because `accept` ends only one."""
+    verdicts = {}
+    for card in cards:
+        rules = ["tcp dport 22 drop"] if card.ssh_host_only else []
+        if not card.nat:
+            rules.append(f"{_ICMP} accept" if card.ingress else "accept")
+        rules += _rules(card.ingress, peer="saddr")
+        if rules == ["accept"]:
+            verdicts[card.tap] = "accept"
+        elif rules:
+            verdicts[card.tap] = f"jump ingress_{card.tap}"
+            yield from _chain(f"ingress_{card.tap}", rules)
+    yield from _map("ingress", verdicts)
+    yield from _chain(
+        "ingress",
+        [f"oifname != {TAPS} accept", "ct state established, related accept", "oifname vmap @ingress", "drop"],
+        hook="filter hook forward priority filter + 1",
+    )
+
+
+def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:
+    """Limit what the rules have let through, so that packets to a closed port cost a guest nothing."""
+    limited = [card for card in cards if card.bandwidth_bits_per_second]
+    for direction in ("sent", "received"):
+        yield from _map(direction, {card.tap: f"jump {direction}_{card.tap}" for card in limited})
+        for card in limited:
+            rate = min(max(card.bandwidth_bits_per_second // 8, 1), _BYTES_PER_SECOND_MAX)
+            limit = f"limit rate over {rate} bytes/second burst {_BURST_BYTES} bytes drop"
+            yield from _chain(f"{direction}_{card.tap}", [limit])
+    # A guest assumes an MTU of 1500, which the uplink may not have.
+    clamp = f"{TAPS} tcp flags syn tcp option maxseg size set rt mtu"
+    yield from _chain(
+        "bandwidth",
+        ["iifname vmap @sent", "oifname vmap @received", f"iifname {clamp}", f"oifname {clamp}"],
+        hook="filter hook forward priority filter + 2",
+    )
+
+
+def _rules(rules: Sequence[Rule], *, peer: str) -> Iterator[str]:
+    for rule in rules:
+        what = _PROTOCOLS[rule.protocol]
+        if rule.ports:
+            first, last = rule.ports
+            what = f"{what or 'meta l4proto { tcp, udp }'} th dport {first if first == last else f'{first}-{last}'}"
+        verdict = f"{what} {'accept' if rule.allow else 'drop'}".strip()
+        if not rule.peers:
+            yield verdict
+        for version, header in _HEADER.items():
+            if peers := _merged(rule.peers, version):
+                yield f"{header} {peer} {{ {', '.join(peers)} }} {verdict}"
+
+
+def _merged(prefixes: Sequence[Prefix], version: int) -> list[str]:
+    """Return the prefixes of one version without overlaps, which nft refuses."""
+    if version == 4:
+        return list(map(str, collapse_addresses(each for each in prefixes if isinstance(each, IPv4Network))))
+    return list(map(str, collapse_addresses(each for each in prefixes if isinstance(each, IPv6Network))))
+
+
+def _set(name: str, kind: str, elements: Sequence[str], *, word: str = "set") -> Iterator[str]:
+    listed = f" elements = {{ {', '.join(elements)} }};" if elements else ""
+    yield f"  {word} {name} {{ type {kind};{listed} }}"
+
+
+def _map(name: str, verdicts: Mapping[str, str]) -> Iterator[str]:
+    return _set(name, "ifname : verdict", [f'"{tap}" : {verdict}' for tap, verdict in verdicts.items()], word="map")
+
+
+def _chain(name: str, rules: Sequence[str], *, hook: str = "") -> Iterator[str]:
+    yield f"  chain {name} {{"
+    if hook:
+        yield f"    type {hook}; policy accept;"
+    for rule in rules:
+        yield f"    {rule}"
+    yield "  }"

@@ -1,0 +1,148 @@
+"""Read the host's interfaces and routes with `ip`, and say which commands give a guest what it lacks."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
+from typing import Any, Final
+
+from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix
+from bettercompute.daemon.instances.programs import ProgramFailed, run_program
+
+__all__ = ["Interface", "Routing", "interface_towards", "new_tap", "proxy_command", "read_routing", "run_ip", "wiring"]
+
+# Marks our routes and proxy entries, so that a restarted daemon tells them from those of others. It is not assigned.
+_PROTOCOL: Final = 203
+_GATEWAY6: Final = ip_interface("fe80::1/64")
+# A guest remembers its gateway's MAC address, and udev replaces one that the kernel has chosen.
+_TAP_MAC_ADDRESS: Final = "fe:ff:ff:ff:ff:ff"
+# The kernel allows names that neither nft nor `ip -batch` can quote.
+_PLAIN_NAME: Final = re.compile(r"[\w.@+-]+", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Interface:
+    """A network interface of the host."""
+
+    name: str
+    index: int
+    mac_address: bytes
+    """Empty where there are no neighbours to ask, as on a tunnel."""
+    up: bool
+    carrier: bool
+    """A tap has one while a process holds it."""
+    addresses: tuple[IPv4Interface | IPv6Interface, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Routing:
+    """The host's network at one moment."""
+
+    interfaces: Mapping[str, Interface]
+    uplinks: Mapping[int, tuple[str, ...]]
+    """By IP version."""
+    routers: frozenset[Address]
+    routes: Mapping[Prefix, str]
+    """Ours, each with its tap."""
+    proxies: frozenset[tuple[Address, str]]
+    """Ours: an address, and the interface on which the host answers for it."""
+
+    @property
+    def taps(self) -> list[str]:
+        """Return the names of our taps."""
+        return [name for name in self.interfaces if name.startswith(TAP_PREFIX)]
+
+
+async def run_ip(commands: Iterable[str], *options: str) -> str:
+    """Run commands in one `ip` process."""
+    batch = "".join(f"{command}\n" for command in commands)
+    return await run_program("ip", *options, "-batch", "-", stdin=batch.encode()) if batch else ""
+
+
+async def read_routing(*, uplink: str, ipv6: bool) -> Routing:
+    """Look at the host. `uplink` is the configured one, or empty. `ipv6` says that the kernel has it."""
+    listed = json.loads(await run_program("ip", "-json", "address"))
+    interfaces = {each["ifname"]: _interface(each) for each in listed if _PLAIN_NAME.fullmatch(each["ifname"])}
+    uplinks: dict[int, tuple[str, ...]] = {4: (), 6: ()}
+    routers: set[Address] = set()
+    routes: dict[Prefix, str] = {}
+    proxies: set[tuple[Address, str]] = set()
+    for version in (4, 6) if ipv6 else (4,):
+        questions = ("route show default", f"route show protocol {_PROTOCOL}", "neighbour show proxy")
+        answers = await run_ip(questions, f"-{version}", "-json", "-Numeric")
+        defaults, ours, answered = map(json.loads, answers.split("\n")[:3])
+        hops = [
+            (route.get("metric", 0), hop)
+            for route in defaults
+            for hop in route.get("nexthops", [route])
+            if "type" not in route and "dev" in hop
+        ]
+        routers.update(ip_address(hop["gateway"]) for _, hop in hops if "gateway" in hop)
+        best = min((metric for metric, _ in hops), default=0)
+        names = {uplink} if uplink else {hop["dev"] for metric, hop in hops if metric == best}
+        uplinks[version] = tuple(sorted(names & interfaces.keys()))
+        routes |= {
+            ip_network(route["dst"]): route["dev"] for route in ours if route.get("dev", "").startswith(TAP_PREFIX)
+        }
+        proxies |= {
+            (ip_address(each["dst"]), each["dev"]) for each in answered if each.get("protocol") == str(_PROTOCOL)
+        }
+    return Routing(
+        interfaces=interfaces, uplinks=uplinks, routers=frozenset(routers), routes=routes, proxies=frozenset(proxies)
+    )
+
+
+def _interface(listed: Mapping[str, Any]) -> Interface:
+    flags = listed["flags"]
+    has_neighbours = listed.get("link_type") == "ether" and "NOARP" not in flags
+    return Interface(
+        name=listed["ifname"],
+        index=listed["ifindex"],
+        mac_address=bytes.fromhex(listed["address"].replace(":", "")) if has_neighbours else b"",
+        up="UP" in flags,
+        carrier="LOWER_UP" in flags,
+        addresses=tuple(
+            ip_interface((each["local"], each["prefixlen"]))
+            for each in listed.get("addr_info", ())
+            if each.get("family") in ("inet", "inet6")
+        ),
+    )
+
+
+async def interface_towards(address: Address) -> str | None:
+    """Return the interface by which the host reaches an address, `lo` for its own. None: it has no route."""
+    try:
+        return str(json.loads(await run_program("ip", "-json", "route", "get", str(address)))[0]["dev"])
+    except ProgramFailed:
+        return None
+
+
+def new_tap(name: str) -> list[str]:
+    """Return the commands that make a tap, and leave it down. It outlives the daemon and the guest's process."""
+    return [f"tuntap add {name} mode tap", f"link set {name} address {_TAP_MAC_ADDRESS}"]
+
+
+def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterator[str]:
+    """Yield the commands that give a guest's tap the addresses and routes that it lacks."""
+    tap = routing.interfaces.get(card.tap)
+    present = {each.ip for each in tap.addresses} if tap else set()
+    if not tap or not tap.up:
+        yield f"link set {card.tap} up"
+    for address, prefix in zip(card.addresses, card.prefixes, strict=True):
+        if address.version == 6 and _GATEWAY6.ip not in present:
+            yield f"address replace {_GATEWAY6} dev {card.tap} nodad"
+        if metadata and metadata.version == address.version and metadata not in present:
+            # With this scope the host does not choose it as the source of its own packets.
+            yield f"address replace {metadata} dev {card.tap} {'scope host' if metadata.version == 4 else 'nodad'}"
+        if routing.routes.get(ip_network(address)) != card.tap:
+            yield f"route add {address} dev {card.tap} protocol {_PROTOCOL}"
+        if prefix.num_addresses > 1 and routing.routes.get(prefix) != card.tap:
+            yield f"route add {prefix} via {address} dev {card.tap} protocol {_PROTOCOL}"
+
+
+def proxy_command(verb: str, address: Address, interface: str) -> str:
+    """Return the command that begins (`replace`) or ends (`delete`) answering for an address on an interface."""
+    return f"neighbour {verb} proxy {address} dev {interface} protocol {_PROTOCOL}"
