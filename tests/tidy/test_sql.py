@@ -19,8 +19,8 @@ STORE = ROOT / "src" / "bettercompute" / "store"
 STATEMENTS = list(statements().values())
 
 # Rows are locked in this order, and then everything else is written; within a table by its key.
-LOCK_ORDER = ("node_sessions", "nodes", "node_certs", "commands")
-KEYS = {"node_sessions": "node_id", "nodes": "node_id", "node_certs": "serial", "commands": "id"}
+LOCK_ORDER = ("capacity", "node_sessions", "nodes", "node_certs", "commands")
+KEYS = {"capacity": "node_id", "node_sessions": "node_id", "nodes": "node_id", "node_certs": "serial", "commands": "id"}
 FENCES = ("session_epoch", "session_id", "gateway_id")
 CLOCKS = re.compile(
     r"\b(now\s*\(|clock_timestamp|statement_timestamp|transaction_timestamp|current_(?:timestamp|date|time)\b"

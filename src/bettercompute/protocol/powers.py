@@ -176,6 +176,14 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 token=Token.LOGIN_USER,
                 host_keys="`ops`, `tcp`",
             ),
+            *(
+                Power(name=name, way=Way.TUNNEL, does=does, token=Token.LOGIN_USER, host_keys="`ops`")
+                for name, does in (
+                    ("console", "reaches the serial line or the screen of an instance; in `ops` it counts as `ssh`"),
+                    ("instances.ssh", "reaches the SSH server of an instance"),
+                    ("instances.tcp", "reaches a port of an instance"),
+                )
+            ),
             Power(name="nodes.lock", way=Way.IDENTITY, does="keeps a node out until `unlock`", consent=Consent.NONE),
             Power(name="nodes.label", way=Way.IDENTITY, does="sets a node's labels", consent=Consent.NONE),
             *(
