@@ -4,19 +4,21 @@ The control plane names the address. Without checks, anyone who can send command
 addresses that only the node can reach (SSRF). So the upload uses https, and refuses addresses of the host itself,
 link-local addresses and metadata services of clouds; the configuration can allow them. It connects to the address that
 was checked, follows no redirect, uses no proxy and reports only the status of the answer. See docs/commands.md,
-"Kinds".
+"Kinds". Downloads of images follow the same rules.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import re
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from socket import SOCK_STREAM
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from bettercompute.daemon.handlers import HandlerFailed
@@ -26,6 +28,9 @@ from bettercompute.protocol.addresses import authority_of, plain_host
 from bettercompute.system import environment
 from bettercompute.transport import https
 from bettercompute.transport.tcp import AllAddressesFailed, connect_first
+
+if TYPE_CHECKING:
+    import httpx
 
 URL_MAX_CHARS = 8_192
 HEADERS_MAX = 32
@@ -66,35 +71,45 @@ class Target:
     headers: Mapping[str, str]
 
 
-async def resolve_target(url: str, headers: Sequence[tuple[str, str]], *, settings: LogsSettings) -> Target:
-    """Validate and resolve an upload URL; raises `HandlerFailed` `upload-not-allowed` or `upload-failed`."""
+async def resolve_target(
+    url: str,
+    headers: Sequence[tuple[str, str]],
+    *,
+    settings: LogsSettings,
+    name: str = "upload_url",
+    purpose: str = "uploads",
+) -> Target:
+    """Validate and resolve a URL; raises `HandlerFailed` `upload-not-allowed` or `upload-failed`.
+
+    Messages call the URL `name`, and the transfers `purpose`.
+    """
     try:
         split = urlsplit(url)
         host, port = split.hostname, split.port
     except ValueError:
-        raise _not_allowed("upload_url is not a URL") from None
+        raise _not_allowed(f"{name} is not a URL") from None
     if len(url) > URL_MAX_CHARS or not url.isascii() or not url.isprintable() or " " in url:
-        raise _not_allowed(f"upload_url must be printable ASCII of at most {URL_MAX_CHARS} characters")
+        raise _not_allowed(f"{name} must be printable ASCII of at most {URL_MAX_CHARS} characters")
     if split.scheme != "https" and not (split.scheme == "http" and settings.allow_http):
         raise _not_allowed(
-            f"upload_url has the scheme {split.scheme!r}; use https, or set `allow_http` under [logs] for http"
+            f"{name} has the scheme {split.scheme!r}; use https, or set `allow_http` under [logs] for http"
         )
     if not host or split.username is not None or split.password is not None:
-        raise _not_allowed("upload_url must name a host, and no user")
+        raise _not_allowed(f"{name} must name a host, and no user")
     port = port if port is not None else (443 if split.scheme == "https" else 80)
     if port == 0:
-        raise _not_allowed("upload_url names port 0, which nothing listens on")
+        raise _not_allowed(f"{name} names port 0, which nothing listens on")
     try:
         address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=SOCK_STREAM)
     except OSError as error:
         raise HandlerFailed("upload-failed", f"the name {host} cannot be looked up: {error.strerror}") from None
     except UnicodeError:  # a DNS label is empty or longer than 63 characters
-        raise _not_allowed(f"upload_url names {host[:64]!r}, which is not a valid host name") from None
+        raise _not_allowed(f"{name} names {host[:64]!r}, which is not a valid host name") from None
     addresses = [str(entry[4][0]) for entry in address_infos]
     for address in addresses:
         # Refuse the name if any of its addresses is forbidden, even if others are allowed.
         if is_forbidden(address, settings.allow_networks):
-            raise _not_allowed(f"{host} is {address}, which is not allowed for uploads; see `allow_networks`")
+            raise _not_allowed(f"{host} is {address}, which is not allowed for {purpose}; see `allow_networks`")
     return Target(
         scheme=split.scheme,
         host=host,
@@ -129,6 +144,22 @@ async def send(
     method: str, target: Target, body: bytes | AsyncIterator[bytes], *, size_bytes: int, ca_file: Path | None, cure: str
 ) -> int:
     """Return the status of one request; raises `HandlerFailed`. `cure` is the advice for an untrusted CA."""
+    sized = replace(target, headers={**target.headers, "content-length": str(size_bytes)})
+    async with request(method, sized, body, ca_file=ca_file, cure=cure, transfer="upload to") as response:
+        return response.status_code
+
+
+@contextlib.asynccontextmanager
+async def request(
+    method: str,
+    target: Target,
+    body: bytes | AsyncIterator[bytes] | None,
+    *,
+    ca_file: Path | None,
+    cure: str,
+    transfer: str,
+) -> AsyncIterator[httpx.Response]:
+    """Yield the answer before its body is read; raises `HandlerFailed`. `transfer` is like "upload to"."""
     # Imported late to keep an idle daemon small.
     import httpx
 
@@ -139,7 +170,7 @@ async def send(
     except Refused as refusal:
         raise HandlerFailed("upload-failed", refusal.message) from None
     url = f"{target.scheme}://{authority_of(await _first_reachable(target), target.port)}{target.path}"
-    headers = {**target.headers, "host": target.authority, "content-length": str(size_bytes)}
+    headers = {**target.headers, "host": target.authority}
     client = httpx.AsyncClient(verify=context, trust_env=False, follow_redirects=False, timeout=STEP_TIMEOUT_S)
     try:
         async with (
@@ -148,11 +179,10 @@ async def send(
                 method, url, content=body, headers=headers, extensions={"sni_hostname": plain_host(target.host)}
             ) as response,
         ):
-            status = response.status_code
+            yield response
     except (httpx.HTTPError, OSError) as error:
         reason = https.explain(error, cure=cure) or str(error) or type(error).__name__
-        raise HandlerFailed("upload-failed", f"the upload to {target.host}:{target.port} failed: {reason}") from None
-    return status
+        raise HandlerFailed("upload-failed", f"the {transfer} {target.host}:{target.port} failed: {reason}") from None
 
 
 async def _first_reachable(target: Target) -> str:

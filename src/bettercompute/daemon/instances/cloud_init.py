@@ -1,0 +1,110 @@
+"""The disk `cidata`, from which cloud-init configures a guest. Being a disk, it is there at every boot.
+
+The documents are JSON, which is also YAML, so no text of a user can change their structure.
+"""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+import io
+import ipaddress
+import json
+import re
+
+from bettercompute.daemon.instances.ports import Seed
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.protocol import messages
+
+__all__ = ["cidata_disk", "cidata_files"]
+
+_PASSWORD_HASH = re.compile(r"\$[A-Za-z0-9./$=]+")
+
+
+def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
+    """Return the files of cloud-init's data source NoCloud, by name."""
+    addresses = sorted(address for network in entry.networks for address in network.addresses)
+    meta_data = {
+        # Under another id cloud-init replaces the host keys and runs the user data again. But only then does it
+        # configure the network again.
+        "instance-id": f"{entry.instance_id}-{_digest(*addresses)}",
+        "local-hostname": entry.name or entry.instance_id,
+        "public-keys": list(entry.ssh_authorized_keys),
+    }
+    return {
+        "meta-data": _document(meta_data),
+        "network-config": _document(_network_config(entry, seed)),
+        # User data may format the very disks that a rescue is to save.
+        "user-data": b"" if entry.HasField("rescue_image") else _without_editor_marks(seed.user_data),
+        "vendor-data": _password_hook(entry.password_ref, seed.password_hash),
+    }
+
+
+def cidata_disk(entry: messages.InstanceSpec, seed: Seed) -> bytes:
+    """Return the files as an ISO 9660 file system."""
+    # Imported late to keep an idle daemon small.
+    import pycdlib
+
+    disk = pycdlib.PyCdlib()
+    disk.new(interchange_level=3, joliet=3, rock_ridge="1.09", vol_ident="cidata")
+    for name, content in cidata_files(entry, seed).items():
+        short_name = f"/{name.upper().replace('-', '_')}.;1"
+        disk.add_fp(io.BytesIO(content), len(content), short_name, name, f"/{name}", file_mode=0o100400)
+    output = io.BytesIO()
+    disk.write_fp(output)
+    disk.close()
+    return output.getvalue()
+
+
+def _network_config(entry: messages.InstanceSpec, seed: Seed) -> dict[str, object]:
+    if not entry.networks:
+        return {"config": "disabled"}
+    network = entry.networks[0]
+    try:
+        addresses = [ipaddress.ip_interface(address) for address in network.addresses]
+    except ValueError as error:
+        raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
+    routes = {
+        address.version: {"to": "0.0.0.0/0", "via": str(ipaddress.IPv4Address(int(address.ip) ^ 1))}
+        if address.version == 4
+        else {"to": "::/0", "via": "fe80::1"}
+        for address in addresses
+    }
+    card = {
+        "match": {"macaddress": network.mac_address.lower()},
+        "set-name": "eth0",
+        "addresses": list(map(str, addresses)),
+        "routes": list(routes.values()),
+        "nameservers": {"addresses": list(network.nameservers or seed.nameservers)},
+    }
+    return {"version": 2, "ethernets": {"eth0": card}}
+
+
+def _password_hook(reference: str, password_hash: str) -> bytes:
+    """Set each password once, so that one which the customer has chosen since then outlives a boot.
+
+    A boot hook runs at every boot, and no cloud-config in the user data is merged with it.
+    """
+    if not password_hash:
+        return b""
+    if _PASSWORD_HASH.fullmatch(password_hash) is None:
+        raise InstanceFailed("invalid-entry", "the hash of root's password is damaged: run `instances password` again")
+    once = f"cloud-init-per once password_{_digest(reference, password_hash)}"
+    return f"#cloud-boothook\n#!/bin/sh\necho 'root:{password_hash}' | {once} chpasswd -e\n".encode()
+
+
+def _without_editor_marks(user_data: bytes) -> bytes:
+    """cloud-init silently ignores a text with a byte order mark, and a script with CRLF names no interpreter."""
+    if user_data.startswith((codecs.BOM_UTF16_LE + b"#\0", codecs.BOM_UTF16_BE + b"\0#")):
+        user_data = user_data.decode("utf-16", "replace").encode()
+    user_data = user_data.removeprefix(codecs.BOM_UTF8)
+    return user_data.replace(b"\r\n", b"\n") if re.match(rb"#.*\r\n", user_data) else user_data
+
+
+def _document(value: object) -> bytes:
+    # YAML reads JSON's pairs of surrogates as two characters, and refuses unprintable ones.
+    return "".join(filter(str.isprintable, json.dumps(value, ensure_ascii=False))).encode() + b"\n"
+
+
+def _digest(*texts: str) -> str:
+    return hashlib.sha256(" ".join(texts).encode()).hexdigest()[:12]

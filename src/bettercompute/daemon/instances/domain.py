@@ -1,0 +1,127 @@
+"""A guest as libvirt's XML: a pure function of its plan. docs/hosts.md says why the machine is what it is."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+from string import ascii_lowercase
+from xml.etree.ElementTree import Element, SubElement, indent, tostring
+
+from bettercompute.daemon.instances.runtime import Plan
+from bettercompute.daemon.inventory.findings import listed_numbers
+from bettercompute.protocol import messages
+
+__all__ = ["NAME_PREFIX", "domain_uuid", "domain_xml"]
+
+NAME_PREFIX = "bc-"
+_UUID_NAMESPACE = uuid.UUID("6f1d0c0e-5b7a-4c52-9d43-8e2f6a3b71c4")
+
+
+def domain_uuid(allocation_id: str) -> str:
+    """Return the UUID of our domain. Another's domain may have any name, but has this UUID only on purpose."""
+    return str(uuid.uuid5(_UUID_NAMESPACE, allocation_id))
+
+
+def domain_xml(plan: Plan, *, accelerator: str, serial_socket: Path, serial_log: Path, direct_io: bool) -> str:
+    """Return the definition of a guest. `direct_io` says whether its file system can bypass the host's page cache."""
+    entry, emulated = plan.entry, accelerator == "tcg"
+    domain = Element("domain", type="qemu" if emulated else "kvm")
+    _add(domain, "name", NAME_PREFIX + entry.allocation_id)
+    _add(domain, "uuid", domain_uuid(entry.allocation_id))
+    _add(domain, "title", "".join(filter(str.isprintable, entry.name)) or entry.allocation_id)
+    _add_memory(domain, entry)
+    _add_processors(domain, entry, emulated=emulated)
+    _add_firmware(domain, plan)
+    features = _add(domain, "features")
+    _add(features, "acpi")
+    _add(features, "apic")
+    _add(domain, "clock", offset="utc")
+    # libvirt keeps the reason of each: `shutdown` or `crashed`. The worker decides what starts again.
+    _add(domain, "on_poweroff", "destroy")
+    _add(domain, "on_crash", "destroy")
+    _add(domain, "on_reboot", "restart")
+    # Nothing would wake a guest that sleeps.
+    power = _add(domain, "pm")
+    _add(power, "suspend-to-mem", enabled="no")
+    _add(power, "suspend-to-disk", enabled="no")
+
+    devices = _add(domain, "devices")
+    _add_disks(devices, plan, direct_io=direct_io)
+    if plan.tap is not None:
+        interface = _add(devices, "interface", type="ethernet")
+        _add(interface, "mac", address=plan.tap.mac_address)
+        _add(interface, "target", dev=plan.tap.name, managed="no")
+        _add(interface, "model", type="virtio")
+        _add(interface, "rom", enabled="no")
+    serial = _add(devices, "serial", type="unix")
+    _add(serial, "source", mode="bind", path=serial_socket)
+    _add(serial, "log", file=serial_log, append="on")
+    # libvirt puts this socket into the domain's own folder, where QEMU may create it and other users cannot look.
+    _add(_add(devices, "graphics", type="vnc"), "listen", type="socket")
+    _add(_add(devices, "video"), "model", type="vga")
+    _add(_add(devices, "rng", model="virtio"), "backend", "/dev/urandom", model="random")
+    _add(devices, "panic", model="isa")
+    _add(devices, "controller", type="usb", model="none")
+    _add(devices, "memballoon", model="none")
+    indent(domain)
+    return tostring(domain, encoding="unicode")
+
+
+def _add_memory(domain: Element, entry: messages.InstanceSpec) -> None:
+    _add(domain, "memory", entry.memory_bytes, unit="bytes")
+    backing = _add(domain, "memoryBacking")
+    # Merged pages would tell one customer what is in another's memory.
+    _add(backing, "nosharepages")
+    if entry.placement.huge_page_bytes:
+        _add(_add(backing, "hugepages"), "page", size=entry.placement.huge_page_bytes // 1024, unit="KiB")
+    if entry.placement.HasField("numa_node"):
+        _add(_add(domain, "numatune"), "memory", mode="strict", nodeset=entry.placement.numa_node)
+
+
+def _add_processors(domain: Element, entry: messages.InstanceSpec, *, emulated: bool) -> None:
+    vcpu = _add(domain, "vcpu", entry.vcpus)
+    if entry.placement.cpus:
+        vcpu.set("cpuset", entry.placement.cpus)
+        tuning = _add(domain, "cputune")
+        for index, processor in zip(range(entry.vcpus), listed_numbers(entry.placement.cpus), strict=False):
+            _add(tuning, "vcpupin", vcpu=index, cpuset=processor)
+    cpu = _add(domain, "cpu", mode="maximum" if emulated else "host-model")
+    _add(cpu, "topology", sockets=1, cores=entry.vcpus, threads=1)
+
+
+def _add_firmware(domain: Element, plan: Plan) -> None:
+    system = _add(domain, "os")
+    _add(system, "type", "hvm", arch="x86_64", machine="q35")
+    image = plan.entry.rescue_image if plan.entry.HasField("rescue_image") else plan.entry.image
+    if image.firmware == "uefi":
+        system.set("firmware", "efi")
+        _add(_add(system, "firmware"), "feature", name="secure-boot", enabled="no")
+        # The variables name the boot loader of one disk, so a rebuild or a rescue must not inherit them.
+        _add(system, "nvram", plan.disks[0].path.with_suffix(".vars"))
+
+
+def _add_disks(devices: Element, plan: Plan, *, direct_io: bool) -> None:
+    limits = plan.entry.limits
+    for index, disk in enumerate(plan.disks):
+        element = _add(devices, "disk", type="file", device="disk")
+        cache = "none" if direct_io else "writeback"
+        _add(element, "driver", name="qemu", type=disk.format, cache=cache, discard="unmap")
+        _add(element, "source", file=disk.path)
+        # Without it libvirt would read the file's header, and open any backing file that is named there.
+        _add(element, "backingStore")
+        _add(element, "target", dev=f"vd{ascii_lowercase[index]}", bus="virtio")
+        _add(element, "serial", disk.serial)
+        if index == 0:
+            _add(element, "boot", order=1)
+        if disk.read_only:
+            _add(element, "readonly")
+        if limits.disk_iops or limits.disk_bytes_per_second:
+            tuning = _add(element, "iotune")
+            _add(tuning, "total_iops_sec", limits.disk_iops)
+            _add(tuning, "total_bytes_sec", limits.disk_bytes_per_second)
+
+
+def _add(parent: Element, tag: str, text: object = None, /, **attributes: object) -> Element:
+    element = SubElement(parent, tag, {name: str(value) for name, value in attributes.items()})
+    element.text = None if text is None else str(text)
+    return element

@@ -1,0 +1,138 @@
+"""The space of the file system that holds the disks, and what gives way when it runs short.
+
+Disks are sparse, so free space is not enough to go by: the part of each disk that its guest has not written yet is
+spoken for. Cached images and the trash may use only what is left after that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+from bettercompute.daemon.instances.folders import TRASH
+from bettercompute.daemon.instances.images import ImageCache
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.daemon.instances.trash import Trash
+from bettercompute.protocol import messages
+from bettercompute.text.quantities import format_size
+
+__all__ = ["Space", "size_of"]
+
+# A copy leaves this much free, or a twentieth of a small file system, so that running guests can go on writing.
+_RESERVE_BYTES = 1 << 30
+_KEEP_IMAGES_S = 7 * 86_400
+
+
+def size_of(disk: Path) -> int:
+    """Return the size that a guest sees of one of our qcow2 files, or 0 if it does not exist."""
+    try:
+        with disk.open("rb") as file:
+            return int.from_bytes(file.read(32)[24:])
+    except FileNotFoundError:
+        return 0
+
+
+class Space:
+    """Frees space by removing unused images first, and then the oldest disks of the trash, unless `keeps_trash`."""
+
+    def __init__(self, root: Path, *, images: ImageCache, trash: Trash, keeps_trash: Callable[[], bool]) -> None:
+        self._root = root
+        self._images = images
+        self._trash = trash
+        self._keeps_trash = keeps_trash
+        self._lock = asyncio.Lock()
+        self._writing_bytes = 0
+        self._promised_bytes = 0
+        """Of disks that are being made."""
+
+    @contextlib.asynccontextmanager
+    async def claim(self, *, write_bytes: int, disk_bytes: int) -> AsyncIterator[None]:
+        """Hold room for `write_bytes` at once and `disk_bytes` in the end, or fail with `no-disk`."""
+        async with self._lock:
+            unwritten_bytes = sum(max(size - used, 0) for size, used in await asyncio.to_thread(self._disks))
+            owed_bytes = unwritten_bytes + self._promised_bytes + max(disk_bytes, write_bytes)
+            await self._make_room(needed_bytes=self._writing_bytes + write_bytes, owed_bytes=owed_bytes)
+            self._writing_bytes += write_bytes
+            self._promised_bytes += disk_bytes
+        try:
+            yield
+        finally:
+            self._writing_bytes -= write_bytes
+            self._promised_bytes -= disk_bytes
+
+    async def _make_room(self, *, needed_bytes: int, owed_bytes: int) -> None:
+        removable = self._removable()
+        kept = [disk for disk in self._trash.disks() if disk not in removable]
+        at_most_bytes = self._free_bytes() + sum(map(_used_bytes, removable))
+        # What other files of the host take is the operator's to judge, by `--keep-disk`.
+        if at_most_bytes < (wanted_bytes := max(owed_bytes, needed_bytes) if kept else needed_bytes):
+            cure = f"approve a `script --root` that empties {self._trash.folder}" if kept else "free space on it"
+            raise InstanceFailed(
+                "no-disk",
+                f"the host's disk has {format_size(max(at_most_bytes, 0))} to spare, "
+                f"and {format_size(wanted_bytes)} are needed: {cure}",
+            )
+        await self._free(max(owed_bytes, needed_bytes), removable)
+
+    async def tidy(self, *, keep_deleted_s: int) -> None:
+        """Remove what has expired, and more if running guests are about to find the disk full."""
+        async with self._lock:
+            for path in (*self._images.unused(for_s=_KEEP_IMAGES_S), *self._trash.disks(older_than_s=keep_deleted_s)):
+                await self._remove(path)
+            await self._free(0, self._removable())
+
+    def storage(self) -> messages.VolumeStorage:
+        """Return the file system's size and the sum of all disks. It blocks."""
+        status = self._file_system()
+        return messages.VolumeStorage(
+            total_bytes=status.f_blocks * status.f_frsize,
+            available_bytes=status.f_bavail * status.f_frsize,
+            provisioned_bytes=sum(size for size, _ in self._disks()),
+        )
+
+    def _removable(self) -> list[Path]:
+        return self._images.unused() + ([] if self._keeps_trash() else self._trash.disks())
+
+    async def _free(self, wanted_bytes: int, removable: list[Path]) -> None:
+        # Counted, not measured again: XFS and Btrfs show freed space only later.
+        free_bytes = self._free_bytes()
+        for path in removable:
+            if free_bytes < wanted_bytes:
+                free_bytes += await self._remove(path)
+
+    async def _remove(self, path: Path) -> int:
+        if self._images.is_used(path):
+            return 0
+        # The name goes at once, before an instance can begin to use it. Closing frees the blocks, which takes long.
+        try:
+            descriptor = os.open(path, os.O_PATH)
+        except FileNotFoundError:
+            return 0
+        try:
+            path.unlink()  # noqa: ASYNC240 - see above
+            return os.fstat(descriptor).st_blocks * 512
+        finally:
+            await asyncio.to_thread(os.close, descriptor)
+
+    def _disks(self) -> list[tuple[int, int]]:
+        """Return the size and the used bytes of each disk of an allocation."""
+        disks = []
+        for path in self._root.glob("*/*.qcow2"):
+            with contextlib.suppress(FileNotFoundError):
+                if path.parent.name != TRASH:
+                    disks.append((size_of(path), _used_bytes(path)))
+        return disks
+
+    def _free_bytes(self) -> int:
+        status = self._file_system()
+        return status.f_bavail * status.f_frsize - min(_RESERVE_BYTES, status.f_blocks * status.f_frsize // 20)
+
+    def _file_system(self) -> os.statvfs_result:
+        return os.statvfs(next(path for path in (self._root, *self._root.parents) if path.exists()))
+
+
+def _used_bytes(path: Path) -> int:
+    return path.stat().st_blocks * 512
