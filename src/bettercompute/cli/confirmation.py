@@ -1,4 +1,4 @@
-"""Ask for confirmation before an action that interrupts many nodes at once.
+"""Ask for confirmation before an action that interrupts many nodes at once, or destroys data.
 
 Without a terminal there is no prompt, so existing scripts keep working.
 """
@@ -20,6 +20,13 @@ Force = Annotated[bool, typer.Option("--force", "--yes", help=_HELP)]
 def should_prompt(*, yes: bool) -> bool:
     """Return whether the session is interactive and prompts are enabled."""
     return not yes and sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def confirm(sentence: str) -> None:
+    """Say what will be lost, and exit unless the answer is yes."""
+    output.note(sentence)
+    if not typer.confirm("Continue?", err=True):
+        output.fail("not confirmed: nothing was done")
 
 
 def confirm_nodes(sentence: str, count: int) -> None:

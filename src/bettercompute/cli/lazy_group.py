@@ -1,11 +1,13 @@
 """A command group that imports each command's module on first use.
 
-Importing all commands takes longer than most commands take to run.
+Importing all commands takes longer than most commands take to run. Each command is wrapped here, so it may
+simply raise `Refused` or `Unavailable`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import wraps
 from importlib import import_module
 from typing import Any
 
@@ -13,11 +15,12 @@ import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from typer.main import get_group
 
-from bettercompute.cli import usage_errors
+from bettercompute.cli import output, usage_errors
 from bettercompute.cli.ca_file import add_ca_file_option
 from bettercompute.cli.command_list import LazyCommand
 from bettercompute.cli.light_command import LightCommand
 from bettercompute.cli.program_words import ProgramCommand
+from bettercompute.errors import BetterComputeError, Bug
 
 SUMMARY_CHARACTERS_MAX = 1_000  # large enough that no summary is truncated
 
@@ -150,4 +153,25 @@ def _command(name: str, target: Any, *, takes_program: bool) -> Any:
         wrapper_app.command(name, cls=ProgramCommand if takes_program else None)(target)
     command = get_group(wrapper_app).commands[name]
     add_ca_file_option(command)
+    _report_errors(command)
     return command
+
+
+def _report_errors(command: Any) -> None:
+    """Make an expected error end a command, or any command of a group, with one sentence and its exit code."""
+    for subcommand in getattr(command, "commands", {}).values():
+        _report_errors(subcommand)
+    if (callback := command.callback) is None:
+        return
+
+    @wraps(callback)
+    def reporting(**parameters: Any) -> Any:
+        try:
+            return callback(**parameters)
+        except (BetterComputeError, OSError) as error:
+            # An OSError without a file comes from writing the output, which `output.guard` reports.
+            if isinstance(error, Bug) or (isinstance(error, OSError) and not error.filename):
+                raise
+            raise typer.Exit(output.report(error)) from None
+
+    command.callback = reporting

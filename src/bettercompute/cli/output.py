@@ -59,7 +59,7 @@ def guard(program: Callable[[], object]) -> None:
     except Bug:
         raise
     except BetterComputeError as error:  # raised outside `run`, such as while printing a response
-        _print_error(error.message)
+        print_error(error.message)
         sys.exit(exit_code_of(error))
     except OSError as error:
         # Otherwise the flush at exit would fail again, and Python would print an error.
@@ -142,11 +142,12 @@ def note(sentence: str) -> None:
 
 def fail(sentence: str, *, code: int = EXIT_FAILED) -> NoReturn:
     """Print one sentence on standard error and exit with `code`."""
-    _print_error(sentence)
+    print_error(sentence)
     raise typer.Exit(code)
 
 
-def _print_error(sentence: str) -> None:
+def print_error(sentence: str) -> None:
+    """Print what failed on standard error, and go on."""
     error_console.print(f"error: {redacted(sentence)}", style="red", markup=False)
 
 
@@ -156,14 +157,22 @@ def run(action: Callable[[], T]) -> T:
         return action()
     except (Bug, BrokenPipeError):  # `guard` ends the command quietly when its reader has gone
         raise
-    except BetterComputeError as error:
-        fail(_with_option_names(error.message), code=exit_code_of(error))
-    except OSError as error:
-        # The user must fix OS errors: a wrong path, a missing permission, a full disk.
-        file_prefix = f"{error.filename}: " if error.filename else ""
-        fail(f"{file_prefix}{error.strerror or error}", code=EXIT_USAGE)
+    except (BetterComputeError, OSError) as error:
+        raise typer.Exit(report(error)) from None
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
+
+
+def report(error: BetterComputeError | OSError, *, about: str = "") -> int:
+    """Print an expected error as one sentence, and return its exit code. `about` names its subject among several."""
+    subject = f"{about}: " if about else ""
+    if isinstance(error, BetterComputeError):
+        print_error(subject + _with_option_names(error.message))
+        return exit_code_of(error)
+    # The user must fix OS errors: a wrong path, a missing permission, a full disk.
+    file_prefix = f"{error.filename}: " if error.filename else ""
+    print_error(f"{subject}{file_prefix}{error.strerror or error}")
+    return EXIT_USAGE
 
 
 def _with_option_names(sentence: str) -> str:
@@ -174,6 +183,8 @@ def _with_option_names(sentence: str) -> str:
     def option(found: re.Match[str]) -> str:
         nonlocal has_duration_option
         name = "--" + found[0].removesuffix("_ms").replace("_", "-")
+        if name not in typed_options:
+            name = name.removesuffix("-bytes")
         if name not in typed_options:
             return found[0]
         has_duration_option = has_duration_option or found[0].endswith("_ms")

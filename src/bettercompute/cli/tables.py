@@ -25,9 +25,9 @@ TEXT_CELLS_MIN: Final = 16
 _FORMULA = re.compile(r"[=+\-@](?![\d.]*$).")
 
 _STATE_COLOURS: Final[Mapping[str, str]] = {
-    **dict.fromkeys(("connected", "succeeded", "ok", "approved"), "green"),
+    **dict.fromkeys(("connected", "succeeded", "ok", "approved", "ready"), "green"),
     **dict.fromkeys(("disconnected", "overdue", "warning", "locked", "expired"), "yellow"),
-    **dict.fromkeys(("unreachable", "failed", "rejected", "revoked", "quarantined", "refused", "error"), "red"),
+    **dict.fromkeys(("unreachable", "failed", "rejected", "revoked", "quarantined", "refused", "error", "lost"), "red"),
 }
 
 

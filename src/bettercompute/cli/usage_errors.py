@@ -40,6 +40,7 @@ _LISTED_BY: Final[Mapping[str, str]] = {
     "batch": "commands list",
     "gateway_id": "gateway list",
     "token_id": "token list",
+    "instance": "instances list",
 }
 
 

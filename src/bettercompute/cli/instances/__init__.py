@@ -1,0 +1,3 @@
+"""The commands `instances`, `images`, `networks` and `capacity`. See docs/instances.md."""
+
+__all__: list[str] = []

@@ -1,0 +1,237 @@
+"""`better-compute capacity`: choose the nodes that host instances, and see what room they have."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import node_names, output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances import options
+from bettercompute.cli.instances.changes import polls, post
+from bettercompute.cli.instances.options import NoWait, expand, given
+from bettercompute.cli.options import Api, Json, Selector, Wide
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import dated
+from bettercompute.errors import Unavailable
+from bettercompute.text.quantities import format_duration, format_size
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="Which nodes host instances, and their free room.")
+
+Nodes = Annotated[list[str] | None, typer.Argument(help="Node ids: one, several, or host-[1-40].")]
+
+_EXPLANATIONS: Final = {
+    "disabled": "`better-compute capacity enable` lets it take instances",
+    "not-connected": "its bcd is offline",
+    "not-reported": "it has not signed a report of its room yet; `better-compute doctor` says if something blocks it",
+    "runtime": "its bcd has no runtime: install libvirt there and restart bcd, or upgrade bcd",
+}
+_ROOM: Final = {"vcpus": "vcpus", "memory_bytes": "memory", "disk_bytes": "disk"}
+
+
+@app.command()
+def enable(
+    nodes: Nodes = None,
+    selector: Selector = None,
+    vcpu_factor: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="vCPUs to sell for each processor. At first: 4.")
+    ] = None,
+    keep_memory: Annotated[
+        int | None,
+        typer.Option(parser=options.size, metavar="SIZE", help="Memory for the host itself. At first: 4GiB."),
+    ] = None,
+    keep_disk: Annotated[
+        int | None, typer.Option(parser=options.size, metavar="SIZE", help="Disk for the host itself. At first: 20GiB.")
+    ] = None,
+    wait: options.Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Let nodes take instances, or change how much of them is sold.
+
+    \b
+    Examples:
+      better-compute capacity enable host-1 --wait 30s
+      better-compute capacity enable --selector rack=7 --vcpu-factor 1 --keep-memory 8GiB
+    """
+    terms = given({"vcpu_factor": vcpu_factor, "keep_memory_bytes": keep_memory, "keep_disk_bytes": keep_disk})
+    request = _targets(nodes, selector) | terms
+    client = ApiClient.from_environment(api)
+    answer = post(client, "/v1/capacity/enable", request)
+    hosts, batch_id = answer["items"], answer["approval_batch_id"]
+    if batch_id:
+        output.note(
+            "APPROVAL_REQUIRED: approvers must allow each node once to host instances; after that, creating and "
+            f"deleting instances needs no approval. Next: better-compute approve {batch_id}"
+        )
+    if wait is not None:
+        hosts = until_ready(client, hosts, until_s=time.monotonic() + wait / 1000)
+    _print([host | {"approval_batch_id": batch_id} for host in hosts], json=json)
+    waiting = [host for host in hosts if host["reason"]]
+    if waiting and wait is not None:
+        output.fail(f"not ready after {format_duration(wait)}, but enabled: {why_not_ready(waiting)}")
+    if waiting and not json and not batch_id:
+        output.note(f"enabled, but not ready yet: {why_not_ready(waiting)}")
+
+
+def until_ready(
+    client: ApiClient, hosts: Sequence[dict[str, Any]], *, until_s: float, stopped: Callable[[], bool] = lambda: False
+) -> list[dict[str, Any]]:
+    """Return the hosts when all of them take instances, at a monotonic time, or once `stopped` says so."""
+    latest = {host["node_id"]: host for host in hosts}
+    for _ in polls(until_s=until_s):
+        try:
+            latest |= {
+                host["node_id"]: host for host in client.get("/v1/capacity")["items"] if host["node_id"] in latest
+            }
+        except Unavailable:
+            continue
+        if stopped() or not any(host["reason"] for host in latest.values()):
+            break
+    return list(latest.values())
+
+
+def why_not_ready(hosts: Sequence[Mapping[str, Any]]) -> str:
+    """Return the hosts by the reason for which they take no instances."""
+    by_reason: dict[str, list[str]] = {}
+    for host in hosts:
+        by_reason.setdefault(host["reason"], []).append(host["node_id"])
+    return "; ".join(f"{node_names.fold(node_ids)}: {_explained(reason)}" for reason, node_ids in by_reason.items())
+
+
+@app.command()
+def disable(
+    nodes: Nodes = None, selector: Selector = None, _wait: NoWait = None, api: Api = None, json: Json = False
+) -> None:
+    """Place no new instances on nodes. Those that are there go on running.
+
+    \b
+    Example:
+      better-compute capacity disable host-1
+    """
+    request = _targets(nodes, selector)
+    _print(post(ApiClient.from_environment(api), "/v1/capacity/disable", request)["items"], json=json)
+
+
+@app.command()
+def show(
+    node: Annotated[str | None, typer.Argument(help="Default: every node that is or was enabled.")] = None,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+) -> None:
+    """Show how much room hosts have, and why a host takes no instances."""
+    client = ApiClient.from_environment(api)
+    if node is None:
+        _print(client.get("/v1/capacity")["items"], json=json, wide=wide)
+        return
+    host = client.get(path_of("capacity", node))
+    if json:
+        output.print_json(host)
+        return
+    output.print_facts(
+        {
+            "node": host["node_id"],
+            "state": _explained(host["reason"]) if host["reason"] else "ready",
+            "offline since": dated(host["away_since"]),
+            "shortage": host["shortage"],
+            "instances": host["instances"],
+            **{f"free {title}": _free(host, name) for name, title in _ROOM.items()},
+            "free huge pages": _free(host, "huge_bytes") if host["total"]["huge_bytes"] else None,
+            "vcpu factor": host["vcpu_factor"],
+            "kept memory": format_size(host["keep_memory_bytes"]),
+            "kept disk": format_size(host["keep_disk_bytes"]),
+            "runtimes": ", ".join(host["runtimes"]),
+        }
+    )
+
+
+@app.command()
+def preview(
+    vcpus: options.Vcpus = None,
+    memory: options.Memory = None,
+    disk: options.Disk = None,
+    volumes: options.Volumes = None,
+    network: options.Network = None,
+    dedicated: options.Dedicated = False,
+    huge_pages: options.HugePages = False,
+    runtime: options.Runtime = None,
+    node: options.Host = None,
+    selector: Selector = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Say where an instance would go, and why not elsewhere. Exits with 1 if it fits nowhere.
+
+    \b
+    Example:
+      better-compute capacity preview --vcpus 16 --memory 64GiB --selector site=fra
+    """
+    request = {
+        "vcpus": vcpus,
+        "memory_bytes": memory,
+        "disk_bytes": disk,
+        "volumes": volumes or None,
+        "network": network,
+        "dedicated": dedicated,
+        "huge_pages": huge_pages,
+        "runtime": runtime,
+        "node_id": node,
+        "selector": selector,
+    }
+    answer = post(ApiClient.from_environment(api), "/v1/capacity/preview", given(request))
+    if json:
+        output.print_json(answer)
+    else:
+        output.console.print(answer["text"])
+        output.print_facts({reason: node_names.fold(one["node_ids"]) for reason, one in answer["reasons"].items()})
+    if answer["node_id"] is None:
+        raise typer.Exit(output.EXIT_FAILED)
+
+
+def _targets(nodes: Sequence[str] | None, selector: str | None) -> dict[str, Any]:
+    if bool(nodes) == (selector is not None):
+        raise typer.BadParameter("name the nodes, or give --selector; `better-compute nodes list` shows them")
+    return {"node_ids": expand(nodes)} if nodes else {"selector": selector}
+
+
+def _explained(reason: str) -> str:
+    return f"{reason} ({_EXPLANATIONS[reason]})" if reason in _EXPLANATIONS else reason
+
+
+def _free(host: Mapping[str, Any], name: str) -> str:
+    shown = format_size if name.endswith("_bytes") else str
+    return f"{shown(host['free'][name])} of {shown(host['total'][name])}"
+
+
+def _print(hosts: Sequence[Mapping[str, Any]], *, json: bool, wide: bool = False) -> None:
+    if json:
+        for host in hosts:
+            output.print_json(host)
+        return
+    output.print_table(
+        (
+            "node",
+            Column(name="state", state=True),
+            "instances",
+            *(f"free {title}" for title in _ROOM.values()),
+            Column(name="shortage", text=True),
+        ),
+        (
+            (
+                host["node_id"],
+                host["reason"] or "ready",
+                host["instances"],
+                *(_free(host, name) for name in _ROOM),
+                host["shortage"],
+            )
+            for host in hosts
+        ),
+        wide=wide,
+        empty="no node hosts instances: `better-compute capacity enable NODE` lets one",
+    )

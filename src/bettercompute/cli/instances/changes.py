@@ -1,0 +1,151 @@
+"""Send a change for each of several names, wait until the hosts have carried it out, and report the outcome."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import typer
+
+from bettercompute.cli import output, selector_hints
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances import views
+from bettercompute.cli.times import relative
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.protocol.statuses import Status
+from bettercompute.system import system_world
+from bettercompute.text.quantities import format_duration
+
+__all__: list[str] = []
+
+SETTLED: Final = ("running", "stopped", "off")
+"""The good outcomes of a change that leaves it open whether the guest runs."""
+
+_UNDER_WAY: Final = ("starting", "stopping", "deleting")
+_RETRY_PAUSES_S: Final = (0.2, 1.0)
+_POLL_S_MIN: Final = 0.05
+_POLL_S_MAX: Final = 1.0
+
+Instance = dict[str, Any]
+
+
+def post(client: ApiClient, path: str, body: dict[str, Any]) -> Any:
+    """Send a POST, and repeat it if no answer comes. Its `Idempotency-Key` makes the change happen once."""
+    key = system_world().ids.uuid7()
+    for pause_s in _RETRY_PAUSES_S:
+        try:
+            return selector_hints.post(client, path, body, idempotency_key=key)
+        except Unavailable:
+            time.sleep(pause_s)
+    return selector_hints.post(client, path, body, idempotency_key=key)
+
+
+def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: bool) -> None:
+    """Remove images or networks. A refusal for one does not hold up the others."""
+    exit_code = 0
+    for name in dict.fromkeys(names):
+        try:
+            client.delete(path_of(noun, name))
+        except Refused as refusal:
+            exit_code = output.report(refusal)
+            continue
+        if json:
+            output.print_json({"name": name, "removed": True})
+        else:
+            output.console.print(f"{name}: removed")
+    if exit_code:
+        raise typer.Exit(exit_code)
+
+
+def polls(*, until_s: float) -> Iterator[None]:
+    """Yield at once, and then ever more slowly until a monotonic time."""
+    pause_s = _POLL_S_MIN
+    yield
+    while (left_s := until_s - time.monotonic()) > 0:
+        time.sleep(min(pause_s, left_s))
+        pause_s = min(1.3 * pause_s, _POLL_S_MAX)
+        yield
+
+
+def change(
+    client: ApiClient,
+    names: Sequence[str],
+    send: Callable[[str], Instance],
+    *,
+    wanted: Collection[str],
+    wait_ms: int | None,
+    json: bool,
+) -> list[Instance]:
+    """Call `send` for each name, wait for a `wanted` state, and print each instance. Exit if any went wrong.
+
+    A refusal for one name does not hold up the others. All are sent before the first wait, so hosts work in parallel.
+    """
+    sent, exit_code = [], 0
+    for position, name in enumerate(names):
+        try:
+            sent.append(send(name))
+        except (Refused, Unavailable) as error:
+            exit_code = output.report(error, about=output.one_line(name) if len(names) > 1 else "")
+            untried = len(names) - position - 1
+            if untried and (isinstance(error, Unavailable) or error.status == Status.UNAUTHENTICATED):
+                output.note(f"nothing was sent for the {output.pluralize(untried, 'name')} after it")
+                break
+    until_s = time.monotonic() + (wait_ms or 0) / 1000
+    outcomes = []
+    for answer in sent:
+        instance = answer if wait_ms is None else _wait(client, answer, until_s=until_s, waited_ms=wait_ms)
+        outcomes.append(instance)
+        if json:
+            output.print_json(instance)
+        else:
+            output.console.print(views.summary(instance))
+        if wait_ms is not None and instance["state"] not in wanted:
+            output.print_error(_why_not(instance, waited_ms=wait_ms))
+            exit_code = exit_code or output.EXIT_FAILED
+        elif instance["state"] in _UNDER_WAY and instance["host_away_since"]:
+            output.note(f"{instance['name']}: {_offline(instance)}; the change is carried out when it is back")
+    if exit_code:
+        raise typer.Exit(exit_code)
+    return outcomes
+
+
+def _wait(client: ApiClient, instance: Instance, *, until_s: float, waited_ms: int) -> Instance:
+    """Return the instance when its host has reported or the time is up. A restart of the API does not end the wait."""
+    failure = None
+    for _ in polls(until_s=until_s):
+        try:
+            # The answer to the change may have more fields, such as a password.
+            instance, failure = instance | client.get(path_of("instances", instance["instance_id"])), None
+        except Unavailable as error:
+            failure = error
+        if instance["state"] not in _UNDER_WAY:
+            return instance
+    if failure is not None:
+        raise Unavailable(
+            f"{failure.message}; the state of {instance['name']} after {format_duration(waited_ms)} is unknown, but "
+            "the change was accepted and the work goes on"
+        )
+    return instance
+
+
+def _why_not(instance: Mapping[str, Any], *, waited_ms: int) -> str:
+    name, state = instance["name"], instance["state"]
+    cause = views.cause(instance)
+    if state in _UNDER_WAY:
+        detail = _offline(instance) if instance["host_away_since"] else cause
+        return (
+            f"{name} is still {state} after {format_duration(waited_ms)}{f' ({detail})' if detail else ''}; the work "
+            f"goes on, and `better-compute instances show {name}` tells how it ends"
+        )
+    if state == "failed":
+        return f"{name} failed: {cause}"
+    if state == "lost":
+        return f"{name} is lost: its disk is gone from {instance['node_id']}; delete it, and create it again"
+    if state == "off":
+        return f"{name} turned itself off: `better-compute instances console {name} --log` shows its last output"
+    return f"{name} is {state}, because a later request changed it: `better-compute audit` shows whose"
+
+
+def _offline(instance: Mapping[str, Any]) -> str:
+    return f"its host {instance['node_id']} went offline {relative(instance['host_away_since'])}"

@@ -1,0 +1,392 @@
+"""`better-compute instances`: create, change and delete virtual machines."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Annotated, Any
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.confirmation import Yes, confirm, should_prompt
+from bettercompute.cli.instances import options, views
+from bettercompute.cli.instances.changes import SETTLED, change, post
+from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_data
+from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
+from bettercompute.cli.instances.usage import usage
+from bettercompute.cli.options import Api, Json, Selector, Wide
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="Virtual machines on the fleet's hosts.")
+
+_RULES = "tcp/80, udp/6000-6100 or tcp/22@203.0.113.0/24; may be repeated"
+
+
+@app.command()
+def create(
+    name: Annotated[list[str], typer.Argument(help="Its host name; several, or web-[1-3], make several.")],
+    image: Annotated[str, typer.Option(help="As `images list` shows it.")],
+    vcpus: options.Vcpus = None,
+    memory: options.Memory = None,
+    disk: options.Disk = None,
+    volumes: options.Volumes = None,
+    ssh_key: options.SshKeys = None,
+    user_data: options.UserData = None,
+    network: options.Network = None,
+    allow: Annotated[list[str] | None, typer.Option(metavar="RULE", help=f"Let in only this: {_RULES}.")] = None,
+    deny_out: Annotated[
+        list[str] | None, typer.Option(metavar="RULE", help="Block this outgoing traffic, e.g. tcp/25.")
+    ] = None,
+    ssh_host_only: Annotated[
+        bool, typer.Option("--ssh-host-only", help="Close port 22 to all but `instances ssh`.")
+    ] = False,
+    bandwidth: options.Bandwidth = None,
+    disk_iops: options.DiskIops = None,
+    disk_rate: options.DiskRate = None,
+    dedicated: options.Dedicated = False,
+    huge_pages: options.HugePages = False,
+    runtime: options.Runtime = None,
+    node: options.Host = None,
+    selector: Selector = None,
+    owner: Annotated[str | None, typer.Option(help="The customer whose tokens may use it.")] = None,
+    protected: Annotated[bool, typer.Option("--protected", help="Refuse delete and rebuild.")] = False,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Create an instance on a host that has room, and start it.
+
+    \b
+    Examples:
+      better-compute instances create web-1 --image debian-12 --ssh-key ~/.ssh/id_ed25519.pub --wait 2m
+      better-compute instances create 'db-[1-3]' --image debian-12 --vcpus 4 --memory 8GiB --volume 100GiB
+    """
+    request = given(
+        {
+            "image": image,
+            "vcpus": vcpus,
+            "memory_bytes": memory,
+            "disk_bytes": disk,
+            "volumes": volumes or None,
+            "ssh_keys": read_ssh_keys(ssh_key),
+            "user_data": read_user_data(user_data),
+            "network": network,
+            "allow": split(allow),
+            "deny_out": split(deny_out),
+            "ssh_host_only": ssh_host_only,
+            "bandwidth_bits_per_second": bandwidth,
+            "disk_iops": disk_iops,
+            "disk_bytes_per_second": disk_rate,
+            "dedicated": dedicated,
+            "huge_pages": huge_pages,
+            "runtime": runtime,
+            "node_id": node,
+            "selector": selector,
+            "owner": owner,
+            "protected": protected,
+        }
+    )
+    client = ApiClient.from_environment(api)
+    made = change(
+        client,
+        expand(name),
+        lambda one: post(client, "/v1/instances", request | {"name": one}),
+        wanted=["running"],
+        wait_ms=wait,
+        json=json,
+    )
+    if not json:
+        output.note(_next_step(made[0], has_keys=bool(ssh_key)))
+
+
+def _next_step(instance: dict[str, Any], *, has_keys: bool) -> str:
+    name = instance["name"]
+    when = "once it has booted" if instance["state"] == "running" else f"when `instances show {name}` says running"
+    if has_keys:
+        return f"next, {when}: better-compute instances ssh USER@{name} (USER is the image's, such as debian or ubuntu)"
+    return (
+        f"next, {when}: better-compute instances console {name} (it has no --ssh-key; `instances password {name}` sets "
+        "a password for root)"
+    )
+
+
+@app.command("list")
+def list_instances(
+    owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
+    node: Annotated[str | None, typer.Option(help="Only those on this host.")] = None,
+    state: Annotated[str | None, typer.Option(help="Only those in this state, e.g. running or failed.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Also deleted ones.")] = False,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+) -> None:
+    """List instances.
+
+    \b
+    Example:
+      better-compute instances list --owner acme --state failed
+    """
+    client = ApiClient.from_environment(api)
+    found = client.pages("/v1/instances", owner=owner, node_id=node, state=state, all=everything or None)
+    if json:
+        for instance in found:
+            output.print_json(instance)
+    elif owner or node or state:
+        views.print_list(found, wide=wide, empty="no instance matches")
+    else:
+        views.print_list(found, wide=wide, empty="no instances: `better-compute instances create` makes one")
+
+
+@app.command()
+def show(instance: Instances, api: Api = None, json: Json = False) -> None:
+    """Show an instance in full. A deleted one is found by its id, which `instances list --all` shows."""
+    client = ApiClient.from_environment(api)
+    for position, name in enumerate(expand(instance)):
+        found = client.get(path_of("instances", name))
+        if json:
+            output.print_json(found)
+            continue
+        if position:
+            output.console.print("")
+        views.print_details(found)
+
+
+@app.command()
+def start(instance: Instances, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Start instances that are stopped or have turned themselves off.
+
+    \b
+    Example:
+      better-compute instances start web-1 web-2 --wait 1m
+    """
+    _act(ApiClient.from_environment(api), expand(instance), "start", {}, wanted=["running"], wait_ms=wait, json=json)
+
+
+@app.command()
+def stop(instance: Instances, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Shut instances down. They keep their disks, addresses and room.
+
+    A guest that ignores the power button is turned off after 60 s.
+
+    \b
+    Example:
+      better-compute instances stop 'web-[1-3]' --wait 2m
+    """
+    _act(ApiClient.from_environment(api), expand(instance), "stop", {}, wanted=["stopped"], wait_ms=wait, json=json)
+
+
+@app.command()
+def restart(instance: Instances, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Shut instances down and start them again.
+
+    \b
+    Example:
+      better-compute instances restart web-1 --wait 2m
+    """
+    _act(ApiClient.from_environment(api), expand(instance), "restart", {}, wanted=["running"], wait_ms=wait, json=json)
+
+
+@app.command()
+def rebuild(
+    instance: Instances,
+    image: Annotated[str | None, typer.Option(help="Default: the image that it has.")] = None,
+    ssh_key: options.SshKeys = None,
+    user_data: options.UserData = None,
+    yes: Yes = False,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Replace an instance's disk with a fresh copy of an image.
+
+    Volumes and addresses stay. Keys and user data stay unless you give others.
+
+    \b
+    Example:
+      better-compute instances rebuild web-1 --image debian-13 --wait 5m
+    """
+    request = given({"image": image, "ssh_keys": read_ssh_keys(ssh_key), "user_data": read_user_data(user_data)})
+    client = ApiClient.from_environment(api)
+    names = _confirmed(client, expand(instance), "This erases the disk, but not the volumes, of", yes=yes)
+    _act(client, names, "rebuild", request, wanted=SETTLED, wait_ms=wait, json=json)
+
+
+@app.command("set")
+def set_instance(
+    instance: Instances,
+    vcpus: Annotated[int | None, typer.Option(min=1, metavar="N", help="Virtual processors.")] = None,
+    memory: Annotated[int | None, typer.Option(parser=options.size, metavar="SIZE", help="Memory.")] = None,
+    disk: Annotated[
+        int | None, typer.Option(parser=options.size, metavar="SIZE", help="Grow the disk to this.")
+    ] = None,
+    volumes: options.Volumes = None,
+    grow_volume: Annotated[list[str] | None, typer.Option(metavar="ID=SIZE", help="Grow a volume to this.")] = None,
+    remove_volume: Annotated[list[str] | None, typer.Option(metavar="ID", help="Delete a volume.")] = None,
+    allow: Annotated[
+        list[str] | None,
+        typer.Option(metavar="RULE", help=f"Replace what is let in: {_RULES}. `default` removes the rules."),
+    ] = None,
+    deny_out: Annotated[
+        list[str] | None,
+        typer.Option(metavar="RULE", help="Replace the outgoing traffic that is blocked. `default` blocks none."),
+    ] = None,
+    ssh_host_only: Annotated[bool | None, typer.Option(help="Close port 22 to all but `instances ssh`.")] = None,
+    bandwidth: options.Bandwidth = None,
+    disk_iops: options.DiskIops = None,
+    disk_rate: options.DiskRate = None,
+    protected: Annotated[bool | None, typer.Option(help="Refuse delete and rebuild.")] = None,
+    suspended: Annotated[bool | None, typer.Option(help="Stop it, and let its owner only look at it.")] = None,
+    yes: Yes = False,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Change sizes and volumes of a stopped instance, or rules and limits of any.
+
+    \b
+    Examples:
+      better-compute instances set web-1 --vcpus 4 --memory 8GiB --disk 40GiB
+      better-compute instances set web-1 --allow tcp/80,tcp/443 --bandwidth 100Mbit
+      better-compute instances set web-1 --no-protected
+    """
+    request = given(
+        {
+            "vcpus": vcpus,
+            "memory_bytes": memory,
+            "disk_bytes": disk,
+            "add_volumes": volumes or None,
+            "grow_volumes": dict(map(_volume_size, grow_volume)) if grow_volume else None,
+            "remove_volumes": split(remove_volume),
+            "allow": [] if allow == ["default"] else split(allow),
+            "deny_out": [] if deny_out in (["default"], ["none"]) else split(deny_out),
+            "ssh_host_only": ssh_host_only,
+            "bandwidth_bits_per_second": bandwidth,
+            "disk_iops": disk_iops,
+            "disk_bytes_per_second": disk_rate,
+            "protected": protected,
+            "suspended": suspended,
+        }
+    )
+    if not request:
+        raise typer.BadParameter("nothing to change: give an option, such as --memory 4GiB; --help lists them")
+    client, names = ApiClient.from_environment(api), expand(instance)
+    if remove_volume:
+        names = _confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
+    change(
+        client,
+        names,
+        lambda name: client.patch(path_of("instances", name), request),
+        wanted=SETTLED,
+        wait_ms=wait,
+        json=json,
+    )
+
+
+def _volume_size(text: str) -> tuple[str, int]:
+    volume_id, _, size = text.partition("=")
+    if not size:
+        raise typer.BadParameter("--grow-volume takes ID=SIZE: `instances show` lists the ids of the volumes")
+    return volume_id.strip(), options.size(size)
+
+
+@app.command()
+def delete(instance: Instances, yes: Yes = False, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Delete instances with their disks and volumes.
+
+    Their room and addresses are free once their host has confirmed it.
+
+    \b
+    Example:
+      better-compute instances delete web-1 --wait 1m
+    """
+    client = ApiClient.from_environment(api)
+    names = _confirmed(client, expand(instance), "This deletes, with all disks and volumes,", yes=yes)
+    change(
+        client,
+        names,
+        lambda name: client.delete(path_of("instances", name)),
+        wanted=["deleted"],
+        wait_ms=wait,
+        json=json,
+    )
+
+
+@app.command()
+def password(instance: Instance, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Set a new random password for root, print it once, and restart the instance.
+
+    \b
+    Example:
+      better-compute instances password web-1 --wait 2m
+    """
+    _with_password(ApiClient.from_environment(api), instance, "password", {}, wait_ms=wait, json=json)
+
+
+@app.command()
+def rescue(
+    instance: Instance,
+    image: Annotated[str | None, typer.Option(help="The image to boot; not the instance's own.")] = None,
+    off: Annotated[bool, typer.Option("--off", help="Boot from the instance's own disk again.")] = False,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Boot a fresh copy of another image, with the instance's disks attached.
+
+    The rescue system has the instance's keys, and a new password for root, which is printed once.
+
+    \b
+    Examples:
+      better-compute instances rescue web-1 --image ubuntu-24.04 --wait 5m
+      better-compute instances rescue web-1 --off
+    """
+    if off == (image is not None):
+        raise typer.BadParameter("give either --image IMAGE to begin a rescue, or --off to end it")
+    client = ApiClient.from_environment(api)
+    if off:
+        _act(client, [instance], "rescue", {"off": True}, wanted=SETTLED, wait_ms=wait, json=json)
+    else:
+        _with_password(client, instance, "rescue", {"image": image}, wait_ms=wait, json=json)
+
+
+app.command()(usage)
+
+
+def _act(
+    client: ApiClient,
+    names: list[str],
+    action: str,
+    request: dict[str, Any],
+    *,
+    wanted: Collection[str],
+    wait_ms: int | None,
+    json: bool,
+) -> None:
+    def send(name: str) -> Any:
+        return post(client, path_of("instances", name, action), request)
+
+    change(client, names, send, wanted=wanted, wait_ms=wait_ms, json=json)
+
+
+def _with_password(
+    client: ApiClient, instance: str, action: str, request: dict[str, Any], *, wait_ms: int | None, json: bool
+) -> None:
+    answer = post(client, path_of("instances", instance, action), request)
+    if answer["password"] is None:
+        output.fail("the answer with the password was lost on its way, and it is not stored: run the command again")
+    # Before the wait, which may fail or be interrupted.
+    if not json:
+        output.console.print(f"password of root, shown only once: {answer['password']}")
+    change(client, [instance], lambda _: answer, wanted=["running"], wait_ms=wait_ms, json=json)
+
+
+def _confirmed(client: ApiClient, names: list[str], loss: str, *, yes: bool) -> list[str]:
+    """On a terminal, ask first. Then return ids, because a name may pass to another instance while we wait."""
+    if not should_prompt(yes=yes):
+        return names
+    found = [client.get(path_of("instances", name)) for name in names]
+    lines = [f"  {views.summary(one)}" + (f", owner {one['owner']}" if one["owner"] else "") for one in found]
+    confirm("\n".join([f"{loss} {output.pluralize(len(found), 'instance')}:", *lines]))
+    return [one["instance_id"] for one in found]

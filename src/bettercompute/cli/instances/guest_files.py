@@ -1,0 +1,159 @@
+"""Read the files of `--ssh-key` and `--user-data` as people save them.
+
+A file that is given by mistake may be a private key. So nothing but public keys is sent, and no error quotes a file.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.text import files
+
+__all__: list[str] = []
+
+_GZIP: Final = b"\x1f\x8b"
+# The first lines that cloud-init acts on. It ignores any other user data without a word.
+_CLOUD_INIT: Final = re.compile(
+    r"\s*(#!|#cloud-|#include|#part-handler|## *template: *jinja|content-type:|mime-version:|from )", re.IGNORECASE
+)
+
+_PRIVATE: Final = re.compile(r"BEGIN [A-Z0-9 ]*PRIVATE KEY|PuTTY-User-Key-File")
+_KEY_TYPE: Final = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+"
+_KEY_LINE: Final = re.compile(rf"({_KEY_TYPE})\s+([A-Za-z0-9+/]+=*)(?:\s+(.*))?")
+_KEY_WITH_PREFIX: Final = re.compile(rf"\s{_KEY_TYPE}\s+AAAA")
+_RFC_4716_BEGIN: Final = "---- BEGIN SSH2 PUBLIC KEY ----"
+_RFC_4716_END: Final = "---- END SSH2 PUBLIC KEY ----"
+
+
+def read_ssh_keys(values: Sequence[str] | None) -> list[str] | None:
+    """Return the keys of all `--ssh-key` options, each once. A value is a file, `-`, or the text of a key."""
+    keys = []
+    for value in values or ():
+        is_text = "\n" in value or _PRIVATE.search(value) or re.match(rf"\s*{_KEY_TYPE}\s", value)
+        try:
+            keys += parse_ssh_keys(value if is_text else files.decode(_read(value)))
+        except ValueError as error:
+            raise typer.BadParameter(f"--ssh-key{'' if is_text else f' {value}'}: {error}") from None
+    return list(dict.fromkeys(keys)) or None
+
+
+def parse_ssh_keys(text: str) -> list[str]:
+    """Return the public keys in a text as lines of `authorized_keys`. Raises `ValueError` with the cure."""
+    if private := _PRIVATE.search(text):
+        cure = (
+            'open it in PuTTYgen, and give the file that "Save public key" writes'
+            if private[0].startswith("PuTTY")
+            else "give its .pub file, which `ssh-keygen -y -f KEY > KEY.pub` writes"
+        )
+        raise ValueError(f"this is a private key, and it was not sent: {cure}")
+    if re.search("BEGIN (RSA )?PUBLIC KEY", text):
+        raise ValueError("this key is in the PEM format: convert it with `ssh-keygen -i -m PKCS8 -f FILE`")
+    keys = []
+    # A byte-order mark stands in the middle of files that were joined with `cat`.
+    lines = enumerate((line.strip().lstrip("\ufeff") for line in text.split("\n")), start=1)
+    for number, line in lines:
+        if line == _RFC_4716_BEGIN:
+            keys.append(_rfc_4716_key(lines, number))
+        elif found := _KEY_LINE.fullmatch(line):
+            keys.append(_key(found[2], found[3] or "", number, stated_type=found[1]))
+        elif line.startswith("#"):
+            continue
+        elif _KEY_WITH_PREFIX.search(line):
+            raise ValueError(f"line {number} has options or a host name before its key: remove them")
+        elif line:
+            raise ValueError(
+                f"line {number} is not a public key: a key is one line that begins like `ssh-ed25519 AAAA`"
+            )
+    if not keys:
+        raise ValueError(
+            "there is no key in it: `ssh-keygen -t ed25519` makes one, and its .pub file is the one to give"
+        )
+    return keys
+
+
+def _rfc_4716_key(lines: Iterator[tuple[int, str]], first_number: int) -> str:
+    """Read the rest of a key as PuTTYgen and `ssh-keygen -e` save it."""
+    body, comment, continued = "", "", ""
+    for _, part in lines:
+        line, continued = continued + part, ""
+        if line == _RFC_4716_END:
+            return _key(body, comment, first_number)
+        header, is_header, value = line.partition(":")
+        if line.endswith("\\"):
+            continued = line[:-1]
+        elif not is_header:
+            body += line
+        elif header.lower() == "comment":
+            comment = value.strip().strip('"')
+    raise ValueError(f"the key that begins in line {first_number} has no END line: copy the whole file")
+
+
+def _key(encoded: str, comment: str, number: int, *, stated_type: str = "") -> str:
+    """Return a key's line. Its data are a row of strings with a length before each (RFC 4251), the first its type."""
+    try:
+        data = base64.b64decode(encoded, validate=True)
+    except ValueError:
+        data = b""
+    fields, position = [], 0
+    while position < len(data):
+        start, position = position + 4, position + 4 + int.from_bytes(data[position : position + 4])
+        fields.append(data[start:position])
+    key_type = fields[0].decode("latin-1") if fields else ""
+    if key_type.endswith("-cert-v01@openssh.com"):
+        raise ValueError(f"line {number} is a certificate: give the public key, whose file has no -cert in its name")
+    is_whole = position == len(data) and len(fields) > 1 and re.fullmatch(_KEY_TYPE, key_type)
+    if not is_whole or stated_type not in ("", key_type):
+        raise ValueError(f"the key in line {number} is cut off or damaged: copy it again, without line breaks")
+    return " ".join([key_type, encoded, *"".join(c if c.isprintable() else " " for c in comment).split()])
+
+
+def read_user_data(value: str | None) -> str | None:
+    """Return the file of `--user-data` in base64. Text becomes UTF-8 with Unix line ends, as the guest needs it."""
+    if value is None:
+        return None
+    if "\n" in value:
+        raise typer.BadParameter("--user-data takes the name of a file, not its text; - reads standard input")
+    try:
+        data = _read(value)
+        if not data.startswith(_GZIP):
+            data = _user_data_text(files.decode(data)).encode()
+    except ValueError as error:
+        raise typer.BadParameter(f"--user-data {value}: {error}") from None
+    return base64.b64encode(data).decode()
+
+
+def _user_data_text(text: str) -> str:
+    if not _CLOUD_INIT.match(text):
+        if text.strip():
+            output.note(
+                "warning: cloud-init ignores this user data: make `#cloud-config` or `#!/bin/sh` its first line"
+            )
+        return text
+    # The kernel finds `#!` only at the very beginning.
+    return text.lstrip()
+
+
+def _read(name: str) -> bytes:
+    path = Path(name)
+    try:
+        if name == "-":
+            data = sys.stdin.buffer.read(files.TEXT_BYTES_MAX + 1)
+        else:
+            # A shell does not expand the tilde in `--ssh-key=~/key.pub`.
+            with (path := path.expanduser()).open("rb") as file:
+                data = file.read(files.TEXT_BYTES_MAX + 1)
+    except (FileNotFoundError, RuntimeError):  # the second is for an unknown ~user
+        raise ValueError(files.missing(path)) from None
+    except OSError as error:
+        raise ValueError(f"it cannot be read: {error.strerror}") from None
+    if len(data) > files.TEXT_BYTES_MAX:
+        raise ValueError("it is larger than 1 MiB; is it the right file?")
+    return data

@@ -1,0 +1,163 @@
+"""`better-compute images`: name the disk images that instances are made from."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any
+from urllib.parse import urlsplit
+
+import typer
+
+from bettercompute.capacity.images import check_name, check_url, without_query
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances import image_file
+from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.options import NoWait, given
+from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import relative
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import shown
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="The disk images that instances are made from.")
+
+
+@app.command()
+def add(
+    name: Annotated[str, typer.Argument(help="The name for --image, such as debian-12.")],
+    url: Annotated[str, typer.Option("--url", metavar="URL", help="Where hosts download the qcow2 or raw file.")],
+    sha256: Annotated[str | None, typer.Option(metavar="HEX", help="Refuse a file with another SHA-256.")] = None,
+    sha512: Annotated[str | None, typer.Option(metavar="HEX", help="Refuse a file with another SHA-512.")] = None,
+    image_format: Annotated[
+        str | None, typer.Option("--format", metavar="qcow2|raw", help="Default: what the file is.")
+    ] = None,
+    firmware: Annotated[str, typer.Option(metavar="bios|uefi", help="How the image boots.")] = "bios",
+    owner: Annotated[str | None, typer.Option(help="Only this customer may use it. Default: all.")] = None,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Replace the image of this name. Existing instances keep theirs.")
+    ] = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Add a cloud image by its URL.
+
+    This command reads the file once to find its format and SHA-256, unless you give both. Each host downloads the
+    file when it first needs it, and checks that hash.
+
+    \b
+    Example:
+      better-compute images add debian-12 --url https://mirror.example.com/debian-12-genericcloud-amd64.qcow2
+    """
+    url = url.strip()
+    check_name(name)
+    check_url(url)
+    sha256, sha512 = _digest(sha256, bits=256), _digest(sha512, bits=512)
+    request = {
+        "name": name,
+        "url": url,
+        "sha256": sha256,
+        "format": _choice("--format", image_format, "qcow2", "raw"),
+        "firmware": _choice("--firmware", firmware, "bios", "uefi"),
+        "owner": owner,
+        "replace": replace,
+    }
+    client = ApiClient.from_environment(api)
+    # A wrong token or a taken name should show before a long download.
+    for other in client.pages("/v1/images"):
+        if other["name"] == name and other["url"] != without_query(url) and not replace:
+            raise typer.BadParameter(
+                f"a different image is already named {name}: choose another name, or add --replace"
+            )
+    if sha512 or not (sha256 and image_format):
+        request |= _read(url, stated_format=(image_format or "").lower(), sha256=sha256, sha512=sha512)
+    image = post(client, "/v1/images", given(request))
+    _warn_about(url)
+    if json:
+        output.print_json(image)
+        return
+    disk = f", disk {format_size(image['disk_bytes'])}" if image["disk_bytes"] else ""
+    output.console.print(f"{name}: {image['format']}{disk}, SHA-256 {image['sha256']}")
+    output.note(f"next: better-compute instances create NAME --image {name}" + (f" --owner {owner}" if owner else ""))
+
+
+def _choice(option: str, value: str | None, *choices: str) -> str | None:
+    if value is not None and value.lower() not in choices:
+        raise typer.BadParameter(f"{option} is {' or '.join(choices)}, not {shown(value)}")
+    return value
+
+
+def _digest(text: str | None, *, bits: int) -> str | None:
+    """Return a hash in hex. It may be pasted with its file name, as `sha256sum` prints it, or as `sha256:HEX`."""
+    if text is None:
+        return None
+    found = re.search(rf"\b[0-9a-f]{{{bits // 4}}}\b", text.lower())
+    if found is None:
+        raise typer.BadParameter(
+            f"--sha{bits} takes {bits // 4} hexadecimal digits, from the file SHA{bits}SUMS beside the image; a hash "
+            f"of {(768 - bits) // 4} digits goes to --sha{768 - bits}"
+        )
+    return found[0]
+
+
+def _read(url: str, *, stated_format: str, sha256: str | None, sha512: str | None) -> dict[str, Any]:
+    file = image_file.read(url, stated_format=stated_format, with_sha512=sha512 is not None)
+    for option, stated, found in (("--sha256", sha256, file.sha256), ("--sha512", sha512, file.sha512)):
+        if stated not in (None, found):
+            output.fail(
+                f"the file's hash is {found}, not that of {option}: take the hash and the URL from the same build; if "
+                "they are, the file was damaged or altered. Nothing was added",
+                code=output.EXIT_USAGE,
+            )
+    return {"sha256": file.sha256, "format": file.header.format, "disk_bytes": file.header.disk_bytes}
+
+
+def _warn_about(url: str) -> None:
+    parts = urlsplit(url)
+    if moving := re.search(r"(?<![a-z])(latest|current)(?![a-z])", parts.path.lower()):
+        output.note(
+            f"warning: the URL has `{moving[0]}` in it. When the file there changes, hosts without a copy fail with "
+            "image-hash: use the URL of one dated build"
+        )
+    if parts.scheme == "http":
+        output.note("warning: a host downloads by http only with `allow_http = true` under [logs] of its configuration")
+
+
+@app.command("list")
+def list_images(api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List images."""
+    found = ApiClient.from_environment(api).pages("/v1/images")
+    if json:
+        for image in found:
+            output.print_json(image)
+        return
+    columns: dict[str, str | Column] = {
+        "name": "name",
+        "owner": "owner",
+        "format": "format",
+        "firmware": "firmware",
+        "disk_bytes": Column(name="disk", show=lambda size: format_size(size) if size else ""),
+        "created_at": Column(name="added", show=relative),
+        "url": Column(name="url", text=True),
+        "sha256": "sha256",
+    }
+    output.print_table(
+        list(columns.values()),
+        ([image[name] for name in columns] for image in found),
+        wide=wide,
+        empty="no images: `better-compute images add` adds one",
+    )
+
+
+@app.command()
+def remove(
+    name: Annotated[list[str], typer.Argument(help="As `images list` shows it; one or several.")],
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Remove images. Instances that were made from them are not affected."""
+    remove_each(ApiClient.from_environment(api), "images", name, json=json)

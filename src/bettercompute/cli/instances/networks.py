@@ -1,0 +1,98 @@
+"""`better-compute networks`: the pools that instances get their addresses from."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.options import NoWait, given, split
+from bettercompute.cli.options import Api, Json, Wide
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="The address pools of instances.")
+
+
+@app.command()
+def add(
+    name: Annotated[str, typer.Argument(help="The name for --network, such as public.")],
+    ranges: Annotated[
+        list[str], typer.Option("--range", metavar="CIDR|FIRST-LAST", help="IPv4 or IPv6 addresses; may be repeated.")
+    ],
+    nat: Annotated[
+        bool, typer.Option("--nat", help="The addresses are private: guests leave by their host's address.")
+    ] = False,
+    selector: Annotated[
+        str | None, typer.Option(help="The labels of the hosts that these addresses reach. Default: all hosts.")
+    ] = None,
+    nameservers: Annotated[
+        list[str] | None,
+        typer.Option("--nameserver", metavar="ADDRESS", help="For the guests; may be repeated. Default: the host's."),
+    ] = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Add a pool of addresses.
+
+    \b
+    Examples:
+      better-compute networks add public --range 203.0.113.8/29 --range 2001:db8:1::/56 --selector rack=7
+      better-compute networks add office --range 192.0.2.100-192.0.2.150 --nameserver 192.0.2.1
+    """
+    request = {
+        "name": name,
+        "ranges": split(ranges),
+        "nat": nat,
+        "selector": selector,
+        "nameservers": split(nameservers),
+    }
+    network = post(ApiClient.from_environment(api), "/v1/networks", given(request))
+    if json:
+        output.print_json(network)
+        return
+    room = output.pluralize(network["addresses_total"], "instance")
+    output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {room}")
+    output.note(f"next: better-compute instances create NAME --image IMAGE --network {network['name']}")
+
+
+@app.command("list")
+def list_networks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List networks, and how many of their addresses are in use."""
+    found = ApiClient.from_environment(api).pages("/v1/networks")
+    if json:
+        for network in found:
+            output.print_json(network)
+        return
+    output.print_table(
+        ("name", "kind", "used", "total", "ranges", "selector", "nameservers"),
+        (
+            (
+                network["name"],
+                "nat" if network["nat"] else "public",
+                network["addresses_used"],
+                network["addresses_total"],
+                output.cell(network["ranges"]),
+                network["selector"],
+                output.cell(network["nameservers"]),
+            )
+            for network in found
+        ),
+        wide=wide,
+        empty="no networks: `better-compute networks add` adds one",
+    )
+
+
+@app.command()
+def remove(
+    name: Annotated[list[str], typer.Argument(help="As `networks list` shows it; one or several.")],
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Remove networks in which no instance has an address."""
+    remove_each(ApiClient.from_environment(api), "networks", name, json=json)

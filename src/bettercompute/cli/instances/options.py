@@ -1,0 +1,126 @@
+"""The options that several commands about instances share, and their parsers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import node_names
+from bettercompute.cli.durations import parse_duration_ms
+from bettercompute.text.quantities import parse_size_bytes
+from bettercompute.text.quoting import shown
+
+__all__: list[str] = []
+
+NAMES_MAX: Final = 1_000
+
+_NO_LIMIT: Final = ("none", "0")
+_BIT_RATE: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?) ?([kKmMgG])(?i:bits?(?:/s)?|(?-i:bps|b/s))?")
+_BIT_UNITS: Final = {"g": 10**9, "m": 10**6, "k": 10**3}
+
+
+def size(text: str) -> int:
+    """Parse a size. Other tools count in MiB or GiB, so a small number without a unit is refused as ambiguous."""
+    try:
+        size_bytes = parse_size_bytes(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    if text.strip().isdigit() and 0 < size_bytes < 1 << 20:
+        raise typer.BadParameter(f"{size_bytes} has no unit: write {size_bytes}MiB or {size_bytes}GiB")
+    return size_bytes
+
+
+def _byte_rate(text: str) -> int:
+    return 0 if text.strip().lower() in _NO_LIMIT else size(text.strip().removesuffix("/s"))
+
+
+def _bit_rate(text: str) -> int:
+    if text.strip().lower() in _NO_LIMIT:
+        return 0
+    found = _BIT_RATE.fullmatch(text.strip())
+    if found is None:
+        raise typer.BadParameter(f"{shown(text)} is not a rate in bits per second: write 100Mbit, 2.5Gbit or none")
+    return int(Decimal(found[1]) * _BIT_UNITS[found[2].lower()])
+
+
+def format_bit_rate(bits_per_second: int) -> str:
+    """Return a rate as `--bandwidth` takes it."""
+    letter, unit = next((pair for pair in _BIT_UNITS.items() if bits_per_second >= pair[1]), ("k", 1_000))
+    return f"{bits_per_second / unit:g}{letter.upper()}bit"
+
+
+def expand(texts: Iterable[str]) -> list[str]:
+    """Return each name once, with `a,b` and `web-[1-3]` expanded."""
+    names: list[str] = []
+    for text in texts:
+        # A space or a line break does not separate names: one mistyped name must not become two instances.
+        is_plain = text.isprintable() and " " not in text
+        try:
+            names += (node_names.unfold(text) if is_plain else []) or [text]
+        except ValueError:
+            raise typer.BadParameter(f"{shown(text)} is not a range of names: write web-[1-40,42]") from None
+        if len(names) > NAMES_MAX:
+            raise typer.BadParameter(f"these are more than {NAMES_MAX:,} names: give fewer at a time")
+    return list(dict.fromkeys(names))
+
+
+def split(texts: Iterable[str] | None) -> list[str] | None:
+    """Return the values of an option that may be repeated or hold `a,b`. None: it was not given."""
+    return [part.strip() for text in texts for part in text.split(",")] if texts else None
+
+
+def given(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request without the options that were left out, so that the API's defaults apply."""
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _size_option(name: str, help_text: str) -> Any:
+    return typer.Option(name, parser=size, metavar="SIZE", help=help_text)
+
+
+Instance = Annotated[str, typer.Argument(help="A name, an id, or the beginning of an id.")]
+Instances = Annotated[list[str], typer.Argument(help="Names or ids: one, several, or web-[1-3].")]
+Wait = Annotated[
+    int | None,
+    typer.Option(
+        "--wait",
+        parser=parse_duration_ms,
+        metavar="DURATION",
+        help="Wait up to this long, e.g. 2m, until the host has done it. Exits with 1 if it has not.",
+    ),
+]
+# Scripts may give `--wait` to every change, also to one that no host takes part in.
+NoWait = Annotated[int | None, typer.Option("--wait", parser=parse_duration_ms, hidden=True)]
+
+Vcpus = Annotated[int | None, typer.Option("--vcpus", min=1, metavar="N", help="Virtual processors. Default: 1.")]
+Memory = Annotated[int | None, _size_option("--memory", "Memory. Default: 1GiB.")]
+Disk = Annotated[int | None, _size_option("--disk", "The disk that the image is copied to. Default: 10GiB.")]
+Volumes = Annotated[list[int] | None, _size_option("--volume", "Add a disk that survives a rebuild; may be repeated.")]
+Network = Annotated[str | None, typer.Option("--network", help="The pool that gives the addresses. Default: nat.")]
+Dedicated = Annotated[bool, typer.Option("--dedicated", help="Give it processors that no other instance uses.")]
+HugePages = Annotated[bool, typer.Option("--huge-pages", help="Put its memory in a host's reserved huge pages.")]
+Runtime = Annotated[str | None, typer.Option("--runtime", help="Only hosts with this runtime. Default: the host's.")]
+Host = Annotated[str | None, typer.Option("--node", help="Only this host.")]
+SshKeys = Annotated[
+    list[str] | None,
+    typer.Option("--ssh-key", metavar="FILE", help="Public keys, such as ~/.ssh/id_ed25519.pub; may be repeated."),
+]
+UserData = Annotated[
+    str | None,
+    typer.Option("--user-data", metavar="FILE", help="A #cloud-config or a script, which cloud-init runs once."),
+]
+Bandwidth = Annotated[
+    int | None,
+    typer.Option("--bandwidth", parser=_bit_rate, metavar="RATE", help="Limit each direction: 100Mbit, 1Gbit or none."),
+]
+DiskIops = Annotated[
+    int | None, typer.Option("--disk-iops", min=0, metavar="N", help="Limit disk operations per second. 0: no limit.")
+]
+DiskRate = Annotated[
+    int | None,
+    typer.Option("--disk-rate", parser=_byte_rate, metavar="SIZE", help="Limit disk bytes per second: 200MiB or none."),
+]

@@ -1,0 +1,98 @@
+"""`better-compute instances usage`: what instances have used in a period, for billing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import date
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.tables import Column
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import shown
+
+__all__: list[str] = []
+
+_COUNTERS: Final = ("running_ms", "cpu_ms", "received_bytes", "sent_bytes")
+
+
+def _day(text: str) -> str:
+    """Parse a day, or a month as its first day."""
+    for form in (text.strip(), f"{text.strip()}-01"):
+        try:
+            return date.fromisoformat(form).isoformat()
+        except ValueError:
+            continue
+    raise typer.BadParameter(
+        f"{shown(text)} is not a day: usage is kept by days in UTC, so write 2026-12-24 or 2026-12"
+    )
+
+
+def usage(
+    instance: Annotated[str | None, typer.Argument(help="A name or an id. Default: all, also deleted ones.")] = None,
+    owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
+    first: Annotated[
+        str | None, typer.Option("--from", parser=_day, metavar="DAY", help="The first day that counts, in UTC.")
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option(parser=_day, metavar="DAY", help="The first day that does not count any more.")
+    ] = None,
+    daily: Annotated[bool, typer.Option("--daily", help="Print each day, not the sum of the period.")] = False,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+) -> None:
+    """Print running time, processor time and traffic of each instance in a period.
+
+    Hosts report every 5 minutes, and when an instance is deleted.
+
+    \b
+    Example, for November:
+      better-compute instances usage --owner acme --from 2026-11 --until 2026-12 --json
+    """
+    if first and until and first >= until:
+        raise typer.BadParameter(f"--until {until} must be after --from {first}, because that day does not count")
+    client = ApiClient.from_environment(api)
+    instance_id = None if instance is None else client.get(path_of("instances", instance))["instance_id"]
+    days = client.pages("/v1/usage", instance_id=instance_id, owner=owner, until=until, **{"from": first})
+    rows = days if daily else _sums(days, period={"from": first, "until": until})
+    if json:
+        for row in rows:
+            output.print_json(row)
+        return
+    columns: Mapping[str, str | Column] = {
+        "name": "name",
+        "owner": "owner",
+        **({"day": "day"} if daily else {}),
+        "running_ms": Column(name="running", show=_hours),
+        "cpu_ms": Column(name="cpu", show=_hours),
+        "received_bytes": Column(name="received", show=format_size),
+        "sent_bytes": Column(name="sent", show=format_size),
+        "instance_id": "id",
+    }
+    output.print_table(
+        # A pipe gets plain numbers, so its titles say their units.
+        [column if output.on_terminal() or name not in _COUNTERS else name for name, column in columns.items()],
+        ([row[name] for name in columns] for row in rows),
+        wide=wide,
+        empty="no usage in this period: hosts report it every 5 minutes",
+    )
+
+
+def _sums(days: Iterable[Mapping[str, Any]], *, period: Mapping[str, str | None]) -> list[dict[str, Any]]:
+    sums: dict[str, dict[str, Any]] = {}
+    for day in days:
+        empty = {name: day[name] for name in ("instance_id", "name", "owner")} | dict.fromkeys(_COUNTERS, 0)
+        total = sums.setdefault(day["instance_id"], {**empty, **period})
+        for name in _COUNTERS:
+            total[name] += day[name]
+    return sorted(sums.values(), key=lambda total: (total["owner"] or "", total["name"]))
+
+
+def _hours(duration_ms: int) -> str:
+    minutes, seconds = divmod(duration_ms // 1000, 60)
+    return f"{minutes // 60}h{minutes % 60:02}m{seconds:02}s"

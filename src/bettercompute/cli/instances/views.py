@@ -1,0 +1,98 @@
+"""Show instances to people: as one line, as a table, or in full."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from bettercompute.cli import output
+from bettercompute.cli.instances.options import format_bit_rate
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import dated, relative
+from bettercompute.text.quantities import format_size
+
+__all__: list[str] = []
+
+
+def cause(instance: Mapping[str, Any]) -> str:
+    """Return the host's reason and message, if it gave any."""
+    return output.one_line(": ".join(part for part in (instance["reason"], instance["message"]) if part))
+
+
+def summary(instance: Mapping[str, Any]) -> str:
+    """Return `web-1: running on host-1, 10.213.0.2`."""
+    if instance["state"] == "deleted":
+        return f"{instance['name']}: deleted"
+    return ", ".join([f"{instance['name']}: {instance['state']} on {instance['node_id']}", *instance["addresses"]])
+
+
+def print_list(instances: Iterable[Mapping[str, Any]], *, wide: bool, empty: str) -> None:
+    """Print a table with a row for each instance."""
+    columns: Mapping[str, str | Column] = {
+        "name": "name",
+        "state": Column(name="state", state=True),
+        "notes": Column(name="notes", text=True),
+        "node_id": "node",
+        "addresses": "addresses",
+        "vcpus": "vcpus",
+        "memory_bytes": Column(name="memory", show=format_size),
+        "disk_bytes": Column(name="disk", show=format_size),
+        "owner": "owner",
+        "image": "image",
+        "created_at": Column(name="created", show=relative),
+        "instance_id": "id",
+    }
+    cells = ({**one, "addresses": output.cell(one["addresses"]), "notes": ", ".join(_notes(one))} for one in instances)
+    output.print_table(
+        list(columns.values()), ([row[name] for name in columns] for row in cells), wide=wide, empty=empty
+    )
+
+
+def _notes(instance: Mapping[str, Any]) -> list[str]:
+    """Return what an operator must know beside the state."""
+    facts = {
+        "host offline": instance["host_away_since"] and instance["state"] != "deleted",
+        instance["reason"]: instance["reason"],
+        "suspended": instance["suspended"],
+        "rescue": instance["rescue_image"],
+    }
+    return [note for note, applies in facts.items() if applies]
+
+
+def print_details(instance: Mapping[str, Any]) -> None:
+    """Print everything about one instance."""
+    limits = (
+        instance["bandwidth_bits_per_second"] and f"network {format_bit_rate(instance['bandwidth_bits_per_second'])}",
+        instance["disk_iops"] and f"disk {instance['disk_iops']:,} IOPS",
+        instance["disk_bytes_per_second"] and f"disk {format_size(instance['disk_bytes_per_second'])}/s",
+    )
+    flags = ("dedicated", "huge_pages", "ssh_host_only", "protected", "suspended")
+    creator = instance.get("created_by")
+    output.print_facts(
+        {
+            "name": instance["name"],
+            "id": instance["instance_id"],
+            "state": f"{instance['state']} since {dated(instance['state_since'])}",
+            "reason": cause(instance),
+            "owner": instance["owner"],
+            "node": instance["node_id"],
+            "node offline since": dated(instance["host_away_since"]),
+            "image": instance["image"],
+            "rescue image": instance["rescue_image"],
+            "vcpus": instance["vcpus"],
+            "memory": format_size(instance["memory_bytes"]),
+            "disk": format_size(instance["disk_bytes"]),
+            "volumes": "\n".join(
+                f"{one['volume_id']}  {format_size(one['size_bytes'])}" for one in instance["volumes"]
+            ),
+            "network": instance["network"],
+            "addresses": ", ".join(instance["addresses"]),
+            "allow": ", ".join(instance["allow"]),
+            "deny out": ", ".join(instance["deny_out"]),
+            "limits": ", ".join(filter(None, limits)),
+            "options": ", ".join(flag.replace("_", "-") for flag in flags if instance[flag]),
+            "runtime": instance["runtime"],
+            "allocation": instance["allocation_id"],
+            "created": f"{dated(instance['created_at'])}{f' by {creator}' if creator else ''}",
+        }
+    )
