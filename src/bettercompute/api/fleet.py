@@ -21,7 +21,7 @@ from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext
 from bettercompute.api.fields import Storable
-from bettercompute.store import nodes
+from bettercompute.store import instance_views, nodes
 from bettercompute.store.nodes import FleetNode
 
 # The copy stays fresh for AGE_PER_READ times as long as reading it took, and for at least AGE_MS_MIN. Refreshing thus
@@ -58,6 +58,8 @@ class FleetShape(BaseModel):
 
     Flags are the sum of 1: locked, 2: revoked, 4: quarantined.
     """
+    has_instances: bool = False
+    """Whether a host is enabled for instances, or an instance exists."""
 
 
 class FleetCopy:
@@ -71,6 +73,7 @@ class FleetCopy:
         self._changed_in_version: dict[str, int] = {}
         self._deleted_in_version: dict[str, int] = {}
         self._answers: dict[int | None, bytes] = {}
+        self._has_instances = False
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
 
@@ -97,7 +100,9 @@ class FleetCopy:
             self._context.database, caller, [node.node_id for node in fleet_nodes if node.labels in label_sets]
         )
         return _encoded(
-            [node for node in fleet_nodes if in_scope is None or node.node_id in in_scope], level=CHANGES_LEVEL
+            [node for node in fleet_nodes if in_scope is None or node.node_id in in_scope],
+            has_instances=self._has_instances,
+            level=CHANGES_LEVEL,
         )
 
     async def _refresh(self) -> None:
@@ -111,6 +116,10 @@ class FleetCopy:
             node.node_id: node._replace(labels=label_sets.setdefault(node.labels, node.labels))
             for node in await nodes.fleet(self._context.database)
         }
+        has_instances = await instance_views.in_use(self._context.database)
+        if has_instances != self._has_instances:
+            self._has_instances = has_instances
+            self._answers.clear()
         changed = [node_id for node_id, node in fleet_nodes.items() if self._nodes.get(node_id) != node]
         gone = self._nodes.keys() - fleet_nodes.keys()
         if not self._tag_prefix or len(self._deleted_in_version) > GONE_MAX:
@@ -133,18 +142,27 @@ class FleetCopy:
     def _encode(self, after: int | None) -> bytes:
         tag = f"{self._tag_prefix}.{self._version}"
         if after is None:
-            return _encoded(self._nodes.values(), tag=tag, level=WHOLE_LEVEL)
+            return _encoded(self._nodes.values(), tag=tag, has_instances=self._has_instances, level=WHOLE_LEVEL)
         changed = [self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > after]
         gone = [node_id for node_id, version in self._deleted_in_version.items() if version > after]
-        return _encoded(changed, tag=tag, gone=gone, whole=False, level=CHANGES_LEVEL)
+        return _encoded(
+            changed, tag=tag, gone=gone, whole=False, has_instances=self._has_instances, level=CHANGES_LEVEL
+        )
 
 
 def _encoded(
-    fleet_nodes: Iterable[FleetNode], *, tag: str = "", gone: Iterable[str] = (), whole: bool = True, level: int
+    fleet_nodes: Iterable[FleetNode],
+    *,
+    tag: str = "",
+    gone: Iterable[str] = (),
+    whole: bool = True,
+    has_instances: bool,
+    level: int,
 ) -> bytes:
     label_indexes: dict[str, int] = {}
     rows = [(*node[:-1], label_indexes.setdefault(node.labels, len(label_indexes))) for node in fleet_nodes]
     head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone)}
+    head["has_instances"] = has_instances
     rest = json.dumps({**head, "nodes": rows}, separators=(",", ":"))[1:]
     # The labels come from the database as JSON text, so splice them in without parsing.
     return gzip.compress(f'{{"labels":[{",".join(label_indexes)}],{rest}'.encode(), level)

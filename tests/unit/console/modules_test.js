@@ -1,9 +1,16 @@
 /** The console's modules that need no browser. `tests/tidy/test_tools.py` runs this with `deno test`. */
 import { deepStrictEqual as equal, throws } from "node:assert";
-import { duration_ms, labels } from "../../../src/bettercompute/console/web/inputs.js";
+import { fitted, groupsOf, slabsOf } from "../../../src/bettercompute/console/web/host_columns.js";
+import { bitRate, bytes, duration_ms, labels } from "../../../src/bettercompute/console/web/inputs.js";
+import {
+  changeBody,
+  createBody,
+  instanceCommand,
+  typedOf as typedOfInstance,
+} from "../../../src/bettercompute/console/web/instance_request.js";
 import { commandLine, payloadOf, typedOf } from "../../../src/bettercompute/console/web/run_request.js";
 import { meets, parse } from "../../../src/bettercompute/console/web/selector.js";
-import { lasting } from "../../../src/bettercompute/console/web/words.js";
+import { exactRate, exactSize, lasting } from "../../../src/bettercompute/console/web/words.js";
 import vectors from "../../vectors/selectors.json" with { type: "json" };
 
 const nodes = vectors.nodes.map((node, index) => ({
@@ -49,4 +56,82 @@ Deno.test("a command line quotes what a shell would interpret", () => {
     commandLine({ version: "0.2.0", why: "it's $late", nodes: ["a", "b"], canary: "1", soak_ms: 600_000 }),
     "better-compute rollouts upgrade 0.2.0 --why 'it'\\''s $late' --canary 1 --soak 10m --node a,b",
   );
+});
+
+const GIB = 2 ** 30;
+
+Deno.test("sizes and rates are read as people write them, and as they are written for the command line", () => {
+  equal(["", "2", "512 mib", "1.5G", "500GB", "7B"].map((one) => bytes(one)), [
+    undefined,
+    2 * GIB,
+    GIB / 2,
+    1.5 * GIB,
+    5e11,
+    7,
+  ]);
+  equal(["100", "1.5 Gbit/s", "64kbit"].map(bitRate), [1e8, 1.5e9, 64e3]);
+  for (const text of ["-1", "1,5G", "GiB", "1e3"]) throws(() => bytes(text), /is no size/);
+  throws(() => bitRate("100MB"), /is no bandwidth/);
+  for (let value = 1; value < 1e15; value *= 20) {
+    equal([bytes(exactSize(value)), bitRate(exactRate(value))], [value, value]);
+  }
+});
+
+Deno.test("the command of a create has its keys and user data as files", () => {
+  const typed = { name: "a", image: "d", volumes: "1 GiB 2", ssh_keys: " k it's\r\n\r\nl\n", user_data: "grün $x" };
+  equal(
+    instanceCommand("create", "a", createBody({ ...typed, dedicated: false, owner: " " })),
+    "better-compute instances create a --image d --volume 1GiB --volume 2GiB " +
+      "--ssh-key <(printf %s 'k it'\\''s\nl') --user-data <(printf %s 'grün $x')",
+  );
+});
+
+Deno.test("a change sends only what was changed", () => {
+  const volumes = [{ volume_id: "v1", size_bytes: GIB + 512 }, { volume_id: "v2", size_bytes: GIB }];
+  const instance = {
+    vcpus: 1,
+    memory_bytes: GIB,
+    disk_bytes: 5e9,
+    disk_iops: 9,
+    allow: ["tcp/80"],
+    deny_out: [],
+    volumes,
+  };
+  const typed = typedOfInstance(instance);
+  equal(changeBody(instance, typed), {});
+  equal(
+    changeBody(instance, { ...typed, vcpus: "", disk_iops: "", allow: "", "size of v1": "3", "remove v2": true }),
+    { disk_iops: 0, allow: [], grow_volumes: { v1: 3 * GIB }, remove_volumes: ["v2"] },
+  );
+});
+
+const hostsIn = (count, rack) =>
+  Array.from(
+    { length: count },
+    (_, index) => ({ node_id: `h${index}`, rack: rack(index), total: { vcpus: 8 }, free: { vcpus: 2 } }),
+  );
+const columnsOf = (hosts) => groupsOf(hosts, "vcpus", () => "lab").flatMap(({ columns }) => columns);
+
+Deno.test("above 300 hosts a column is a rack, and hosts without one still have columns", () => {
+  const rack = (index) => String(index % 10);
+  equal(columnsOf(hostsIn(300, rack)).length, 300);
+  const [first, ...others] = columnsOf(hostsIn(310, rack));
+  equal([first.find, first.total, first.used, others.length], ["rack=0", 248, 186, 9]);
+  equal(columnsOf(hostsIn(301, () => "")).map(({ hosts }) => hosts.length), [...Array(7).fill(40), 21]);
+});
+
+Deno.test("columns are wide for a few hosts, and narrow on a phone", () => {
+  const width = (count, place) => fitted(groupsOf(hostsIn(count, () => ""), "vcpus", () => ""), place).width;
+  equal([
+    width(3, { width: 1376, height: 300 }),
+    width(300, { width: 1376, height: 300 }),
+    width(300, { width: 358, height: 280 }),
+  ], [96, 12, 3]);
+});
+
+Deno.test("one broken instance among thousands keeps a slab that can be seen", () => {
+  const guests = Array.from({ length: 5_000 }, (_, index) => ({ vcpus: 1, isBroken: index === 7 }));
+  const slabs = slabsOf(guests, "vcpus", 100, ({ isBroken }) => isBroken ? "broken" : "usual");
+  equal(slabs.at(-1), { top: 103, kind: "broken", instances: [guests[7]] });
+  equal(slabs.flatMap(({ instances }) => instances).length, guests.length);
 });

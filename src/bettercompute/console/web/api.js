@@ -9,7 +9,7 @@ const READ_TIMEOUT_MS = 10_000;
 const WRITE_TIMEOUT_MS = 60_000;
 const RETRY_MS = 2_000;
 
-/** Dispatches `change` when an answer came, and `ended` when the session is not valid. */
+/** Dispatches `change` when an answer came, `acted` when this page has changed something, and `ended` when the session is not valid. */
 export const news = new EventTarget();
 
 export const session = {
@@ -56,7 +56,7 @@ export async function ask(path, { method = "GET", body, token = session.token, k
   throw new Failure(problem.detail ?? `The control plane answered with HTTP ${answer.status}.`, answer.status);
 }
 
-/** @typedef {{value: any, failure: Failure | null, asked_ms: number, used_ms: number, asking: boolean}} Reading */
+/** @typedef {{value: any, failure: Failure | null, asked_ms: number, heard_ms: number, used_ms: number, asking: boolean}} Reading */
 /** @type {Map<string, Reading>} */
 const readings = new Map();
 const UNUSED_MS = 60_000;
@@ -69,7 +69,7 @@ export function read(path, every_ms = 4_000) {
   let reading = readings.get(path);
   if (!reading) {
     for (const [other, { used_ms }] of readings) if (now - used_ms > UNUSED_MS) readings.delete(other);
-    reading = { value: undefined, failure: null, asked_ms: -Infinity, used_ms: now, asking: false };
+    reading = { value: undefined, failure: null, asked_ms: -Infinity, heard_ms: 0, used_ms: now, asking: false };
     readings.set(path, reading);
   }
   reading.used_ms = now;
@@ -84,7 +84,7 @@ async function refresh(path, reading) {
   reading.asked_ms = Date.now();
   try {
     reading.value = await ask(path);
-    reading.failure = null;
+    [reading.failure, reading.heard_ms] = [null, Date.now()];
   } catch (failure) {
     reading.failure = /** @type {Failure} */ (failure);
     // What is gone, or no longer within the token's scope, must not stay on the page.
@@ -97,5 +97,6 @@ async function refresh(path, reading) {
 /** Read everything again at once, after an act. */
 export function reread() {
   for (const reading of readings.values()) reading.asked_ms = -Infinity;
+  news.dispatchEvent(new Event("acted"));
   news.dispatchEvent(new Event("change"));
 }

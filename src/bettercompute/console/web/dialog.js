@@ -1,8 +1,10 @@
 // @ts-check
 /** The one dialog of the page, and the fields of forms. */
 import { reread } from "./api.js";
+import { copy, copyable } from "./copy.js";
 import { h } from "./dom.js";
 import { draw } from "./frame.js";
+import { quiet, withCode } from "./lists.js";
 
 /** @type {{title: string, content: () => any, opener: any} | null} */
 let shown = null;
@@ -36,44 +38,67 @@ export const dialogView = () =>
 
 export const closeButton = () => h("button", { type: "button", onclick: closeDialog }, "Close");
 
+/** `submit` gets a key for `ask`. It is one for the form, so a second click, or one after a lost answer, does nothing
+ * twice. `command`: the command line that does the same; it throws if a field cannot be read.
+ * @typedef {{button: string, content: () => any, submit: (key: string) => Promise<unknown>, isReady?: () => boolean, command?: () => string}} Form */
+
 /** A dialog that changes something. It closes when `submit` succeeds, and says why if it throws.
- * @param {string} title
- * @param {{button: string, content: () => any, submit: () => Promise<unknown>, isReady?: () => boolean, beside?: () => any}} form */
-export function formDialog(title, { button, content, submit, isReady = () => true, beside }) {
-  let error = "", isBusy = false;
+ * @param {string} title @param {Form} form */
+export function formDialog(title, form) {
+  const view = formView(form, () => shown?.content === view && closeDialog());
+  openDialog(title, view);
+}
+
+/** Return the function that draws a form. @param {Form} form @param {() => unknown} close */
+export function formView({ button, content, submit, isReady = () => true, command }, close) {
+  const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  let error = "", isBusy = false, showsCommand = false;
   /** @param {Event} event */
   async function onsubmit(event) {
     event.preventDefault();
     if (isBusy) return;
-    const own = shown;
     [isBusy, error] = [true, ""];
     draw();
     try {
-      await submit();
-      if (shown === own) closeDialog();
+      await submit(key);
+      close();
     } catch (failure) {
       error = /** @type {Error} */ (failure).message;
     }
     isBusy = false;
     reread();
   }
-  openDialog(
-    title,
-    () =>
+  /** @param {any} event */
+  function copyCommand({ target }) {
+    showsCommand = true;
+    draw();
+    queueMicrotask(() => target.form.querySelectorAll(".copyable code").forEach(copy));
+  }
+  const mounted = (/** @type {Element} */ element) => element.scrollIntoView({ block: "nearest" });
+  return () =>
+    h(
+      "form",
+      { onsubmit },
+      content(),
+      showsCommand && command && h("div", { key: "command", mounted }, commandView(command)),
+      error && h("p", { key: "error", role: "alert", mounted }, withCode(error)),
       h(
-        "form",
-        { onsubmit },
-        content(),
-        error && h("p", { role: "alert", mounted: (/** @type {Element} */ alert) => alert.scrollIntoView() }, error),
-        h(
-          "div",
-          { key: "buttons", class: "buttons" },
-          beside?.(),
-          closeButton(),
-          h("button", { class: "main", disabled: !isReady(), "aria-busy": String(isBusy) }, button),
-        ),
+        "div",
+        { key: "buttons", class: "buttons" },
+        command && h("button", { type: "button", class: "aside", onclick: copyCommand }, "Copy as command"),
+        h("button", { type: "button", onclick: close }, "Close"),
+        h("button", { class: "main", disabled: !isReady(), "aria-busy": String(isBusy) }, button),
       ),
-  );
+    );
+}
+
+/** @param {() => string} command */
+function commandView(command) {
+  try {
+    return copyable(command());
+  } catch (error) {
+    return quiet(/** @type {Error} */ (error).message);
+  }
 }
 
 /** Do something that needs no question. A dialog says so if it fails. @param {() => Promise<unknown>} work */

@@ -4,7 +4,7 @@ import { ask } from "./api.js";
 
 /** @typedef {{id: string, state: string, since_ms: number, site: string, role: string, address: string, flags: number, labels: Record<string, string>}} FleetNode */
 
-const EVERY_MS = 2_000;
+export const EVERY_MS = 2_000;
 const STALE_MS = 8_000;
 export const LOCKED = 1, REVOKED = 2, QUARANTINED = 4;
 export const AWAY = new Set(["disconnected", "unreachable"]);
@@ -14,12 +14,21 @@ export const flagged = ({ flags }) =>
   [flags & LOCKED && ", locked", flags & REVOKED && ", revoked", flags & QUARANTINED && ", quarantined"].filter(Boolean)
     .join("");
 
+/** How old an answer is, in seconds, or 0 while the connection is good.
+ * @param {number} heard_ms 0: there was none @param {number} shown_ms since when somebody waits for answers */
+export function staleness_s(heard_ms, shown_ms) {
+  const now = Date.now();
+  return now - Math.max(heard_ms, shown_ms) < STALE_MS ? 0 : Math.round((now - (heard_ms || shown_ms)) / 1_000);
+}
+
 export const fleet = new class extends EventTarget {
   /** @type {Map<string, FleetNode>} */
   nodes = new Map();
   /** Rises with each change, so that views know what they have counted already. */
   version = 0;
   release = "";
+  /** Whether a host is enabled for instances, or an instance exists. */
+  hasInstances = false;
   #tag = "";
   #heard_ms = 0;
   #shown_ms = Date.now();
@@ -50,6 +59,7 @@ export const fleet = new class extends EventTarget {
       }
       if (told.whole || told.gone.length || told.nodes.length) this.version++;
       [this.#tag, this.#heard_ms, this.release] = [told.tag, Date.now(), told.release];
+      this.hasInstances = told.has_instances;
     } catch {
       // `age_s` tells how long the answers have been missing.
     }
@@ -63,8 +73,6 @@ export const fleet = new class extends EventTarget {
 
   /** How old this is, in seconds, or 0 while the connection is good. */
   get age_s() {
-    const now = Date.now();
-    const silent_ms = now - Math.max(this.#heard_ms, this.#shown_ms);
-    return silent_ms < STALE_MS ? 0 : Math.round((now - (this.#heard_ms || this.#shown_ms)) / 1_000);
+    return staleness_s(this.#heard_ms, this.#shown_ms);
   }
 }();

@@ -12,6 +12,11 @@ export const frame = {
   /** @type {Me | null} */ me: null,
 };
 
+export const OWNER_LABEL = "bc.dev/owner";
+
+/** The customer who is signed in, or "" for the provider. */
+export const customer = () => frame.me?.labels?.[OWNER_LABEL] ?? "";
+
 export const draw = () => news.dispatchEvent(new Event("change"));
 
 /** Show another address of this page. @param {string} path */
@@ -41,11 +46,15 @@ export function want(wanted) {
 }
 
 /** `needs`: a role. `login`: as whom programs run. `whole`: closed to a token with a label scope.
- * @typedef {{needs?: string, login?: string, whole?: boolean}} Right */
+ * `provider`: closed to a customer's token.
+ * @typedef {{needs?: string, login?: string, whole?: boolean, provider?: boolean}} Right */
 
 /** Why the token may not do this, or "". @param {Right} right */
-export function refusal({ needs = "viewer", login = "none", whole = false }) {
+export function refusal({ needs = "viewer", login = "none", whole = false, provider = false }) {
   const me = /** @type {Me} */ (frame.me);
+  if ((provider || whole) && customer()) {
+    return `This is the provider's. Your token is for the instances of ${customer()}.`;
+  }
   if (ROLES.indexOf(me.role) < ROLES.indexOf(needs)) return `This needs the role ${needs}. Your token is ${me.role}.`;
   if (LOGINS.indexOf(me.login) < LOGINS.indexOf(login)) {
     return `This needs the login ${login}. Your token has ${me.login}.`;
@@ -59,3 +68,7 @@ export function act(name, right, onclick) {
   const why = refusal(right);
   return h("button", { type: "button", onclick, disabled: why !== "", title: why || null }, name);
 }
+
+/** A button for a change, which only those see who may press it.
+ * @param {string} name @param {Right} right @param {() => unknown} onclick */
+export const offer = (name, right, onclick) => !refusal(right) && act(name, right, onclick);

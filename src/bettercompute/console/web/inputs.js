@@ -15,6 +15,36 @@ export function duration_ms(text = "") {
   );
 }
 
+/** `512MiB`, `2G` or `500GB` in bytes, as the command line reads them; undefined for an empty text. A bare number is
+ * in `unit`. @param {string} [text] */
+export function bytes(text = "", unit = "GiB") {
+  const plain = text.trim().toLowerCase();
+  if (!plain) return undefined;
+  const [, count, letter, end] =
+    /^(\d+(?:\.\d+)?)\s*([kmgt]?)(ib|i|b|)$/.exec(/\d$/.test(plain) ? plain + unit.toLowerCase() : plain) ?? [];
+  if (!count) throw new Error(`"${text}" is no size: write it as 512MiB or 20GiB.`);
+  return Math.ceil(Number(count) * (end === "b" ? 1_000 : 1_024) ** (letter ? "kmgt".indexOf(letter) + 1 : 0));
+}
+
+/** `100Mbit` or `1.5Gbit/s` in bits a second; undefined for an empty text. A bare number is in Mbit.
+ * @param {string} [text] */
+export function bitRate(text = "") {
+  if (!text.trim()) return undefined;
+  const [, count, letter = "m"] = /^(\d+(?:\.\d+)?)\s*(?:([kmg]?)bit(?:\/s)?)?$/.exec(text.trim().toLowerCase()) ?? [];
+  if (!count) throw new Error(`"${text}" is no bandwidth: write it as 100Mbit or 1Gbit.`);
+  return Math.round(Number(count) * 1_000 ** (letter ? "kmg".indexOf(letter) + 1 : 0));
+}
+
+/** A whole number; undefined for an empty text. @param {string} [text] */
+export function whole(text = "") {
+  if (!/^\d*$/.test(text.trim())) throw new Error(`"${text}" is no whole number: write it as 4.`);
+  return text.trim() ? Number(text) : undefined;
+}
+
+/** A text as the API takes bytes. @param {string} text */
+export const base64 = (text) =>
+  btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
+
 /** Entries with commas or spaces between them. @param {string} [text] */
 export const entries = (text = "") => text.split(/[,\s]+/).filter(Boolean);
 

@@ -21,7 +21,7 @@ export const quiet = (...words) => h("p", { class: "quiet" }, words);
 /** The API writes commands between backticks. @param {string} text */
 export const withCode = (text) => text.split("`").map((part, index) => index % 2 ? h("code", null, part) : part);
 
-/** What stands in for an answer that has not come. @param {import("./api.js").Reading} reading */
+/** What stands in for an answer that has not come. @param {{failure: Error | null}} reading */
 export const missing = ({ failure }) =>
   failure ? quiet(withCode(failure.message)) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
 
@@ -114,6 +114,13 @@ export const table = (items, key, columns) =>
 /** Things that happened. @param {any[]} items @param {(item: any) => {key: any, at: string, line: any}} entry */
 export const log = (items, entry) =>
   h("ol", null, items.map(entry).map(({ key, at, line }) => h("li", { key }, time(at), line)));
+
+/** The entries of a timeline. @param {any[]} entries */
+export const timelineLog = (entries) =>
+  log(entries, ({ at, source, type, text, details }) => {
+    const key = `${at} ${source} ${type}`;
+    return { key, at, line: opened(key, text, () => json({ type, ...details })) };
+  });
 
 /** A path with a query; empty values are left out. @param {string} path @param {Record<string, string>} values */
 export function query(path, values) {

@@ -4,14 +4,17 @@ import { ask, news, reread, session, SESSION_KEY } from "./api.js";
 import { approvalsPage } from "./approvals_page.js";
 import { closeDialog, dialogView, openDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
-import { fleet } from "./fleet.js";
+import { fleet, staleness_s } from "./fleet.js";
 import { fleetPage } from "./fleet_page.js";
-import { tableKeys } from "./fleet_table.js";
-import { draw, frame, go, refusal } from "./frame.js";
+import { customer, draw, frame, go, refusal } from "./frame.js";
 import { healthPage } from "./health_page.js";
 import { auditPage, eventsPage } from "./history_pages.js";
+import { instancePage, readInstance } from "./instance_page.js";
+import { hosts, instances } from "./instances.js";
+import { instancesPage } from "./instances_page.js";
 import { joinPage } from "./join_page.js";
 import { facts, quiet, top } from "./lists.js";
+import { tableKeys } from "./long_table.js";
 import { nodePage } from "./node_page.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
@@ -19,18 +22,21 @@ import { settingsPage } from "./settings_page.js";
 import { signIn, signInView, signOut, takeTokenFromAddress } from "./sign_in.js";
 import { clock, labelled } from "./words.js";
 
-/** `whole`: closed to a token with a label scope. `below`: it is not in the bar, but belongs to this view.
- * @typedef {{name: string, page: (id: string) => any, whole?: boolean, below?: string}} View */
+/** `whole`: closed to a token with a label scope. `provider`: closed to a customer's token.
+ * `below`: it is not in the bar, but belongs to this view.
+ * @typedef {{name: string, page: (id: string) => any, whole?: boolean, provider?: boolean, below?: string}} View */
 
 /** By the address below /console/. @type {Map<string, View>} */
 const VIEWS = new Map(Object.entries({
-  "": { name: "Fleet", page: fleetPage },
-  "nodes/ID": { name: "", page: nodePage, below: "" },
+  "": { name: "Fleet", page: fleetPage, provider: true },
+  "nodes/ID": { name: "", page: nodePage, provider: true, below: "" },
   join: { name: "Add a node", page: joinPage, whole: true, below: "" },
-  runs: { name: "Runs", page: runsPage },
-  "runs/ID": { name: "Run", page: runPage, below: "runs" },
+  instances: { name: "Instances", page: instancesPage },
+  "instances/ID": { name: "", page: instancePage, below: "instances" },
+  runs: { name: "Runs", page: runsPage, provider: true },
+  "runs/ID": { name: "Run", page: runPage, provider: true, below: "runs" },
   approvals: { name: "Approvals", page: approvalsPage, whole: true },
-  events: { name: "Events", page: eventsPage },
+  events: { name: "Events", page: eventsPage, provider: true },
   health: { name: "Health", page: healthPage, whole: true },
   audit: { name: "Audit", page: auditPage, whole: true },
   settings: { name: "Settings", page: settingsPage, whole: true },
@@ -39,9 +45,10 @@ const VIEWS = new Map(Object.entries({
 const UNKNOWN = { name: "Not found", page: () => top("There is no such page") };
 
 const KEYS = {
-  "/": "go to the box; Enter goes on to the first node",
+  "/": "go to the box; Enter goes on to the first row",
   "↑ ↓ Page Home End": "move in the table",
-  Enter: "open the node",
+  "← →": "move in the picture of the hosts",
+  Enter: "open the node or the instance",
   x: "select the node",
   Esc: "leave the box, or close a dialog",
 };
@@ -51,10 +58,13 @@ let hasEnded = false, isDrawing = false, firstRelease = "", firstName = "";
 
 function paint() {
   isDrawing = false;
+  if (customer() && location.pathname === "/console/") history.replaceState(null, "", "/console/instances");
   const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
   const { me } = frame, view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
   firstRelease ||= fleet.release;
-  document.title = `${view.name || id} · better-compute`;
+  const content = !me ? signInView(start) : refusal(view) ? [top(view.name), quiet(refusal(view))] : view.page(id);
+  const instance = me && view.page === instancePage ? readInstance(id) : null, age_s = oldest(instance);
+  document.title = `${view.name || instance?.value?.name || id} · better-compute`;
   render(
     document.body,
     h(
@@ -65,12 +75,12 @@ function paint() {
       !isSecureContext && h("span", { class: "alarm" }, "not encrypted"),
       fleet.release !== firstRelease &&
         h("button", { onclick: () => location.reload() }, `Reload for version ${fleet.release}`),
-      me && [connection(), ending(me), who(me)],
+      me && [connection(age_s), ending(me), who(me)],
     ),
     h(
       "main",
-      { key: `${here}/${id}`, class: me && fleet.age_s > 0 && "old", inert: hasEnded },
-      !me ? signInView(start) : refusal(view) ? [top(view.name), quiet(refusal(view))] : view.page(id),
+      { key: `${here}/${id}`, class: me && age_s > 0 && "old", inert: hasEnded },
+      content,
     ),
     hasEnded ? h("div", { class: "over" }, signInView(start)) : dialogView(),
   );
@@ -78,12 +88,20 @@ function paint() {
 
 /** @param {string} current */
 const links = (current) =>
-  [...VIEWS].filter(([, view]) => view.below === undefined && !refusal(view)).map(([path, { name }]) =>
-    h("a", { href: `/console/${path}`, "aria-current": path === current && "page" }, name)
-  );
+  [...VIEWS].filter(([path, view]) =>
+    view.below === undefined && !refusal(view) &&
+    (path !== "instances" || fleet.hasInstances || customer() || path === current)
+  ).map(([path, { name }]) => h("a", { href: `/console/${path}`, "aria-current": path === current && "page" }, name));
 
-function connection() {
-  const { age_s } = fleet;
+/** How old the oldest data on the page are, in seconds, or 0 while they are live.
+ * @param {import("./api.js").Reading | null} instance */
+function oldest(instance) {
+  const own_s = instance?.failure && instance.value ? staleness_s(instance.heard_ms, 0) : 0;
+  return Math.max(fleet.age_s, instances.age_s, hosts.age_s, own_s);
+}
+
+/** @param {number} age_s */
+function connection(age_s) {
   const trouble = hasEnded ? "signed out" : age_s && `no connection: this is ${age_s} s old`;
   return h("span", { role: "status", class: trouble ? "alarm" : "quiet" }, trouble || (fleet.isRead ? "live" : "…"));
 }
@@ -98,7 +116,7 @@ function ending(me) {
 
 /** @param {import("./api.js").Me} me */
 function who(me) {
-  const scope = me.labels ? `, nodes with ${labelled(me.labels)}` : "";
+  const scope = customer() ? `, instances of ${customer()}` : me.labels ? `, nodes with ${labelled(me.labels)}` : "";
   return [
     h("span", { class: "quiet", title: `${me.role}${scope}` }, me.name),
     h("button", { type: "button", class: "head", onclick: signOut }, "Sign out"),
@@ -136,7 +154,7 @@ document.addEventListener("click", (event) => {
 });
 document.addEventListener("keydown", (event) => {
   const element = /** @type {HTMLElement} */ (event.target);
-  if (event.ctrlKey || event.metaKey || event.altKey || element.closest("dialog")) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || element.closest("dialog, .xterm")) return;
   if (event.key === "Escape") element.blur();
   if (element.matches("input:not([type=checkbox]), textarea, select")) {
     if (element.id !== "find" || event.key !== "Enter") return;

@@ -5,8 +5,9 @@ import { commandLog } from "./commands.js";
 import { h } from "./dom.js";
 import { flagged, fleet } from "./fleet.js";
 import { act, frame } from "./frame.js";
-import { facts, json, log, mark, missing, opened, pages, quiet, section, table, tabs, time, top } from "./lists.js";
+import { facts, mark, missing, pages, quiet, section, table, tabs, time, timelineLog, top } from "./lists.js";
 import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
+import { guestsView, hostOf, roomView } from "./node_guests.js";
 import { recordView } from "./records.js";
 import { runDialog } from "./run_dialog.js";
 import { specEditor } from "./spec_editor.js";
@@ -28,14 +29,16 @@ const CURES = new Map(Object.entries({
 export function nodePage(id) {
   const node = fleet.nodes.get(id), reading = read(`/v1/nodes/${id}`), detail = reading.value;
   if (!node || !detail) return [top(h("b", null, id)), missing(reading)];
+  const host = hostOf(id);
   return [
     top(
       [mark(node.state), h("b", null, id), ` ${node.state} since ${clock(node.since_ms)}${flagged(node)}`],
       acts(node, detail),
     ),
     notes(detail),
-    overview(detail),
+    overview(detail, host && roomView(host)),
     tabs({
+      ...(host && { Guests: () => guestsView(host) }),
       Timeline: () => timeline(id),
       Commands: () => commands(id),
       Inventory: () => inventory(detail),
@@ -85,8 +88,8 @@ function notes(detail) {
 
 const because = (/** @type {{reason: string}} */ { reason }) => reason ? `: ${reason}` : "";
 
-/** @param {any} detail */
-function overview({ host, session, load, inventory, site, role, labels }) {
+/** @param {any} detail @param {any} room */
+function overview({ host, session, load, inventory, site, role, labels }, room) {
   const { cpu, memory } = inventory, gpus = inventory.gpus?.gpus ?? [];
   const joined = (/** @type {string[]} */ ...parts) => parts.filter(Boolean).join(", ");
   const own = /** @type {any[]} */ (labels).filter(({ source }) => source === "operator").map(({ key, value }) =>
@@ -113,20 +116,12 @@ function overview({ host, session, load, inventory, site, role, labels }) {
       GPUs: gpus.length && `${gpus.length} × ${gpus[0].name || gpus[0].vendor || "unknown"}`,
       load: load && `${load.load1.toFixed(2)}, ${size(load.available_memory_bytes)} of memory free`,
     }),
+    room,
   );
 }
 
 /** @param {string} id */
-const timeline = (id) =>
-  pages(
-    `/v1/nodes/${id}/timeline?limit=100`,
-    "Nothing has happened yet.",
-    (entries) =>
-      log(entries, ({ at, source, type, text, details }) => {
-        const key = `${at} ${source} ${type}`;
-        return { key, at, line: opened(key, text, () => json({ type, ...details })) };
-      }),
-  );
+const timeline = (id) => pages(`/v1/nodes/${id}/timeline?limit=100`, "Nothing has happened yet.", timelineLog);
 
 /** @param {string} id */
 const commands = (id) =>

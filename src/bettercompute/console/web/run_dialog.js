@@ -2,12 +2,12 @@
 /** `Run…`: begin a rollout of a command, a script, sections of the spec, or a version of bcd. It sends the ids of the
  * nodes and no selector, so the nodes that it counts are the nodes that are asked. */
 import { ask } from "./api.js";
-import { copy, copyable } from "./copy.js";
 import { attempt, checkbox, choice, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet, LOCKED } from "./fleet.js";
 import { draw, go, refusal } from "./frame.js";
 import { parsed } from "./inputs.js";
+import { interruption } from "./instances.js";
 import { quiet } from "./lists.js";
 import { commandLine, paceOf, payloadOf, typedOf } from "./run_request.js";
 import { are, counted, listed, named } from "./words.js";
@@ -29,15 +29,12 @@ export const runDialog = (ids, { kind = "inventory.refresh", payload = {} } = {}
     const form = new RunForm(ids, kinds, releases.items);
     form.values.what = kind;
     form.payloads[kind] = typedOf(payload);
-    // One key for the dialog: a second click, or one after a lost answer, starts nothing twice.
-    const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
     formDialog(`Run on ${named(ids)}`, {
       button: "Run",
       content: () => form.view(),
-      beside: () =>
-        h("button", { type: "button", class: "aside", onclick: () => form.copyCommand() }, "Copy as command"),
+      command: () => commandLine(form.body()),
       isReady: () => form.isReady,
-      submit: async () => {
+      submit: async (key) => {
         const { rollout_id } = await ask("/v1/rollouts", { method: "POST", body: form.body(), key }).catch(relabel);
         go(`/console/runs/${rollout_id}`);
       },
@@ -57,7 +54,6 @@ class RunForm {
   #approvers = {};
   #previewed = "";
   #isPreviewing = false;
-  #showsCommand = false;
 
   /** @param {string[]} ids @param {Kind[]} kinds @param {{version: string}[]} releases */
   constructor(ids, kinds, releases) {
@@ -115,12 +111,6 @@ class RunForm {
     };
   }
 
-  copyCommand() {
-    this.#showsCommand = true;
-    draw();
-    queueMicrotask(() => document.querySelectorAll("dialog .copyable code").forEach(copy));
-  }
-
   view() {
     const { ids, values } = this;
     this.#preview();
@@ -140,7 +130,6 @@ class RunForm {
       this.#approvers[values.what] > 0 &&
       checkbox("Skip approval, if the hourly allowance covers it", values, "unbatched"),
       this.#needsCount && field(`Type ${ids.length} to confirm`, values, "count", { inputmode: "numeric" }),
-      this.#showsCommand && this.#command(),
     ];
   }
 
@@ -207,19 +196,12 @@ class RunForm {
     const away = nodes.filter(({ flags, state }) => !(flags & LOCKED) && state !== "connected").length;
     const fate = this.#leavesOutAway ? "will be left out" : "will wait";
     const text = [
+      this.values.what === "node.reboot" && interruption(this.ids),
       locked && `${are(locked)} locked and ${fate}.`,
       away && `${are(away)} away and ${fate}.`,
       this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
     ].filter(Boolean).join(" ");
     return text && h("p", null, h("b", null, text));
-  }
-
-  #command() {
-    try {
-      return copyable(commandLine(this.body()));
-    } catch (error) {
-      return quiet(/** @type {Error} */ (error).message);
-    }
   }
 
   /** Ask how many approvers the kind needs. The API says it only for a valid payload, so try again as that changes. */

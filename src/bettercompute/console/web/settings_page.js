@@ -4,10 +4,11 @@ import { ask } from "./api.js";
 import { copyable } from "./copy.js";
 import { choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { act, frame, go, LOGINS, refusal, ROLES } from "./frame.js";
-import { duration_ms, labels } from "./inputs.js";
+import { act, frame, go, LOGINS, OWNER_LABEL, refusal, ROLES } from "./frame.js";
+import { base64, duration_ms, labels } from "./inputs.js";
 import { nodeLink, pages, quiet, table, tabs, time, top } from "./lists.js";
-import { labelled, size } from "./words.js";
+import { shellLine } from "./run_request.js";
+import { labelled, lasting, size } from "./words.js";
 
 const ADMIN = { needs: "admin" }, OPERATOR = { needs: "operator" };
 
@@ -53,7 +54,8 @@ const apiTokens = () => [
       name: ({ name }) => name,
       role: ({ role }) => role,
       login: ({ login }) => login,
-      nodes: (token) => labelled(token.labels) || "all",
+      for: ({ labels }) =>
+        labels?.[OWNER_LABEL] ? `the customer ${labels[OWNER_LABEL]}` : labelled(labels) || "all nodes",
       made: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
       ends: ({ revoked_at, expires_at }) => revoked_at ? ["revoked ", time(revoked_at)] : time(expires_at) ?? "never",
       "": ({ name, revoked_at }) =>
@@ -68,32 +70,46 @@ const apiTokens = () => [
 ];
 
 function tokenDialog() {
-  const values = { name: "", role: "viewer", login: "", labels: "", lasts: "" };
+  const values = { name: "", role: "viewer", login: "", labels: "", lasts: "", owner: "" };
+  const body = () => {
+    const { name, role, login, lasts } = values, owner = values.owner.trim();
+    /** @type {{owner?: string, login?: string | null, labels?: Record<string, string>}} */
+    const scope = owner ? { owner } : { login: login || null, labels: labels(values.labels) };
+    return { name: name.trim(), role, ttl_ms: duration_ms(lasts), ...scope };
+  };
   formDialog("New API token", {
     button: "Create",
     content: () => [
       field("Name", values, "name", { required: true }),
       fields(
         choice("Role", values, "role", ROLES),
-        choice("Login on nodes", values, "login", [{ value: "", text: "the default" }, ...LOGINS]),
-      ),
-      fields(
-        field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: all" }),
         field("For how long", values, "lasts", { placeholder: "90d; empty: until it is revoked" }),
       ),
+      field("Only for the customer", values, "owner", {
+        placeholder: "an owner of instances; empty: for the provider",
+      }),
+      values.owner.trim()
+        ? quiet(
+          "It sees this customer's instances and no node. As an operator it also starts, stops, rebuilds and enters them.",
+        )
+        : fields(
+          choice("Login on nodes", values, "login", [{ value: "", text: "the default" }, ...LOGINS]),
+          field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: all" }),
+        ),
     ],
+    command: () => {
+      const { name, role, ttl_ms, owner, login, labels = {} } = body();
+      const options = Object.entries({ role, owner, login, ttl: ttl_ms && lasting(ttl_ms) });
+      return shellLine([
+        ...["better-compute", "api-token", "create", name || "NAME"],
+        ...options.flatMap(([option, value]) => value ? [`--${option}`, value] : []),
+        ...Object.entries(labels).flatMap((pair) => ["--label", pair.join("=")]),
+      ]);
+    },
     submit: async () => {
-      const { name, role, login, lasts } = values;
-      const body = {
-        name: name.trim(),
-        role,
-        login: login || null,
-        labels: labels(values.labels),
-        ttl_ms: duration_ms(lasts),
-      };
-      const { token } = await ask("/v1/api-tokens", { method: "POST", body });
+      const { token } = await ask("/v1/api-tokens", { method: "POST", body: body() });
       openDialog(
-        `The token of ${body.name}`,
+        `The token of ${values.name.trim()}`,
         () => [h("p", null, "It is shown only now."), copyable(token), h("div", { class: "buttons" }, closeButton())],
       );
     },
@@ -182,10 +198,7 @@ function secretDialog() {
       field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: as before, and for a new one all" }),
     ],
     submit: () => {
-      const value = btoa(
-        Array.from(new TextEncoder().encode(values.value), (byte) => String.fromCharCode(byte)).join(""),
-      );
-      const body = { value, labels: values.labels.trim() ? labels(values.labels) : null };
+      const body = { value: base64(values.value), labels: values.labels.trim() ? labels(values.labels) : null };
       return ask(`/v1/secrets/${encodeURIComponent(values.name.trim())}`, { method: "PUT", body });
     },
   });

@@ -69,7 +69,7 @@ function sentence(text) {
 function connect() {
   if (!screen) return;
   screen.begin();
-  tunnel = new Tunnel(node, { ...request, terminal: screen.size }, {
+  tunnel = new Tunnel(`/v1/nodes/${encodeURIComponent(node)}`, { ...request, terminal: screen.size }, {
     output: (data) => screen.write(data),
     changed: () => {
       // The size may have changed while the tunnel opened.

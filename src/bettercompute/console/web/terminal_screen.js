@@ -8,6 +8,9 @@ const WAITING_BYTES_MAX = 2 * 1024 * 1024;
 const SKIPPED = "\x18\x1b[0m\r\n[output skipped: it came faster than this page can draw]\r\n";
 // Leave the second screen, stop reporting the mouse, and reset the other modes. The text stays.
 const RESET_MODES = "\x18\x1b[?1047l\x1b[?1000l\x1b[!p";
+const ERASE = "\x18\x1bc";
+
+let areStylesRouted = false;
 
 /** @typedef {{input: (data: Uint8Array) => void, resized: () => void, left: () => void}} Listener */
 
@@ -19,8 +22,8 @@ export async function openScreen(place, listener) {
   );
   const modules = await Promise.all(loading).catch(() => null);
   if (!modules) return null;
-  const [{ Terminal }, { FitAddon }] = modules, { color, backgroundColor } = getComputedStyle(document.body);
-  routeStylesThroughObjectModel();
+  const [{ Terminal }, { FitAddon }] = modules, { color, backgroundColor } = getComputedStyle(place);
+  if (!areStylesRouted) routeStylesThroughObjectModel();
   const fitter = new FitAddon();
   const xterm = new Terminal({
     fontFamily: "ui-monospace, monospace",
@@ -34,17 +37,21 @@ export async function openScreen(place, listener) {
   xterm.loadAddon(fitter);
   xterm.open(place);
   fitter.fit();
-  new ResizeObserver(() => fitter.fit()).observe(place);
+  const observer = new ResizeObserver(() => fitter.fit());
+  observer.observe(place);
+  xterm.loadAddon({ activate() {}, dispose: () => observer.disconnect() });
   return new TerminalScreen(xterm, listener);
 }
 
-class TerminalScreen {
+export class TerminalScreen {
   #xterm;
   /** @type {Uint8Array[]} */
   #waiting = [];
   #waiting_bytes = 0;
   #isDrawing = false;
   #hasSkipped = false;
+  /** @type {(() => unknown) | undefined} */
+  #onDrawn;
 
   /** @param {any} xterm @param {Listener} listener */
   constructor(xterm, { input, resized, left }) {
@@ -79,6 +86,24 @@ class TerminalScreen {
     this.#xterm.focus();
   }
 
+  /** Erase the screen and what was scrolled away. */
+  erase() {
+    this.write(new TextEncoder().encode(ERASE));
+  }
+
+  /** Call back once, when all that was written is on the screen. @param {() => unknown} then */
+  whenDrawn(then) {
+    this.#onDrawn = then;
+    if (!this.#isDrawing) this.#drawNext();
+  }
+
+  /** For a page that goes on without its terminal. */
+  close() {
+    this.#waiting = [];
+    this.#xterm.dispose();
+    document.adoptedStyleSheets = [];
+  }
+
   /** @param {Uint8Array} data */
   write(data) {
     this.#waiting.push(data);
@@ -101,13 +126,17 @@ class TerminalScreen {
     this.#hasSkipped = false;
     const data = this.#take();
     this.#isDrawing = data !== undefined;
-    if (data) this.#xterm.write(data, () => this.#drawNext());
+    if (data) return this.#xterm.write(data, () => this.#drawNext());
+    const then = this.#onDrawn;
+    this.#onDrawn = undefined;
+    then?.();
   }
 }
 
 /** xterm.js writes `<style>` elements and `style` attributes. The policy refuses both, and allows the same rules
  * through the CSS object model, which only our own scripts reach. */
 function routeStylesThroughObjectModel() {
+  areStylesRouted = true;
   const createElement = document.createElement.bind(document), { setAttribute } = Element.prototype;
   document.createElement = (/** @type {string} */ tag) => {
     if (tag !== "style") return createElement(tag);

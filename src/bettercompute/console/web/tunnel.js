@@ -11,20 +11,21 @@ export class Tunnel {
   state = "connecting";
   /** Why it ended, as a sentence. */
   ending = "";
+  /** The reason with which the other side ended it; empty for an orderly end. @type {string | undefined} */
+  reason;
   #socket;
   #listener;
   #clock = new Worker("/console/tunnel_clock.js");
 
-  /** @param {string} node @param {object} request
+  /** @param {string} path of the node or the instance @param {object} request
    * @param {{output: (data: Uint8Array) => void, changed: () => void}} listener */
-  constructor(node, request, listener) {
-    const nodePath = `/v1/nodes/${encodeURIComponent(node)}`;
-    const address = `${location.origin.replace("http", "ws")}${nodePath}/tunnel`;
+  constructor(path, request, listener) {
+    const address = `${location.origin.replace("http", "ws")}${path}/tunnel`;
     const socket = new WebSocket(address, ["bc.tunnel.v1", `bc.token.${session.token}`]);
     socket.binaryType = "arraybuffer";
     socket.onopen = () => socket.send(JSON.stringify(request));
     socket.onmessage = ({ data }) => this.#receive(new Uint8Array(data));
-    socket.onclose = async () => this.#end(socket.protocol ? LOST : await explainRefusal(nodePath));
+    socket.onclose = async () => this.#end(socket.protocol ? LOST : await explainRefusal(path));
     this.#socket = socket;
     this.#listener = listener;
     this.#clock.onmessage = () => this.#tick();
@@ -46,6 +47,10 @@ export class Tunnel {
     this.#send(encodeResize(size));
   }
 
+  close() {
+    this.#end("You have disconnected.");
+  }
+
   /** @param {Uint8Array<ArrayBuffer>} frame */
   #send(frame) {
     if (this.isOpen) this.#socket.send(frame);
@@ -61,6 +66,7 @@ export class Tunnel {
     }
     const { data, closed } = frame;
     if (closed) {
+      this.reason = closed.reason;
       return this.#end(closed.message || closed.reason || `The program ended with exit code ${closed.exit_code}.`);
     }
     this.#become("live");
@@ -92,14 +98,14 @@ export class Tunnel {
   }
 }
 
-/** Browsers hide the answer to a refused upgrade, so ordinary requests find the reason. @param {string} nodePath */
-async function explainRefusal(nodePath) {
+/** Browsers hide the answer to a refused upgrade, so ordinary requests find the reason. @param {string} path */
+async function explainRefusal(path) {
   try {
-    const { node_id, lock, revoked, quarantined } = await ask(nodePath);
+    const { node_id, lock, revoked, quarantined } = await ask(path);
     if (revoked || quarantined) return `The identity of ${node_id} is revoked. Its page says why.`;
     if (lock) return `${node_id} is locked by ${lock.by} (${lock.reason}). An operator can unlock it on its page.`;
     // This is refused too: for the token's rights, or else with what a proxy must pass.
-    await ask(`${nodePath}/tunnel`);
+    await ask(`${path}/tunnel`);
     return LOST;
   } catch (failure) {
     const { status, message } = /** @type {import("./api.js").Failure} */ (failure);

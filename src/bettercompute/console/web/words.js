@@ -47,3 +47,15 @@ export function size(bytes) {
   const power = bytes > 0 ? Math.min(SIZES.length - 1, Math.floor(Math.log2(bytes) / 10)) : 0;
   return `${number(Math.round(10 * bytes / 1024 ** power) / 10)} ${SIZES[power]}`;
 }
+
+/** A size in the largest unit that keeps it whole, as the command line takes it. @param {number} bytes */
+export function exactSize(bytes) {
+  const power = SIZES.findLastIndex((_, index) => bytes % 1024 ** index === 0);
+  return bytes ? `${bytes / 1024 ** power}${SIZES[power]}` : "0";
+}
+
+/** The same for bits a second. @param {number} bits */
+export function exactRate(bits) {
+  const units = ["bit", "kbit", "Mbit", "Gbit"], power = units.findLastIndex((_, index) => bits % 1000 ** index === 0);
+  return bits ? `${bits / 1000 ** power}${units[power]}` : "0";
+}

@@ -1,0 +1,90 @@
+"""`/v1/instance-table`: every instance in a few columns. A caller reads it whole once, then only what has changed.
+
+The tag is a transaction id of the database, so the API keeps nothing and any of its processes can answer.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Depends, Query
+from pydantic import BaseModel
+
+from bettercompute.api import label_scopes
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Id
+from bettercompute.api.schemas import rfc3339
+from bettercompute.protocol import messages
+from bettercompute.store import instance_views
+from bettercompute.store.instance_views import Listed
+
+__all__ = ["router"]
+
+# A page is decoded on the event loop, in about 20 ms.
+_PAGE_ROWS: Final = 2_000
+
+_Row = tuple[str, str, str, str, str, str, list[str], str, int, int, int, bool]
+
+router = APIRouter(prefix="/v1", tags=["instances"])
+
+
+class InstanceTable(BaseModel):
+    """The instances, or those that have changed since a tag. One may come again although it has not changed."""
+
+    tag: str
+    """Pass the first page's as `since` to get only later changes."""
+    whole: bool
+    """True: the pages list every instance, not just changes."""
+    next: str | None
+    """Pass it as `after`, with the same `since`, for the next page."""
+    gone: list[str]
+    """Instances that were deleted."""
+    instances: list[_Row]
+    """Id, name, owner, state, reason, node, addresses, image, vCPUs, memory in bytes, all disks in bytes, suspended."""
+    hosts_away: dict[str, str | None]
+    """For a customer's token, which cannot read `/v1/capacity`: since when each of its hosts that is away has been."""
+
+
+@router.get("/instance-table")
+async def get_instance_table(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    since: Annotated[str, Query(max_length=64, description="An earlier `tag`. Returns only later changes.")] = "",
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+) -> InstanceTable:
+    """Return every instance that the caller may see in a few columns, or what has changed."""
+    database, owner = context.database, caller.owner
+    horizon = await instance_views.horizon(database)
+    # A tag from the future is one of another database.
+    known = int(since) if since.isascii() and since.isdigit() and int(since) <= horizon else None
+    page = await instance_views.page(database, since=known, owner=owner, after=after or "", page_size=_PAGE_ROWS)
+    in_scope = None if owner else await label_scopes.within(database, caller, {one.node_id for one in page})
+    seen = [one for one in page if in_scope is None or one.node_id in in_scope]
+    away = await instance_views.hosts_away(database, owner=owner) if owner else {}
+    return InstanceTable(
+        tag=str(horizon),
+        whole=known is None,
+        next=page[-1].instance_id if len(page) == _PAGE_ROWS else None,
+        gone=[one.instance_id for one in seen if one.state == "deleted"],
+        instances=[_row(one) for one in seen if one.state != "deleted"],
+        hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in away.items()},
+    )
+
+
+def _row(listed: Listed) -> _Row:
+    entry = messages.InstanceSpec.FromString(listed.entry)
+    return (
+        listed.instance_id,
+        entry.name,
+        entry.owner,
+        listed.state,
+        listed.reason,
+        listed.node_id,
+        [address.partition("/")[0] for network in entry.networks for address in network.addresses],
+        entry.image.name,
+        entry.vcpus,
+        entry.memory_bytes,
+        entry.root_disk_bytes + sum(volume.size_bytes for volume in entry.volumes if not volume.deleted),
+        entry.suspended,
+    )

@@ -1,0 +1,101 @@
+// @ts-check
+/** The geometry of the picture of hosts: which columns there are, how large, and the slabs in each. */
+
+/** @typedef {import("./instances.js").Host} Host */
+/** @typedef {import("./instances.js").Instance} Instance */
+/** @typedef {"memory_bytes" | "disk_bytes" | "vcpus"} Measure */
+/** `find`: the text that narrows the view to its hosts.
+ * @typedef {{name: string, find: string, hosts: Host[], total: number, used: number}} Column */
+/** @typedef {{name: string, columns: Column[]}} Group */
+/** `top` is in pixels from the column's foot.
+ * @typedef {{top: number, kind: "usual" | "found" | "broken", instances: Instance[]}} Slab */
+
+export const HOSTS_MAX = 300;
+export const GAP_PX = 2, GROUP_GAP_PX = 14, NAME_PX = 26, NAMED_FROM_PX = 56;
+const WIDTHS_PX = [96, 72, NAMED_FROM_PX, 32, 20, 12, 8, 5, 3], USUAL_WIDTH_PX = 12;
+const HEIGHT_MAX_PX = 150, HEIGHT_MIN_PX = 48, SLAB_MIN_PX = 3;
+// Hosts without a rack make columns of about a rack's size.
+const UNRACKED_PER_COLUMN = 40;
+
+const compare = new Intl.Collator("en", { numeric: true }).compare;
+
+/** Hosts by rack; above `HOSTS_MAX`, racks by site.
+ * @param {Host[]} hosts @param {Measure} measure @param {(host: Host) => string} siteOf @returns {Group[]} */
+export function groupsOf(hosts, measure, siteOf) {
+  /** @param {string} name @param {string} find @param {Host[]} hosts @returns {Column} */
+  function column(name, find, hosts) {
+    const sum = (/** @type {"total" | "free"} */ part) => hosts.reduce((sum, host) => sum + host[part][measure], 0);
+    return { name, find, hosts, total: sum("total"), used: sum("total") - sum("free") };
+  }
+  const sorted = hosts.toSorted((a, b) =>
+    compare(siteOf(a), siteOf(b)) || Number(!a.rack) - Number(!b.rack) || compare(a.rack || "", b.rack || "") ||
+    compare(a.node_id, b.node_id)
+  );
+  const sites = Map.groupBy(sorted, siteOf), hasRacks = hosts.some(({ rack }) => rack);
+  return [...sites].flatMap(([site, ofSite]) => {
+    const racks = [...Map.groupBy(ofSite, ({ rack }) => rack || "")], siteName = sites.size > 1 ? site : "";
+    if (hosts.length <= HOSTS_MAX) {
+      return racks.map(([rack, ofRack]) => ({
+        name: [siteName, hasRacks && (rack ? rackName(rack) : "no rack")].filter(Boolean).join(" · "),
+        columns: ofRack.map((host) => column(host.node_id, `host=${host.node_id}`, [host])),
+      }));
+    }
+    const columns = racks.flatMap(([rack, ofRack]) => {
+      if (rack && ofRack.length <= HOSTS_MAX) {
+        return column(rackName(rack), `${siteName && `site=${site},`}rack=${rack}`, ofRack);
+      }
+      return Array.from({ length: Math.ceil(ofRack.length / UNRACKED_PER_COLUMN) }, (_, index) => {
+        const part = ofRack.slice(index * UNRACKED_PER_COLUMN, (index + 1) * UNRACKED_PER_COLUMN);
+        const ids = part.map(({ node_id }) => node_id);
+        return column(`${ids[0]} to ${ids.at(-1)}`, `host in (${ids.join()})`, part);
+      });
+    });
+    return { name: siteName, columns };
+  });
+}
+
+const rackName = (/** @type {string} */ rack) => /^\d/.test(rack) ? `rack ${rack}` : rack;
+
+/** The width of a column, and the height of the highest. A few columns are wide enough for their names. Many take
+ * several rows, and get narrower than usual only where those would not fit.
+ * @param {Group[]} groups @param {{width: number, height: number}} place */
+export function fitted(groups, place) {
+  /** @param {number} width */
+  function rows(width) {
+    let count = 1, left = place.width;
+    for (const { columns } of groups) {
+      const needed = columns.length * (width + GAP_PX);
+      if (needed > left && left < place.width) [count, left] = [count + 1, place.width];
+      count += Math.ceil(needed / place.width) - 1;
+      left -= needed + GROUP_GAP_PX;
+    }
+    return count;
+  }
+  const height = (/** @type {number} */ width) => Math.floor(place.height / rows(width)) - NAME_PX;
+  const width = WIDTHS_PX.find((one) => one > USUAL_WIDTH_PX ? rows(one) === 1 : height(one) >= HEIGHT_MIN_PX) ??
+    Math.min(...WIDTHS_PX);
+  return { width, height: Math.max(HEIGHT_MIN_PX, Math.min(HEIGHT_MAX_PX, height(width))) };
+}
+
+/** Stack instances to the height of what is sold. Those too thin to see share a slab with others of their kind, and
+ * what is found or broken is never too thin.
+ * @param {Instance[]} guests @param {Measure} measure @param {number} height_px @param {(one: Instance) => Slab["kind"]} kindOf */
+export function slabsOf(guests, measure, height_px, kindOf) {
+  const byKind = Map.groupBy(guests, kindOf), sum = guests.reduce((sum, one) => sum + one[measure], 0);
+  /** @type {Slab[]} */ const slabs = [];
+  let top = 0, stacked = 0;
+  for (const kind of /** @type {const} */ (["found", "usual", "broken"])) {
+    const ofKind = byKind.get(kind) ?? [];
+    /** @type {Instance[]} */ let waiting = [];
+    ofKind.forEach((one, index) => {
+      waiting.push(one);
+      stacked += one[measure];
+      const reached = Math.round(height_px * stacked / sum);
+      if (reached - top < SLAB_MIN_PX && index < ofKind.length - 1) return;
+      top = Math.max(reached, top + (kind === "usual" && slabs.length ? 0 : SLAB_MIN_PX));
+      slabs.push({ top, kind, instances: waiting });
+      waiting = [];
+    });
+  }
+  return slabs;
+}

@@ -1,0 +1,203 @@
+// @ts-check
+/** The picture of how full the hosts are: a column for each host, and in it a slab for each instance. */
+import { h } from "./dom.js";
+import { fleet } from "./fleet.js";
+import { address, asked, draw } from "./frame.js";
+import { fitted, groupsOf, NAMED_FROM_PX, slabsOf } from "./host_columns.js";
+import { BROKEN, guestsOf, hosts, instances } from "./instances.js";
+import { clock, counted, listed, number, size } from "./words.js";
+
+/** @typedef {import("./host_columns.js").Column} Column */
+/** @typedef {import("./host_columns.js").Measure} Measure */
+/** @typedef {import("./instances.js").Instance} Instance */
+/** What a create that is being typed would do: where it goes, and which hosts a reason against it is about.
+ * @typedef {{node_id: string | null, sizes: import("./instances.js").Sizes, lit: Set<string> | null}} Proposal */
+/** `text`: what `found` was made from. `pick`: what a click on a column does.
+ * @typedef {{text: string, found: Set<Instance> | null, proposal: Proposal | null, pick: (column: Column) => void}} Wish */
+
+/** @type {Record<string, Measure>} */
+const MEASURES = { memory: "memory_bytes", disk: "disk_bytes", vCPUs: "vcpus" };
+const HEIGHT_SHARE = 0.34, PROPOSAL_MIN_PX = 6, NODE_HEIGHT_PX = 132;
+
+/** The measure that the address names. */
+export function measured() {
+  const name = Object.keys(MEASURES).find((one) => one.toLowerCase() === asked("show")) ?? "memory";
+  return { name, measure: MEASURES[name] };
+}
+
+/** @param {number} value @param {Measure} measure */
+export const amount = (value, measure) => measure === "vcpus" ? counted(value, "vCPU") : size(value);
+
+/** What is laid out once for each change, and not for each drawing. @type {ReturnType<typeof layout> | null} */
+let drawn = null;
+let place_px = 0;
+const observer = new ResizeObserver(([{ contentRect }]) => {
+  if (!contentRect.width || contentRect.width === place_px) return;
+  place_px = contentRect.width;
+  requestAnimationFrame(draw);
+});
+/** The column, by its `find`, and the height in it that the pointer or the keyboard is at. */
+let pointed = { find: "", at_px: -1 };
+
+/** @param {string} key @param {import("./instances.js").Host[]} shown @param {Set<Instance> | null} found */
+function layout(key, shown, found) {
+  const { measure } = measured(),
+    groups = groupsOf(shown, measure, (host) => fleet.nodes.get(host.node_id)?.site ?? "");
+  const { width, height } = fitted(groups, { width: place_px || innerWidth, height: innerHeight * HEIGHT_SHARE });
+  const columns = groups.flatMap((group) => group.columns);
+  const scale = height / Math.max(1, ...columns.map(({ total }) => total));
+  const fills = new Map(columns.map((column) => [column, filled(column, measure, scale, found)]));
+  return { key, groups, width, height, scale, fills };
+}
+
+/** A column's slabs are its background, so that 300 hosts with 10,000 instances are 300 elements.
+ * @param {Column} column @param {Measure} measure @param {number} scale @param {Set<Instance> | null} found */
+function filled(column, measure, scale, found) {
+  const guests = column.hosts.flatMap(({ node_id }) => guestsOf(node_id));
+  const kindOf = (/** @type {Instance} */ one) =>
+    BROKEN.has(one.state) ? "broken" : found?.has(one) ? "found" : "usual";
+  const slabs = slabsOf(guests, measure, Math.min(column.used, column.total) * scale, kindOf);
+  const top = slabs.at(-1)?.top ?? 0, height = Math.max(Math.round(column.total * scale), top, PROPOSAL_MIN_PX);
+  // In a rack's column the lines between slabs would tell nothing.
+  const line = column.hosts.length > 1 ? 0 : 1;
+  const stops = slabs.map(({ top, kind }) => `var(--slab-${kind}) 0 ${top - line}px, transparent 0 ${top}px`);
+  const backgroundImage = slabs.length ? `linear-gradient(to top, ${stops.join()}, transparent 0)` : "none";
+  return { slabs, top, count: guests.length, style: { height: `${height}px`, backgroundImage } };
+}
+
+/** @param {import("./instances.js").Host[]} shown @param {Wish} wish */
+export function hostFill(shown, wish) {
+  const key = [instances.version, hosts.version, fleet.version, asked("show"), place_px, innerHeight, wish.text].join();
+  const picture = drawn = drawn?.key === key ? drawn : layout(key, shown, wish.found);
+  const columns = [...picture.fills.keys()], current = columns.find(({ find }) => find === pointed.find);
+  const isNamed = picture.width >= NAMED_FROM_PX;
+  /** @param {Column} column */
+  const columnView = (column) =>
+    h(
+      "div",
+      { key: column.find, style: { width: `${picture.width}px` } },
+      button(column, picture, wish, column === (current ?? columns[0])),
+      isNamed && h("span", { "aria-hidden": "true" }, column.name),
+    );
+  return h(
+    "section",
+    { key: "fill", class: wish.found ? "fill finding" : "fill", "aria-label": "how full the hosts are" },
+    h(
+      "div",
+      { class: "racks", role: "toolbar", "aria-label": "hosts", onkeydown: moveFocus, mounted: observe },
+      picture.groups.map(({ name, columns }) =>
+        h("div", { key: name, class: "rack" }, h("div", null, columns.map(columnView)), name && h("span", null, name))
+      ),
+    ),
+    h(
+      "div",
+      { class: "legend" },
+      h("p", { class: "quiet" }, current ? caption(current, picture) : explanation(shown.length, columns.length)),
+      h(
+        "nav",
+        { class: "tabs", "aria-label": "what the columns measure" },
+        Object.keys(MEASURES).map((name) =>
+          h(
+            "a",
+            { href: address({ show: name.toLowerCase() }), "aria-current": name === measured().name && "true" },
+            name,
+          )
+        ),
+      ),
+    ),
+  );
+}
+
+/** @param {Element} element */
+function observe(element) {
+  observer.disconnect();
+  observer.observe(element);
+}
+
+/** @param {Column} column @param {ReturnType<typeof layout>} picture @param {Wish} wish @param {boolean} isTabStop */
+function button(column, picture, { proposal, pick }, isTabStop) {
+  const { top, style } = /** @type {ReturnType<typeof filled>} */ (picture.fills.get(column));
+  const some = (/** @type {(host: import("./instances.js").Host) => unknown} */ test) => column.hosts.some(test);
+  const isLit = some(({ node_id }) => proposal?.lit?.has(node_id));
+  const classes = [
+    "column",
+    some(({ away_since }) => away_since) && "away",
+    !some(({ enabled }) => enabled) && "closed",
+    proposal?.lit && (isLit ? "lit" : "dim"),
+  ];
+  /** @param {string} find @param {number} at_px */
+  const point = (find, at_px) => {
+    pointed = { find, at_px };
+    draw();
+  };
+  const height = proposal && Math.max(PROPOSAL_MIN_PX, proposal.sizes[measured().measure] * picture.scale);
+  return h(
+    "button",
+    {
+      type: "button",
+      class: classes.filter(Boolean).join(" "),
+      style,
+      tabindex: isTabStop ? 0 : -1,
+      "aria-label": summary(column, picture),
+      onclick: () => pick(column),
+      onmousemove: (/** @type {any} */ event) =>
+        point(column.find, event.currentTarget.getBoundingClientRect().bottom - event.clientY),
+      onmouseleave: () => point("", -1),
+      onfocus: () => point(column.find, -1),
+    },
+    some(({ node_id }) => node_id === proposal?.node_id) &&
+      h("span", { class: "proposed", style: { bottom: `${top}px`, height: `${height}px` } }),
+  );
+}
+
+/** The picture is one stop of the Tab key, and arrows move within it. @param {KeyboardEvent} event */
+function moveFocus(event) {
+  const by = { ArrowRight: 1, ArrowLeft: -1, Home: -Infinity, End: Infinity }[event.key];
+  if (by === undefined) return;
+  event.preventDefault();
+  event.stopPropagation();
+  const all = [.../** @type {Element} */ (event.currentTarget).querySelectorAll("button")];
+  all[Math.max(0, Math.min(all.length - 1, all.findIndex((one) => one === event.target) + by))].focus();
+}
+
+/** @param {number} hostCount @param {number} columnCount */
+function explanation(hostCount, columnCount) {
+  const each = hostCount > columnCount ? "A column is a rack" : "A column is a host";
+  return `${counted(hostCount, "host")}. ${each}, as high as its ${measured().name}.`;
+}
+
+/** @param {Column} column @param {ReturnType<typeof layout>} picture */
+function summary(column, picture) {
+  const { name, total, used, hosts } = column, { measure } = measured(), [host] = hosts;
+  const away = hosts.filter(({ away_since }) => away_since).length;
+  return `${name}: ` + [
+    hosts.length > 1 && counted(hosts.length, "host"),
+    counted(picture.fills.get(column)?.count ?? 0, "instance"),
+    `${amount(Math.max(0, total - used), measure)} of ${amount(total, measure)} free`,
+    hosts.length > 1 ? away && `${number(away)} away` : hindrance(host),
+  ].filter(Boolean).join(", ");
+}
+
+/** Why a host takes no instance, or "". @param {import("./instances.js").Host} host */
+const hindrance = ({ away_since, reason }) => away_since ? `away since ${clock(away_since)}` : reason;
+
+/** @param {Column} column @param {ReturnType<typeof layout>} picture */
+function caption(column, picture) {
+  const slab = pointed.at_px < 0 ? null : picture.fills.get(column)?.slabs.find(({ top }) => top >= pointed.at_px);
+  const names = slab?.instances.map(({ name, owner, state }) =>
+    name + (owner && ` of ${owner}`) + (state === "running" ? "" : ` (${state})`)
+  );
+  return [summary(column, picture), names && [" · ", h("b", null, listed(names, 2))]];
+}
+
+/** One host's column, for its page. @param {import("./instances.js").Host} host */
+export function hostColumn(host) {
+  const [{ columns: [column] }] = groupsOf([host], "memory_bytes", () => "");
+  const { style } = filled(column, "memory_bytes", NODE_HEIGHT_PX / Math.max(1, column.total), null);
+  return h("div", {
+    class: host.away_since ? "column away" : "column",
+    role: "img",
+    "aria-label": "its memory",
+    style,
+  });
+}

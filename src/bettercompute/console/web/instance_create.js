@@ -1,0 +1,175 @@
+// @ts-check
+/** `Create…`: a form beside the picture of the hosts, which asks where the instance would go while it is typed. */
+import { ask, read } from "./api.js";
+import { checkbox, choice, field, fields, formView } from "./dialog.js";
+import { h } from "./dom.js";
+import { draw, go } from "./frame.js";
+import { imageChoice, keysField, limitFields, ruleFields, sizeFields, userDataField } from "./instance_fields.js";
+import { createBody, instanceCommand, previewBody } from "./instance_request.js";
+import { hosts } from "./instances.js";
+import { withCode } from "./lists.js";
+import { number } from "./words.js";
+
+/** Who may create, change and delete instances. */
+export const PROVIDER = { needs: "operator", provider: true };
+const TYPING_MS = 150;
+const GIB = 2 ** 30;
+
+/** @typedef {{node_id: string | null, text: string, reasons: Record<string, {count: number, node_ids: string[]}>}} Preview */
+
+/** @type {CreateForm | null} */
+let form = null;
+
+/** Open the form, or give the open one a host. @param {string} [node_id] */
+export function openCreate(node_id) {
+  form ??= new CreateForm();
+  if (node_id !== undefined) form.values.node_id = node_id;
+  draw();
+  queueMicrotask(() => /** @type {HTMLElement | null} */ (document.querySelector(".create input"))?.focus());
+}
+
+function close() {
+  const opener = form?.opener;
+  form = null;
+  draw();
+  queueMicrotask(() => opener?.focus());
+}
+
+export const createPanel = () =>
+  form && h(
+    "aside",
+    {
+      key: form,
+      class: "create",
+      "aria-label": "Create an instance",
+      onkeydown: (/** @type {KeyboardEvent} */ event) => event.key === "Escape" && close(),
+    },
+    h("h2", null, "Create an instance"),
+    form.view(),
+  );
+
+/** What the picture shows of the open form. */
+export const proposal = () => form?.proposal ?? null;
+
+class CreateForm {
+  /** @type {Record<string, any>} */
+  values = { name: "", owner: "", network: "nat", vcpus: "1", memory_bytes: "1GiB", disk_bytes: "10GiB" };
+  opener = /** @type {HTMLElement | null} */ (document.activeElement);
+  /** @type {Preview | null} */ #preview = null;
+  #sizes = { vcpus: 0, memory_bytes: 0, disk_bytes: 0 };
+  #problem = "";
+  /** The question that was asked last, with the state of the hosts at that time. */
+  #asked = "";
+  #isAsking = false;
+  /** The reasons that are pressed and pointed at. */
+  #pressed = "";
+  #pointed = "";
+
+  view = formView({
+    button: "Create",
+    content: () => this.#content(),
+    isReady: () => Boolean(this.values.name.trim() && this.values.image),
+    command: () => instanceCommand("create", this.values.name.trim() || "NAME", createBody(this.values)),
+    submit: async (key) => {
+      const { instance_id } = await ask("/v1/instances", { method: "POST", body: createBody(this.values), key });
+      if (form === this) go(`/console/instances/${instance_id}`);
+    },
+  }, () => form === this && close());
+
+  /** @returns {import("./host_fill.js").Proposal | null} */
+  get proposal() {
+    const preview = this.#preview, reason = preview?.reasons[this.#pointed || this.#pressed];
+    return preview && { node_id: preview.node_id, sizes: this.#sizes, lit: reason ? new Set(reason.node_ids) : null };
+  }
+
+  #content() {
+    const { values } = this;
+    this.#askWhere();
+    const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {any} */ one) => one.name) ?? ["nat"];
+    if (networks.length && !networks.includes(values.network)) values.network = networks[0];
+    const fold = (/** @type {string} */ title, /** @type {any[]} */ ...content) =>
+      h("details", null, h("summary", null, title), h("div", { class: "part" }, content));
+    return [
+      fields(
+        field("Name", values, "name", { required: true, maxlength: 63, placeholder: "web-1" }),
+        field("Owner", values, "owner", { placeholder: "a customer, or none" }),
+      ),
+      fields(imageChoice(values, values.owner.trim()), choice("Network", values, "network", networks)),
+      sizeFields(values, { required: true }),
+      field("Host", values, "node_id", { placeholder: "any that has room; or click on one" }),
+      h("p", { class: "placement", "aria-live": "polite" }, this.#placement()),
+      keysField(values, "ssh-ed25519 AAAA…, one on each line"),
+      h(
+        "div",
+        null,
+        fold(
+          "Volumes and user data",
+          field("Volumes", values, "volumes", { placeholder: "100GiB, 1TiB" }),
+          userDataField(values, "#cloud-config"),
+        ),
+        fold("Firewall and limits", ruleFields(values), limitFields(values)),
+        fold(
+          "Placement and protection",
+          field("Only hosts with", values, "selector", { placeholder: "rack=7,site!=ams1" }),
+          checkbox("Processors of its own", values, "dedicated"),
+          checkbox("Memory in huge pages", values, "huge_pages"),
+          checkbox("Protected from delete and rebuild", values, "protected"),
+        ),
+      ),
+    ];
+  }
+
+  #placement() {
+    const preview = this.#preview;
+    if (!preview) return withCode(this.#problem || "…");
+    const reasons = Object.entries(preview.reasons).sort((a, b) => b[1].count - a[1].count).map(([name, { count }]) => {
+      const point = (/** @type {string} */ to) => () => {
+        this.#pointed = to;
+        draw();
+      };
+      const onclick = () => {
+        this.#pressed = this.#pressed === name ? "" : name;
+        draw();
+      };
+      const marks = { onclick, onmouseenter: point(name), onmouseleave: point("") };
+      const props = { key: name, type: "button", "aria-pressed": String(this.#pressed === name), ...marks };
+      return h("button", props, `${name} ${number(count)}`);
+    });
+    // The API's sentence names the host that comes closest.
+    const closest = /\(([^()]+ free)\)/.exec(preview.text)?.[1];
+    if (!preview.node_id) {
+      return [h("b", { class: "alarm" }, "fits nowhere: "), reasons, closest && h("span", { class: "quiet" }, closest)];
+    }
+    return [
+      h("b", { class: "fits" }, `fits on ${preview.node_id}`),
+      !this.values.node_id && reasons.length > 0 && [h("span", { class: "quiet" }, "not on: "), reasons],
+    ];
+  }
+
+  /** Ask again when the question or a host has changed, one request at a time. */
+  async #askWhere() {
+    if (this.#isAsking) return;
+    const question = () => {
+      try {
+        return JSON.stringify([previewBody(this.values), hosts.version]);
+      } catch (error) {
+        return /** @type {Error} */ (error).message;
+      }
+    };
+    if (question() === this.#asked) return;
+    this.#isAsking = true;
+    await new Promise((resolve) => setTimeout(resolve, TYPING_MS));
+    this.#asked = question();
+    try {
+      const body = previewBody(this.values),
+        { vcpus = 1, memory_bytes = GIB, disk_bytes = 10 * GIB, volumes = [] } = body;
+      this.#preview = await ask("/v1/capacity/preview", { method: "POST", body });
+      const disks = volumes.reduce((/** @type {number} */ sum, /** @type {number} */ one) => sum + one, disk_bytes);
+      this.#sizes = { vcpus, memory_bytes, disk_bytes: disks };
+    } catch (error) {
+      [this.#preview, this.#problem] = [null, /** @type {Error} */ (error).message];
+    }
+    this.#isAsking = false;
+    draw();
+  }
+}

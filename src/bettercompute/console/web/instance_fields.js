@@ -1,0 +1,51 @@
+// @ts-check
+/** The fields that several forms of instances have. */
+import { read } from "./api.js";
+import { checkbox, choice, field, fields } from "./dialog.js";
+import { missing, quiet, withCode } from "./lists.js";
+
+/** @typedef {Record<string, any>} Values */
+
+/** The images that an owner's instance may use. It chooses the first if the chosen one is not among them.
+ * @param {Values} values @param {string} owner @param {string} [except] */
+export function imageChoice(values, owner, except) {
+  const reading = read("/v1/images?limit=500");
+  if (!reading.value) return missing(reading);
+  if (reading.value.next) return field("Image", values, "image", { required: true });
+  const names = /** @type {{name: string, owner: string}[]} */ (reading.value.items)
+    .filter((image) => (!image.owner || image.owner === owner) && image.name !== except).map(({ name }) => name);
+  if (!names.includes(values.image)) values.image = names[0] ?? "";
+  if (names.length) return choice("Image", values, "image", names);
+  return quiet(
+    withCode(`There is no ${except ? "other " : ""}image. The provider adds one with \`better-compute images add\`.`),
+  );
+}
+
+/** @param {Values} values @param {Values} [props] */
+export const sizeFields = (values, props = {}) =>
+  fields(
+    field("vCPUs", values, "vcpus", { inputmode: "numeric", ...props }),
+    field("Memory", values, "memory_bytes", props),
+    field("Disk", values, "disk_bytes", props),
+  );
+
+/** @param {Values} values @param {string} placeholder */
+export const keysField = (values, placeholder) => field("SSH keys", values, "ssh_keys", { rows: 2, placeholder });
+
+/** @param {Values} values @param {string} placeholder */
+export const userDataField = (values, placeholder) => field("User data", values, "user_data", { rows: 4, placeholder });
+
+/** @param {Values} values */
+export const ruleFields = (values) => [
+  field("Allow in", values, "allow", { placeholder: "tcp/80, tcp/22@203.0.113.0/24; empty: the default" }),
+  field("Deny out", values, "deny_out", { placeholder: "tcp/25" }),
+  checkbox("SSH only through the host", values, "ssh_host_only"),
+];
+
+/** @param {Values} values */
+export const limitFields = (values) =>
+  fields(
+    field("Bandwidth", values, "bandwidth_bits_per_second", { placeholder: "100Mbit" }),
+    field("Disk IOPS", values, "disk_iops", { placeholder: "no limit", inputmode: "numeric" }),
+    field("Disk rate", values, "disk_bytes_per_second", { placeholder: "200MiB" }),
+  );

@@ -1,0 +1,95 @@
+// @ts-check
+/** One instance: what it is, what is wrong with it, its console, its usage, and what happened to it. */
+import { read } from "./api.js";
+import { h } from "./dom.js";
+import { customer } from "./frame.js";
+import { instanceActs, isGone, pathOf } from "./instance_acts.js";
+import { usageView } from "./instance_usage.js";
+import { ownerLink } from "./instances_page.js";
+import { facts, mark, missing, nodeLink, pages, quiet, tabs, time, timelineLog, top, withCode } from "./lists.js";
+import { consoleRefusal, serialConsole } from "./serial_console.js";
+import { clock, counted, exactRate, number, size } from "./words.js";
+
+/** @typedef {import("./instance_acts.js").Detail} Detail */
+
+const EVERY_MS = 1_000;
+
+/** The answer about an instance. @param {string} id */
+export const readInstance = (id) => read(`/v1/instances/${id}`, EVERY_MS);
+
+/** @param {string} id */
+export function instancePage(id) {
+  const reading = readInstance(id), instance = reading.value;
+  if (!instance) return [top(h("b", null, id)), missing(reading)];
+  const { name, state, state_since, suspended } = instance;
+  const hasConsole = !consoleRefusal("user") && !isGone(instance) && !(suspended && customer());
+  return [
+    top([mark(state), h("b", null, name), ` ${state} since ${clock(state_since)}`], instanceActs(instance)),
+    notes(instance),
+    overview(instance),
+    tabs({
+      ...(hasConsole && { Console: () => serialConsole(instance) }),
+      Usage: () => usageView(instance),
+      Timeline: () => timeline(instance),
+    }),
+  ];
+}
+
+/** What needs attention. @param {Detail} instance */
+function notes({ state, reason, message, host_away_since, rescue_image, suspended }) {
+  const lines = [
+    (reason || message) && [reason, quiet(withCode(message))],
+    state === "off" &&
+    ["The guest has turned itself off", quiet("It stays off until it is started or its host boots.")],
+    host_away_since && state !== "deleted" && [
+      mark("disconnected"),
+      `Its host is away since ${clock(host_away_since)}`,
+      quiet("This is the last known state. The guest may well be running, and changes wait for the host."),
+    ],
+    rescue_image &&
+    [`In rescue: it boots ${rescue_image}`, quiet("Its own disks are attached. “End rescue” is under More.")],
+    suspended &&
+    ["Suspended", quiet(customer() ? "Only your provider can lift that." : "Its owner may only look at it.")],
+  ].filter(Boolean);
+  return lines.length ? h("ul", { class: "notes" }, lines.map((line) => h("li", null, line))) : null;
+}
+
+/** @param {Detail} one */
+function overview(one) {
+  const joined = (/** @type {any[]} */ ...parts) => parts.filter(Boolean).join(", ");
+  const volumes = one.volumes.map((/** @type {any} */ volume) => `${volume.volume_id} ${size(volume.size_bytes)}`);
+  return h(
+    "div",
+    { class: "halves" },
+    facts({
+      addresses: one.addresses.length > 0 &&
+        [one.addresses.join(", "), h("span", { class: "quiet" }, ` in ${one.network}`)],
+      owner: !customer() && ownerLink(one.owner),
+      host: !customer() && nodeLink(one.node_id),
+      made: [time(one.created_at), one.created_by && ` by ${one.created_by}`, one.protected && "; protected"],
+      id: h("code", null, one.instance_id),
+    }),
+    facts({
+      size: joined(
+        counted(one.vcpus, one.dedicated ? "dedicated vCPU" : "vCPU"),
+        `${size(one.memory_bytes)} of memory${one.huge_pages ? " in huge pages" : ""}`,
+      ),
+      disks: joined(`root ${size(one.disk_bytes)}`, ...volumes),
+      image: one.image,
+      firewall: [
+        one.allow.length && `allows ${one.allow.join(", ")}`,
+        one.deny_out.length && `denies ${one.deny_out.join(", ")} out`,
+        one.ssh_host_only && "SSH only through the host",
+      ].filter(Boolean).join("; "),
+      limits: joined(
+        one.bandwidth_bits_per_second && `${exactRate(one.bandwidth_bits_per_second).replace(/\d+/, "$& ")}/s`,
+        one.disk_iops && `${number(one.disk_iops)} IOPS`,
+        one.disk_bytes_per_second && `${size(one.disk_bytes_per_second)}/s of each disk`,
+      ),
+    }),
+  );
+}
+
+/** @param {Detail} instance */
+const timeline = (instance) =>
+  pages(`${pathOf(instance)}/timeline?limit=100`, "Nothing has happened lately.", timelineLog);

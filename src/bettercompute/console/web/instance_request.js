@@ -1,0 +1,120 @@
+// @ts-check
+/** What the forms of instances mean: the bodies for `/v1/instances`, and the command lines that do the same. */
+import { base64, bitRate, bytes, entries, whole } from "./inputs.js";
+import { shellLine } from "./run_request.js";
+import { exactRate, exactSize } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+/** The fields that are one number: the option, how it is read, and how it is written.
+ * @type {Record<string, [string, (text: string) => number | undefined, (value: number) => string]>} */
+const NUMBERS = {
+  vcpus: ["--vcpus", whole, String],
+  memory_bytes: ["--memory", bytes, exactSize],
+  disk_bytes: ["--disk", bytes, exactSize],
+  bandwidth_bits_per_second: ["--bandwidth", bitRate, exactRate],
+  disk_iops: ["--disk-iops", whole, String],
+  disk_bytes_per_second: ["--disk-rate", (text) => bytes(text, "MiB"), exactSize],
+};
+const LIMITS = ["bandwidth_bits_per_second", "disk_iops", "disk_bytes_per_second"];
+/** @type {Record<string, string>} */
+const TEXTS = { image: "--image", owner: "--owner", network: "--network", node_id: "--node", selector: "--selector" };
+const RULES = ["allow", "deny_out"];
+const SWITCHES = ["ssh_host_only", "dedicated", "huge_pages", "protected", "suspended"];
+const PLACING = [
+  "vcpus",
+  "memory_bytes",
+  "disk_bytes",
+  "volumes",
+  "network",
+  "dedicated",
+  "huge_pages",
+  "node_id",
+  "selector",
+];
+
+/** @param {[string, any][]} pairs @returns {Values} */
+const given = (pairs) =>
+  Object.fromEntries(pairs.filter(([, value]) => value !== undefined && value !== false && value.length !== 0));
+
+/** A size may have a space before its unit. @param {string} [text] */
+const sizes = (text = "") => entries(text.replaceAll(/\s+(?=[a-z])/gi, "")).map((one) => bytes(one));
+
+/** Keys and user data, which create and rebuild take. @param {Values} typed */
+export const seedOf = ({ ssh_keys = "", user_data = "" }) =>
+  given([
+    ["ssh_keys", ssh_keys.split(/\r?\n/).map((/** @type {string} */ line) => line.trim()).filter(Boolean)],
+    ["user_data", user_data.trim() && base64(user_data)],
+  ]);
+
+/** The body of a create, from the fields that were filled in. Throws if one cannot be read. @param {Values} typed */
+export const createBody = (typed) => ({
+  ...given([
+    ...["name", ...Object.keys(TEXTS)].map((name) => pair(name, typed[name]?.trim())),
+    ...Object.entries(NUMBERS).map(([name, [, read]]) => pair(name, read(typed[name]))),
+    ...RULES.map((name) => pair(name, entries(typed[name]))),
+    ...SWITCHES.map((name) => pair(name, typed[name])),
+    ["volumes", sizes(typed.volumes)],
+  ]),
+  ...seedOf(typed),
+});
+
+/** @param {string} name @param {any} value @returns {[string, any]} */
+const pair = (name, value) => [name, value];
+
+/** The part of a create that decides where it goes. @param {Values} typed */
+export const previewBody = (typed) => createBody(Object.fromEntries(PLACING.map((name) => [name, typed[name]])));
+
+/** What the form of a change begins with. @param {Values} instance @returns {Values} */
+export const typedOf = (instance) =>
+  Object.fromEntries([
+    ...Object.entries(NUMBERS).map(([name, [, , write]]) => [name, instance[name] ? write(instance[name]) : ""]),
+    ...RULES.map((name) => [name, instance[name].join(", ")]),
+    ...SWITCHES.map((name) => [name, instance[name]]),
+    ...instance.volumes.map((/** @type {Values} */ one) => [`size of ${one.volume_id}`, exactSize(one.size_bytes)]),
+  ]);
+
+/** The body of a change: only what differs, so that it undoes nothing that somebody else has changed meanwhile.
+ * @param {Values} instance as it was when the form opened @param {Values} typed */
+export function changeBody(instance, typed) {
+  /** @type {Values} */ const body = {};
+  for (const [name, [, read]] of Object.entries(NUMBERS)) {
+    const before = instance[name] ?? 0, value = read(typed[name]) ?? (LIMITS.includes(name) ? 0 : before);
+    if (value !== before) body[name] = value;
+  }
+  for (const name of RULES) {
+    if (entries(typed[name]).join() !== instance[name].join()) body[name] = entries(typed[name]);
+  }
+  for (const name of SWITCHES) if (typed[name] !== instance[name]) body[name] = typed[name];
+  for (const { volume_id, size_bytes } of instance.volumes) {
+    const wanted = bytes(typed[`size of ${volume_id}`]) ?? size_bytes;
+    if (typed[`remove ${volume_id}`]) (body.remove_volumes ??= []).push(volume_id);
+    else if (wanted !== size_bytes) (body.grow_volumes ??= {})[volume_id] = wanted;
+  }
+  return { ...body, ...given([["add_volumes", sizes(typed.volumes)]]) };
+}
+
+/** @param {string} verb @param {string} instance its id, or the name of a new one @param {Values} [body] */
+export function instanceCommand(verb, instance, body = {}) {
+  const option = (/** @type {string} */ name, no = false) => `--${no ? "no-" : ""}${name.replaceAll("_", "-")}`;
+  const each = (/** @type {string} */ flag, /** @type {string[]} */ values) => values.flatMap((one) => [flag, one]);
+  const words = [
+    ...Object.entries(TEXTS).flatMap(([name, flag]) => body[name] ? [flag, body[name]] : []),
+    ...Object.entries(NUMBERS).flatMap(([name, [flag, , write]]) => name in body ? [flag, write(body[name])] : []),
+    ...each("--volume", (body.volumes ?? []).map(exactSize)),
+    ...each("--add-volume", (body.add_volumes ?? []).map(exactSize)),
+    ...each("--grow-volume", Object.entries(body.grow_volumes ?? {}).map(([id, size]) => `${id}=${exactSize(size)}`)),
+    ...each("--remove-volume", body.remove_volumes ?? []),
+    ...RULES.flatMap((name) => body[name]?.length === 0 ? option(name, true) : each(option(name), body[name] ?? [])),
+    ...[...SWITCHES, "off"].flatMap((name) => name in body ? option(name, !body[name]) : []),
+  ];
+  // Both options take a file. Bash and zsh make one of a program's output.
+  const file = (/** @type {string} */ text) => `<(${shellLine(["printf", "%s", text])})`;
+  const userData = body.user_data &&
+    new TextDecoder().decode(Uint8Array.from(atob(body.user_data), (one) => one.charCodeAt(0)));
+  return [
+    shellLine(["better-compute", "instances", verb, instance, ...words]),
+    body.ssh_keys && `--ssh-key ${file(body.ssh_keys.join("\n"))}`,
+    userData && `--user-data ${file(userData)}`,
+  ].filter(Boolean).join(" ");
+}

@@ -1,0 +1,141 @@
+// @ts-check
+/** The instances and their hosts as this page holds them: read whole once, then their changes, while a view shows them. */
+import { ask, news } from "./api.js";
+import { EVERY_MS, fleet, staleness_s } from "./fleet.js";
+import { customer, draw, frame } from "./frame.js";
+import { query } from "./lists.js";
+import { counted } from "./words.js";
+
+/** @typedef {{vcpus: number, memory_bytes: number, disk_bytes: number}} Sizes */
+/** `disk_bytes` includes the volumes.
+ * @typedef {Sizes & {id: string, name: string, owner: string, state: string, reason: string, node_id: string, addresses: string[], image: string, suspended: boolean}} Instance */
+/** @typedef {{node_id: string, enabled: boolean, reason: string, away_since: string | null, rack: string, vcpu_factor: number, instances: number, total: Sizes, free: Sizes}} Host */
+
+/** The states that need somebody's attention. */
+export const BROKEN = new Set(["failed", "lost"]);
+// A view is drawn at least once a second.
+const UNSEEN_MS = 3_000;
+// After a long pause, deleted rows may have left the database, and no change would name them.
+const TAG_LASTS_MS = 3_600_000;
+
+/** @template Item */
+class Feed {
+  /** @type {Map<string, Item>} */ items = new Map();
+  /** Rises with each change, so that views know what they have counted already. */
+  version = 0;
+  /** @type {import("./api.js").Failure | null} */ failure = null;
+  #read;
+  #tag = "";
+  #scope = "";
+  #asked_ms = 0;
+  #heard_ms = 0;
+  #shown_ms = 0;
+  #watched_ms = 0;
+  #isReading = false;
+
+  /** @param {(since: string) => Promise<{tag: string, whole: boolean, gone: string[], changed: [string, Item][]}>} read */
+  constructor(read) {
+    this.#read = read;
+    news.addEventListener("acted", () => this.#asked_ms = 0);
+  }
+
+  /** A view calls this whenever it is drawn. A hidden tab asks nothing. */
+  watch() {
+    const now = Date.now();
+    if (now - this.#watched_ms > UNSEEN_MS) this.#shown_ms = now;
+    this.#watched_ms = now;
+    if (now - this.#asked_ms >= EVERY_MS && !this.#isReading && !document.hidden) this.#refresh();
+    return this;
+  }
+
+  async #refresh() {
+    [this.#isReading, this.#asked_ms] = [true, Date.now()];
+    // No change tells of a node that has entered or left the token's scope.
+    const scope = frame.me?.labels ? [...fleet.nodes.keys()].join() : "";
+    if (scope !== this.#scope || Date.now() - this.#heard_ms > TAG_LASTS_MS) this.#tag = "";
+    try {
+      const { tag, whole, gone, changed } = await this.#read(this.#tag);
+      if (whole) this.items.clear();
+      for (const [id, item] of changed) this.items.set(id, item);
+      for (const id of gone) this.items.delete(id);
+      if (whole || gone.length || changed.length) this.version++;
+      [this.#tag, this.#scope, this.#heard_ms, this.failure] = [tag, scope, Date.now(), null];
+    } catch (failure) {
+      // The control plane may come back with a restored database.
+      [this.#tag, this.failure] = ["", /** @type {import("./api.js").Failure} */ (failure)];
+    }
+    this.#isReading = false;
+    draw();
+  }
+
+  get isRead() {
+    return this.#heard_ms > 0;
+  }
+
+  /** How old this is, in seconds. 0: the connection is good, or no view shows it. */
+  get age_s() {
+    const isShown = Date.now() - this.#watched_ms <= UNSEEN_MS, isFirstRead = !this.isRead && !this.failure;
+    return isShown && !isFirstRead ? staleness_s(this.#heard_ms, this.#shown_ms) : 0;
+  }
+}
+
+/** What a customer, who sees no host, learns about those that are away. @type {Record<string, string>} */
+let customersAway = {};
+
+/** @type {Feed<Instance>} */
+export const instances = new Feed(async (since) => {
+  const pages = [await ask(query("/v1/instance-table", { since }))];
+  while (pages.at(-1).next) pages.push(await ask(query("/v1/instance-table", { since, after: pages.at(-1).next })));
+  const [{ tag, whole, hosts_away }] = pages;
+  customersAway = hosts_away;
+  const changed = pages.flatMap((page) => page.instances).map((row) => {
+    const [id, name, owner, state, reason, node_id, addresses, image, vcpus, memory_bytes, disk_bytes, suspended] = row;
+    const one = {
+      id,
+      name,
+      owner,
+      state,
+      reason,
+      node_id,
+      addresses,
+      image,
+      vcpus,
+      memory_bytes,
+      disk_bytes,
+      suspended,
+    };
+    return /** @type {[string, Instance]} */ ([id, one]);
+  });
+  return { tag, whole, gone: pages.flatMap((page) => page.gone), changed };
+});
+
+/** @type {Feed<Host>} */
+export const hosts = new Feed(async (since) => {
+  const { tag, whole, gone, items } = await ask(query("/v1/capacity", { since }));
+  return { tag, whole, gone, changed: items.map((/** @type {Host} */ host) => [host.node_id, host]) };
+});
+
+/** @param {string} node_id @returns {string | null} */
+export const awaySince = (node_id) =>
+  (customer()
+    ? Object.hasOwn(customersAway, node_id) && customersAway[node_id]
+    : hosts.items.get(node_id)?.away_since) || null;
+
+let grouped = { version: -1, byHost: /** @type {Map<string, Instance[]>} */ (new Map()) };
+
+/** @param {string} node_id */
+export function guestsOf(node_id) {
+  const { version, items } = instances;
+  if (grouped.version !== version) grouped = { version, byHost: Map.groupBy(items.values(), (one) => one.node_id) };
+  return grouped.byHost.get(node_id) ?? [];
+}
+
+/** What a reboot of these nodes does to customers, as a sentence, or "". @param {string[]} node_ids */
+export function interruption(node_ids) {
+  if (!fleet.hasInstances) return "";
+  if (!instances.watch().isRead) return "Counting the instances that this interrupts…";
+  const hit = node_ids.flatMap(guestsOf).filter(({ state }) => state === "running" || state === "starting");
+  const owners = new Set(hit.map(({ owner }) => owner).filter(Boolean)).size;
+  if (!hit.length) return "";
+  return `This interrupts ${counted(hit.length, "instance")}${owners ? ` of ${counted(owners, "owner")}` : ""}.`;
+}

@@ -1,0 +1,115 @@
+// @ts-check
+/** A table of any length: its order, its heads and the keys. Only visible rows are drawn. */
+import { h } from "./dom.js";
+import { draw } from "./frame.js";
+
+const ROW_PX = 32, ROWS_BEYOND = 10;
+const compare = new Intl.Collator("en", { numeric: true }).compare;
+
+/** The table that was drawn last. @type {LongTable<any> | null} */
+let shown = null;
+
+/** @template {{id: string}} Item */
+export class LongTable {
+  /** The ids in the table. @type {string[]} */ order = [];
+  /** The id of the row that the keys are at. */ current = "";
+  /** @type {{key: string, falling: boolean} | null} */ #sorted = null;
+  /** What `order` was made from. */ #arranged = { wish: "", version: -1, isHeld: false };
+
+  /** `usual`: the order until a head is pressed. `pick`: what the key x does.
+   * @param {{label: string, items: Map<string, Item>, usual: (a: Item, b: Item) => number, sortText: (item: Item, column: string) => string, pick?: (id: string) => void}} kind */
+  constructor(kind) {
+    this.kind = kind;
+  }
+
+  /** While somebody works in the table, its rows keep their places and new ones go to the end.
+   * @param {Item[]} found @param {{text: string, version: number, isUsed?: boolean}} by what they were found */
+  arrange(found, { text, version, isUsed = false }) {
+    const wish = JSON.stringify([text, this.#sorted]), before = this.#arranged;
+    isUsed ||= document.querySelector(".table:hover, .table tbody:focus-within") !== null;
+    const isHeld = isUsed && wish === before.wish;
+    if (wish === before.wish && version === before.version && (isHeld || !before.isHeld)) return;
+    this.#arranged = { wish, version, isHeld };
+    this.order = isHeld
+      ? [...new Set([...this.order.filter((id) => this.kind.items.has(id)), ...found.map(({ id }) => id)])]
+      : this.#inOrder(found).map(({ id }) => id);
+  }
+
+  /** @param {Item[]} found */
+  #inOrder(found) {
+    if (!this.#sorted) return found.toSorted(this.kind.usual);
+    const { key, falling } = this.#sorted;
+    return found.map((item) => ({ item, text: this.kind.sortText(item, key) }))
+      .sort((a, b) => (falling ? -1 : 1) * compare(a.text, b.text) || (a.item.id < b.item.id ? -1 : 1))
+      .map(({ item }) => item);
+  }
+
+  /** A head that sorts by its column. @param {string} name */
+  head(name) {
+    const sorted = this.#sorted?.key === name ? this.#sorted : null;
+    const onclick = () => {
+      this.#sorted = sorted?.falling ? null : { key: name, falling: sorted !== null };
+      draw();
+    };
+    const [direction, arrow] = !sorted ? [null, ""] : sorted.falling ? ["descending", " ↓"] : ["ascending", " ↑"];
+    return h("th", { "aria-sort": direction }, h("button", { type: "button", class: "head", onclick }, name + arrow));
+  }
+
+  /** @param {any[]} heads @param {(item: Item) => any[]} cells @param {(item: Item) => string | null} [classOf] */
+  view(heads, cells, classOf = () => null) {
+    shown = this;
+    const { order } = this, drawn = Math.ceil(innerHeight / ROW_PX) + 2 * ROWS_BEYOND;
+    const scrolled = Math.floor((document.querySelector(".table")?.scrollTop ?? 0) / ROW_PX);
+    const first = Math.max(0, Math.min(scrolled - ROWS_BEYOND, order.length - drawn));
+    const space = (/** @type {string} */ key, /** @type {number} */ rows) =>
+      h("tr", { key, class: "space", "aria-hidden": "true" }, h("td", { height: rows * ROW_PX }));
+    const rows = order.slice(first, first + drawn).flatMap((id) => this.kind.items.get(id) ?? []).map((item, index) =>
+      h(
+        "tr",
+        { key: item.id, "data-id": item.id, "aria-rowindex": first + index + 2, class: classOf(item) },
+        cells(item),
+      )
+    );
+    return h(
+      "div",
+      { key: "table", class: "table", onscroll: draw },
+      h(
+        "table",
+        { role: "grid", "aria-label": this.kind.label, "aria-rowcount": order.length + 1 },
+        h("thead", null, h("tr", null, heads)),
+        h(
+          "tbody",
+          null,
+          space("rows before", first),
+          rows,
+          space("rows after", Math.max(0, order.length - first - drawn)),
+        ),
+      ),
+    );
+  }
+}
+
+/** Arrows move, Enter opens, x selects. @param {KeyboardEvent} event */
+export function tableKeys(event) {
+  const place = document.querySelector(".table"), table = shown;
+  if (!place || !table?.order.length) return;
+  const { order } = table, page = Math.max(1, Math.floor(place.clientHeight / ROW_PX) - 2);
+  const moves = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, Home: -Infinity, End: Infinity };
+  const by = /** @type {Record<string, number>} */ (moves)[event.key];
+  table.current = document.activeElement?.closest("tr")?.dataset.id ?? table.current;
+  if (event.key === "x" && order.includes(table.current)) table.kind.pick?.(table.current);
+  if (by === undefined) return;
+  event.preventDefault();
+  const index = Math.max(0, Math.min(order.length - 1, order.indexOf(table.current) + by));
+  table.current = order[index];
+  // The head covers the first row of what is scrolled.
+  const top = index * ROW_PX, bottom = top + 2 * ROW_PX + 4;
+  if (top < place.scrollTop) place.scrollTop = top;
+  else if (bottom > place.scrollTop + place.clientHeight) place.scrollTop = bottom - place.clientHeight;
+  draw();
+  // After the rows are there.
+  queueMicrotask(() => {
+    const row = place.querySelector(`tr[data-id="${CSS.escape(table.current)}"]`);
+    row?.querySelector("a")?.focus({ preventScroll: true });
+  });
+}

@@ -1,0 +1,66 @@
+"""What the web console reads of instances: their rows and the changes to them, and the events of one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from bettercompute.store import json_columns
+from bettercompute.store.database import Queries
+
+__all__ = ["Change", "Listed", "events", "horizon", "hosts_away", "in_use", "page"]
+
+
+class Listed(NamedTuple):
+    """An instance, with its entry still serialized."""
+
+    instance_id: str
+    entry: bytes
+    state: str
+    reason: str
+    node_id: str
+
+
+class Change(NamedTuple):
+    """An event `instance.changed`."""
+
+    id: str
+    at_ms: int
+    payload: Mapping[str, Any]
+
+
+async def horizon(queries: Queries) -> int:
+    """Return the oldest transaction that is still open. Whatever a later read misses is written by it or a later one.
+
+    A time or a counter would not do: a transaction with a lower one may commit after a reader has passed it.
+    """
+    [row] = await queries.fetch("instance_views.horizon")
+    return int(row["horizon"])
+
+
+async def page(queries: Queries, *, since: int | None, owner: str | None, after: str, page_size: int) -> list[Listed]:
+    """Return instances by id: those written since a horizon, deleted ones too, or without one all that exist."""
+    if since is None:
+        rows = await queries.fetch("instance_views.whole", owner=owner, after=after, page_size=page_size)
+    else:
+        rows = await queries.fetch(
+            "instance_views.written_since", horizon=since, owner=owner, after=after, page_size=page_size
+        )
+    return [Listed(*[row[name] for name in Listed._fields]) for row in rows]
+
+
+async def hosts_away(queries: Queries, *, owner: str) -> dict[str, int]:
+    """Return since when (Unix ms) each host of an owner's instances is away, for those that are."""
+    return {row["node_id"]: row["since_ms"] for row in await queries.fetch("instance_views.hosts_away", owner=owner)}
+
+
+async def in_use(queries: Queries) -> bool:
+    """Return whether a host is enabled or an instance exists."""
+    [row] = await queries.fetch("instance_views.in_use")
+    return bool(row["in_use"])
+
+
+async def events(queries: Queries, *, instance_id: str, before: str, page_size: int) -> list[Change]:
+    """Return the next older changes of an instance's state before the id `before`, newest first."""
+    rows = await queries.fetch("instance_views.events", instance_id=instance_id, before=before, page_size=page_size)
+    return [Change(row["id"], row["at_ms"], json_columns.decode(row["payload"])) for row in rows]

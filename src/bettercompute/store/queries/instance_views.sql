@@ -1,0 +1,42 @@
+-- name: instance_views.horizon
+-- other: read; every transaction before this one has ended
+SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS horizon;
+
+-- name: instance_views.whole
+-- other: read
+SELECT i.instance_id, i.entry, i.state, i.reason, a.node_id
+  FROM instances i JOIN allocations a ON a.allocation_id = i.allocation_id
+ WHERE i.instance_id > :after AND i.state <> 'deleted' AND (:owner::text IS NULL OR i.owner = :owner)
+ ORDER BY i.instance_id
+ LIMIT :page_size;
+
+-- name: instance_views.written_since
+-- other: read; rows that were restored from another server may name transactions that are still to come
+WITH written AS MATERIALIZED (
+  SELECT instance_id, allocation_id, entry, owner, state, reason FROM instances
+   WHERE written_in >= :horizon::bigint::text::xid8 AND written_in < pg_snapshot_xmax(pg_current_snapshot()))
+SELECT i.instance_id, i.entry, i.state, i.reason, a.node_id
+  FROM written i JOIN allocations a ON a.allocation_id = i.allocation_id
+ WHERE i.instance_id > :after AND (:owner::text IS NULL OR i.owner = :owner)
+ ORDER BY i.instance_id
+ LIMIT :page_size;
+
+-- name: instance_views.hosts_away
+-- other: read; the hosts of an owner's instances that have no session
+SELECT n.node_id, to_ms(n.state_changed_at) AS since_ms
+  FROM nodes n
+ WHERE n.state <> 'connected' AND n.node_id IN (
+         SELECT a.node_id FROM instances i JOIN allocations a ON a.allocation_id = i.allocation_id
+          WHERE i.owner = :owner AND i.state <> 'deleted');
+
+-- name: instance_views.in_use
+-- other: read
+SELECT EXISTS (SELECT FROM capacity WHERE enabled) OR EXISTS (SELECT FROM allocations WHERE state <> 'ended') AS in_use;
+
+-- name: instance_views.events
+-- other: read, newest first
+SELECT id, payload::text AS payload, to_ms(created_at) AS at_ms
+  FROM outbox
+ WHERE type = 'instance.changed' AND payload ->> 'instanceId' = :instance_id AND id < :before
+ ORDER BY id DESC
+ LIMIT :page_size;
