@@ -21,6 +21,7 @@ from bettercompute.api import (
     gate,
     gateways,
     images,
+    instance_views,
     instances,
     kinds,
     networks,
@@ -125,6 +126,7 @@ def create_app(context: ApiContext) -> FastAPI:
         tunnels.router,
         capacity.router,
         instances.router,
+        instance_views.router,
         images.router,
         networks.router,
     ):
