@@ -1,0 +1,264 @@
+"""What an instance's entry may contain. The same rules apply to a request and to an entry that a host reports."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import ipaddress
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from bettercompute.capacity import images, rules
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import (
+    KIB,
+    MAX_INTEGER,
+    MAX_SENTENCE_CHARS,
+    MAX_SSH_KEYS,
+    MAX_VOLUMES,
+    MIB,
+    SHA256_BYTES,
+)
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import printable, shown
+
+__all__ = [
+    "DEFAULT_DISK_BYTES",
+    "DEFAULT_MEMORY_BYTES",
+    "check_entry",
+    "check_fits_image",
+    "check_name",
+    "check_owner",
+    "check_user_data",
+    "checked_disk",
+    "checked_limits",
+    "checked_memory",
+    "checked_vcpus",
+    "checked_volumes",
+    "parse_ssh_keys",
+    "plain_addresses",
+]
+
+DEFAULT_MEMORY_BYTES: Final = 1 << 30
+DEFAULT_DISK_BYTES: Final = 10 << 30
+
+# More need an emulated IOMMU.
+_VCPUS_MAX: Final = 255
+_MEMORY_BYTES: Final = (16 * MIB, 64 << 40)
+_DISK_BYTES: Final = (MIB, 1 << 50)
+# Lower limits would keep a guest from booting. They are usually a number whose unit was forgotten.
+_DISK_IOPS: Final = (10, MAX_INTEGER)
+_DISK_BYTES_PER_SECOND: Final = (64 * KIB, 1 << 40)
+_BITS_PER_SECOND: Final = (64_000, 10**12)
+_USER_DATA_BYTES_MAX: Final = 64 * KIB
+# Keys are the largest part of an entry, and a host's entries share one budget (`sections`).
+_SSH_KEYS_CHARS_MAX: Final = 16 * KIB
+
+_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+# The value of the label scope of a customer's token.
+_OWNER: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{0,256}")
+_ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_WORD: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_MAC: Final = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}")
+# Options such as `from="..."` may stand before the type.
+_SSH_KEY: Final = re.compile(r"(?:^| )((?:ssh|ecdsa|sk)-[a-z0-9@.-]{1,60}) ([A-Za-z0-9+/=]+)(?= |$)")
+_LENGTH_BYTES: Final = 4
+_WANTED: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED, messages.INSTANCE_STATE_DELETED)
+
+
+def check_name(name: str) -> None:
+    """Refuse what cannot be a guest's host name."""
+    if not _NAME.fullmatch(name):
+        raise _refuse(
+            f"{shown(name)} cannot name an instance, because it becomes the guest's host name: use up to 63 "
+            "lower-case letters, digits and inner hyphens, such as web-1"
+        )
+
+
+def check_owner(owner: str) -> None:
+    """Refuse an owner for which no token can be made. Empty means none."""
+    if not _OWNER.fullmatch(owner):
+        raise _refuse(f"{shown(owner)} cannot name an owner: use up to 256 letters, digits and any of . _ : / @ + ~ -")
+
+
+def checked_vcpus(vcpus: int) -> int:
+    """Return a number of vCPUs, or refuse it."""
+    if not 1 <= vcpus <= _VCPUS_MAX:
+        raise _refuse(f"an instance cannot have {vcpus} vCPUs: give --vcpus a number from 1 to {_VCPUS_MAX}")
+    return vcpus
+
+
+def checked_memory(size_bytes: int) -> int:
+    """Return a size of memory, rounded up to whole MiB, or refuse it."""
+    return _checked_size(size_bytes, _MEMORY_BYTES, option="--memory", example="2GiB")
+
+
+def checked_disk(size_bytes: int, *, option: str = "--disk") -> int:
+    """Return the size of a disk, rounded up to whole MiB, or refuse it."""
+    return _checked_size(size_bytes, _DISK_BYTES, option=option, example="20GiB")
+
+
+def checked_volumes(sizes_bytes: Iterable[int]) -> list[int]:
+    """Return the sizes of an instance's volumes, rounded up to whole MiB, or refuse them."""
+    sizes = [checked_disk(size_bytes, option="--volume") for size_bytes in sizes_bytes]
+    if len(sizes) > MAX_VOLUMES:
+        raise _refuse(f"an instance cannot have {len(sizes)} volumes: use at most {MAX_VOLUMES} larger ones")
+    return sizes
+
+
+def _checked_size(size_bytes: int, bounds: tuple[int, int], *, option: str, example: str) -> int:
+    least, most = bounds
+    if not least <= size_bytes <= most:
+        raise _refuse(
+            f"{option} cannot be {format_size(size_bytes)}: give a size from {format_size(least)} to "
+            f"{format_size(most)} with its unit, such as {example}"
+        )
+    return -(-size_bytes // MIB) * MIB
+
+
+def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None) -> None:
+    """Refuse a root disk that is smaller than the disk in its image. If that is not known, the host checks it."""
+    if image_bytes is not None and disk_bytes < image_bytes:
+        raise _refuse(
+            f"a disk of {format_size(disk_bytes)} is smaller than image {image}, which has {format_size(image_bytes)}: "
+            f"the instance needs at least --disk {-(-image_bytes // MIB)}MiB"
+        )
+
+
+def checked_limits(*, disk_iops: int, disk_bytes_per_second: int, bits_per_second: int) -> messages.InstanceLimits:
+    """Return limits, or refuse them. 0 means none."""
+    for value, (least, most), option, unit, example in (
+        (disk_iops, _DISK_IOPS, "--disk-iops", "operations", "1000"),
+        (disk_bytes_per_second, _DISK_BYTES_PER_SECOND, "--disk-rate", "bytes", "100MiB"),
+        (bits_per_second, _BITS_PER_SECOND, "--bandwidth", "bits", "100Mbit"),
+    ):
+        if value and not least <= value <= most:
+            raise _refuse(
+                f"{option} cannot be {value:,} {unit} a second: give from {least:,} to {most:,}, such as {example}, "
+                "or 0 for no limit"
+            )
+    return messages.InstanceLimits(
+        disk_iops=disk_iops, disk_bytes_per_second=disk_bytes_per_second, bandwidth_bits_per_second=bits_per_second
+    )
+
+
+def check_user_data(user_data: bytes) -> None:
+    """Refuse user data that are too large. What they mean is cloud-init's business."""
+    if len(user_data) > _USER_DATA_BYTES_MAX:
+        raise _refuse(
+            f"the user data have {len(user_data):,} bytes, and the limit is {_USER_DATA_BYTES_MAX:,}: compress them "
+            "with gzip, which cloud-init reads, or `#include` a URL"
+        )
+
+
+def parse_ssh_keys(texts: Iterable[str]) -> list[str]:
+    """Return the public keys in texts of the form of `authorized_keys`, one line for each.
+
+    No refusal quotes a text, because it may be a secret.
+    """
+    keys: list[str] = []
+    for text in texts:
+        if "PRIVATE KEY" in text or "PuTTY-User-Key-File" in text:
+            raise _refuse(
+                "an SSH key is a private key, which should never leave your machine: give the public one, whose file "
+                "name ends in .pub"
+            )
+        if "PUBLIC KEY" in text and "---" in text.lstrip("\ufeff \r\n")[:3]:
+            raise _refuse("an SSH key is not in OpenSSH's format: convert it with `ssh-keygen -i -f FILE`")
+        lines = [line for line in map(printable, text.split("\n")) if line and not line.startswith("#")]
+        if not lines or not all(map(_is_public_key, lines)):
+            raise _refuse(
+                "an SSH key is incomplete or no public key: give a file such as ~/.ssh/id_ed25519.pub, in which each "
+                "key is one line that begins with its type, such as `ssh-ed25519 AAAA...`"
+            )
+        keys += lines
+    keys = list(dict.fromkeys(keys))
+    if len(keys) > MAX_SSH_KEYS or sum(map(len, keys)) > _SSH_KEYS_CHARS_MAX:
+        raise _refuse(
+            f"there are {len(keys)} SSH keys with {sum(map(len, keys)):,} characters, and the limit is {MAX_SSH_KEYS} "
+            f"with {_SSH_KEYS_CHARS_MAX:,}: add the others by user data"
+        )
+    return keys
+
+
+def _is_public_key(line: str) -> bool:
+    """Check the key's framing (RFC 4253, 6.6), which finds one that was cut when it was pasted."""
+    key = _SSH_KEY.search(line) if len(line) <= MAX_SENTENCE_CHARS else None
+    if key is None:
+        return False
+    try:
+        blob = base64.b64decode(key[2], validate=True)
+    except binascii.Error:
+        return False
+    if not blob.startswith(len(key[1]).to_bytes(_LENGTH_BYTES) + key[1].encode()):
+        return False
+    if "-cert-" in key[1]:
+        return True  # a certificate also has fields without a length
+    position, fields = 0, 0
+    while position < len(blob):
+        position += _LENGTH_BYTES + int.from_bytes(blob[position : position + _LENGTH_BYTES])
+        fields += 1
+    return position == len(blob) and fields > 1
+
+
+def plain_addresses(entry: messages.InstanceSpec) -> list[str]:
+    """Return the guest's own addresses, without their prefix lengths."""
+    return [address.partition("/")[0] for network in entry.networks for address in network.addresses]
+
+
+def check_entry(entry: messages.InstanceSpec) -> None:
+    """Refuse an entry that no request could have made. Its texts and lists must be within the protocol's limits."""
+    if not (_ID.fullmatch(entry.instance_id) and _ID.fullmatch(entry.allocation_id)):
+        raise _refuse("its ids are not UUIDs")
+    if entry.state not in _WANTED or entry.changed_at_ms <= 0 or entry.device_ids:
+        raise _refuse("it lacks a wanted state or a time, or it has devices")
+    check_name(entry.name)
+    check_owner(entry.owner)
+    checked_vcpus(entry.vcpus)
+    checked_memory(entry.memory_bytes)
+    checked_disk(entry.root_disk_bytes)
+    checked_volumes(volume.size_bytes for volume in entry.volumes)
+    checked_limits(
+        disk_iops=entry.limits.disk_iops,
+        disk_bytes_per_second=entry.limits.disk_bytes_per_second,
+        bits_per_second=entry.limits.bandwidth_bits_per_second,
+    )
+    for image in (entry.image, *([entry.rescue_image] if entry.HasField("rescue_image") else [])):
+        images.check_name(image.name)
+        images.check_url(image.url)
+        if len(image.sha256) != SHA256_BYTES:
+            raise _refuse("an image lacks its hash")
+    policy = entry.network_policy
+    if (
+        parse_ssh_keys(entry.ssh_authorized_keys) != list(entry.ssh_authorized_keys)
+        or rules.ingress(rules.allow_texts(policy)) != list(policy.ingress)
+        or rules.egress(rules.deny_out_texts(policy)) != list(policy.egress)
+    ):
+        raise _refuse("its keys or rules are not in the form that the control plane writes")
+    _check_network(entry)
+    if not all(map(_WORD.fullmatch, (entry.runtime, entry.networks[0].name, *(v.volume_id for v in entry.volumes)))):
+        raise _refuse("its runtime, its network or a volume has no valid name")
+
+
+def _check_network(entry: messages.InstanceSpec) -> None:
+    if len(entry.networks) != 1 or not _MAC.fullmatch(entry.networks[0].mac_address):
+        raise _refuse("it does not have one network with a hardware address")
+    network = entry.networks[0]
+    try:
+        addresses = [ipaddress.ip_interface(address) for address in network.addresses]
+        for server in network.nameservers:
+            ipaddress.ip_address(server)
+    except ValueError:
+        raise _refuse("an address or a name server is not an IP address") from None
+    forms = sorted((address.version, address.network.prefixlen) for address in addresses)
+    if forms not in ([(4, 31)], [(6, 64)], [(6, 112)], [(4, 31), (6, 64)], [(4, 31), (6, 112)]) or any(
+        "%" in text for text in (*network.addresses, *network.nameservers)
+    ):
+        raise _refuse("its addresses are not those of one guest")
+
+
+def _refuse(message: str) -> Refused:
+    return refuse(Reason.BAD_REQUEST, message)

@@ -1,0 +1,271 @@
+"""Instances and their usage. An instance changes only under the lock on its host's row of `capacity`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import date
+from typing import Final
+
+from bettercompute.capacity.sections import Learned, weight
+from bettercompute.capacity.states import State, state_of
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.protocol import messages
+from bettercompute.store.columns import columns
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = [
+    "EVERYTHING",
+    "DayOfUsage",
+    "Host",
+    "Instance",
+    "Scope",
+    "delete_ended",
+    "get",
+    "get_many",
+    "host",
+    "list_page",
+    "lock_adoptions",
+    "lock_name",
+    "named",
+    "of_host",
+    "put",
+    "put_usage",
+    "usage",
+    "weight_of_host",
+]
+
+# Sorts after every id.
+_LAST_ID: Final = "g"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Instance:
+    """An instance: what is wanted, and what its host has signed about that."""
+
+    entry: messages.InstanceSpec
+    node_id: str
+    reported: int
+    state: State
+    reason: str
+    message: str
+    state_since_ms: int
+    created_at_ms: int
+    created_by: str
+    host_away_since_ms: int | None
+
+    @property
+    def instance_id(self) -> str:
+        """Return its id."""
+        return self.entry.instance_id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scope:
+    """Which instances somebody may see."""
+
+    owner: str | None = None
+    """None: those of every owner."""
+    labels: Sequence[Requirement] = ()
+    """What their hosts must have. Each requirement has a single value."""
+
+
+EVERYTHING: Final = Scope()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """What the controller needs to know of a host, and the database's time."""
+
+    enabled: bool
+    statement: messages.AttestedReportBody | None
+    """Its newest report whose signature was verified."""
+    problem: str
+    """Reason and message of the condition that was asked for. Empty: it does not hold."""
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DayOfUsage:
+    """What an instance has used on one day (UTC)."""
+
+    instance_id: str
+    name: str
+    owner: str
+    day: date
+    running_ms: int
+    cpu_ms: int
+    received_bytes: int
+    sent_bytes: int
+
+
+async def get(queries: Queries, instance_id: str) -> Instance | None:
+    """Return an instance, also a deleted one."""
+    return next(iter(await get_many(queries, [instance_id])), None)
+
+
+async def get_many(queries: Queries, instance_ids: Sequence[str]) -> list[Instance]:
+    """Return those of these instances that exist, ordered by id."""
+    rows = await queries.fetch("instances.get", instance_ids=list(instance_ids)) if instance_ids else []
+    return [
+        Instance(
+            **{name: row[name] for name in Instance.__dataclass_fields__}
+            | {"entry": messages.InstanceSpec.FromString(row["entry"]), "state": State(row["state"])}
+        )
+        for row in rows
+    ]
+
+
+async def list_page(
+    queries: Queries,
+    scope: Scope = EVERYTHING,
+    *,
+    after: str = "",
+    page_size: int,
+    beginning: str = "",
+    name: str | None = None,
+    node_id: str | None = None,
+    state: State | None = None,
+    with_deleted: bool = False,
+) -> list[Instance]:
+    """Return instances in the order of their ids, which is that of their age. `beginning` is a prefix of the id."""
+    rows = await queries.fetch(
+        "instances.choose",
+        after=after,
+        page_size=page_size,
+        beginning=beginning,
+        name=name,
+        node_id=node_id,
+        state=state,
+        with_deleted=with_deleted,
+        **_arguments(scope),
+    )
+    return await get_many(queries, [row["instance_id"] for row in rows])
+
+
+async def named(queries: Queries, name: str, *, owner: str | None) -> dict[str, State]:
+    """Return the states of the instances with this name that are not deleted, by id. None: of any owner."""
+    rows = await queries.fetch("instances.named", name=name)
+    return {row["instance_id"]: State(row["state"]) for row in rows if owner in {None, row["owner"]}}
+
+
+async def lock_name(transaction: Transaction, name: str, *, owner: str) -> int:
+    """Wait for other creates of this name. Return the database's time."""
+    [row] = await transaction.fetch("instances.lock_name", name=name, owner=owner)
+    return int(row["now_ms"])
+
+
+async def lock_adoptions(transaction: Transaction) -> None:
+    """Wait for other hosts that report instances which the rows lack."""
+    await transaction.execute("instances.lock_adoptions")
+
+
+async def of_host(queries: Queries, node_id: str, *, statuses: Sequence[messages.InstanceStatus]) -> list[Instance]:
+    """Return a host's instances that have not ended, and every instance that shares an id with one of the statuses."""
+    rows = await queries.fetch(
+        "instances.of_host",
+        node_id=node_id,
+        instance_ids=[status.instance_id for status in statuses],
+        allocation_ids=[status.allocation_id for status in statuses],
+    )
+    return await get_many(queries, [row["instance_id"] for row in rows])
+
+
+async def weight_of_host(queries: Queries, node_id: str) -> int:
+    """Return how much of `sections.HOST_BYTES_MAX` a host's entries take."""
+    [row] = await queries.fetch("instances.weight", node_id=node_id)
+    return weight(entries_bytes=row["entries_bytes"], count=row["count"])
+
+
+async def put(transaction: Transaction, changed: Sequence[Learned], *, created_by: str) -> None:
+    """Insert or update instances of one host, whose lock the caller holds."""
+    rows = [
+        (
+            *(item.entry.instance_id, item.entry.allocation_id, item.entry.SerializeToString(deterministic=True)),
+            *(item.entry.name, item.entry.owner, item.reported),
+            *(state_of(wanted=item.entry.state, reported=item.reported), item.reason, item.message),
+        )
+        for item in changed
+    ]
+    await transaction.execute(
+        "instances.put",
+        created_by=created_by,
+        **columns(
+            rows,
+            *("instance_ids", "allocation_ids", "entries"),
+            *("names", "owners", "reported"),
+            *("states", "reasons", "messages"),
+        ),
+    )
+
+
+async def host(queries: Queries, node_id: str, *, condition: str) -> Host | None:
+    """Return a host. None: the node has no row in `capacity`."""
+    row = await queries.fetch_one("instances.host", node_id=node_id, condition=condition)
+    if row is None:
+        return None
+    body = row["attested_body"]
+    return Host(
+        enabled=row["enabled"],
+        statement=None if body is None else messages.AttestedReportBody.FromString(body),
+        problem=row["problem"] or "",
+        now_ms=row["now_ms"],
+    )
+
+
+async def put_usage(transaction: Transaction, learned: Sequence[Learned], *, at_ms: int) -> None:
+    """Store the sums that a host signed at a time."""
+    rows = [
+        (
+            item.entry.allocation_id,
+            item.entry.instance_id,
+            used.running_ms,
+            used.cpu_ms,
+            used.received_bytes,
+            used.sent_bytes,
+        )
+        for item in learned
+        if (used := item.usage) is not None
+    ]
+    if rows:
+        names = ("allocation_ids", "instance_ids", "running_ms", "cpu_ms", "received_bytes", "sent_bytes")
+        await transaction.execute("instances.put_usage", at_ms=at_ms, **columns(rows, *names))
+
+
+async def usage(
+    queries: Queries,
+    scope: Scope = EVERYTHING,
+    *,
+    instance_id: str | None = None,
+    from_day: date = date.min,
+    until_day: date = date.max,
+    after: tuple[str, date] = ("", date.min),
+    page_size: int,
+) -> list[DayOfUsage]:
+    """Return usage by instance and day, without `until_day`."""
+    after_id, after_day = max(after, (instance_id or "", date.min))
+    rows = await queries.fetch(
+        "instances.usage",
+        after_id=after_id,
+        after_day=after_day,
+        last_id=instance_id or _LAST_ID,
+        from_day=from_day,
+        until_day=until_day,
+        page_size=page_size,
+        **_arguments(scope),
+    )
+    return [DayOfUsage(**{name: row[name] for name in DayOfUsage.__dataclass_fields__}) for row in rows]
+
+
+async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
+    """Delete allocations that ended long ago, with their instances and usage. Return their number."""
+    return len(await queries.fetch("instances.delete_ended", older_than_ms=older_than_ms, batch_size=batch_size))
+
+
+def _arguments(scope: Scope) -> dict[str, object]:
+    return {
+        "owner": scope.owner,
+        "keys": [item.key for item in scope.labels],
+        "sources": [item.source.value for item in scope.labels],
+        "label_values": [item.values[0] if item.values else "" for item in scope.labels],
+    }

@@ -1,0 +1,136 @@
+-- Instances and their usage. An instance changes only under the lock on its host's row of `capacity`.
+
+-- name: instances.get
+-- other: read
+SELECT i.entry, a.node_id, i.reported, i.state, i.reason, i.message, to_ms(i.state_since) AS state_since_ms,
+       to_ms(i.created_at) AS created_at_ms, i.created_by,
+       CASE WHEN n.state <> 'connected' AND a.state <> 'ended'
+            THEN to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed_at)) END AS host_away_since_ms
+  FROM instances i JOIN allocations a USING (allocation_id)
+  LEFT JOIN nodes n ON n.node_id = a.node_id
+  LEFT JOIN node_sessions s ON s.node_id = a.node_id
+ WHERE i.instance_id = ANY (:instance_ids::text[])
+ ORDER BY i.instance_id;
+
+-- name: instances.choose
+-- other: read; `g` sorts after every hexadecimal digit, so an empty beginning matches all ids
+SELECT i.instance_id
+  FROM instances i JOIN allocations a USING (allocation_id)
+ WHERE i.instance_id > :after AND i.instance_id >= :beginning AND i.instance_id < :beginning || 'g'
+   AND (:with_deleted::boolean OR i.state <> 'deleted')
+   AND (:owner::text IS NULL OR i.owner = :owner)
+   AND (:name::text IS NULL OR i.name = :name)
+   AND (:state::text IS NULL OR i.state = :state)
+   AND (:node_id::text IS NULL OR a.node_id = :node_id)
+   AND NOT EXISTS (
+         SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
+          WHERE NOT EXISTS (
+                  SELECT FROM node_labels l
+                   WHERE l.node_id = a.node_id AND l.source = wanted.source AND l.key = wanted.key
+                     AND l.value = wanted.value))
+ ORDER BY i.instance_id
+ LIMIT :page_size;
+
+-- name: instances.named
+-- other: read; a statement of its own, so that even a generic plan uses the index of names
+SELECT instance_id, owner, state FROM instances WHERE name = :name AND state <> 'deleted' ORDER BY instance_id;
+
+-- name: instances.lock_name
+-- other: makes creates of one owner and name take turns; taken before the lock on capacity
+SELECT pg_advisory_xact_lock(hashtextextended(:owner::text || '/' || :name::text, 0)) AS locked,
+       to_ms(compute_now()) AS now_ms;
+
+-- name: instances.of_host
+-- other: read under the host's lock; its instances, and those whose ids its report names
+SELECT i.instance_id FROM allocations a JOIN instances i USING (allocation_id)
+ WHERE a.node_id = :node_id AND a.state <> 'ended'
+UNION
+SELECT instance_id FROM instances WHERE instance_id = ANY (:instance_ids::text[])
+UNION
+SELECT instance_id FROM instances WHERE allocation_id = ANY (:allocation_ids::text[]);
+
+-- name: instances.weight
+-- other: read under the host's lock
+SELECT count(*) AS count, coalesce(sum(octet_length(i.entry)), 0) AS entries_bytes
+  FROM allocations a JOIN instances i USING (allocation_id)
+ WHERE a.node_id = :node_id AND a.state <> 'ended';
+
+-- name: instances.put
+-- other: under the host's lock
+INSERT INTO instances AS i (instance_id, allocation_id, entry, name, owner, reported, state, reason, message, created_by)
+SELECT u.*, :created_by
+  FROM unnest(:instance_ids::text[], :allocation_ids::text[], :entries::bytea[], :names::text[], :owners::text[],
+              :reported::smallint[], :states::text[], :reasons::text[], :messages::text[]) AS u
+ON CONFLICT (instance_id) DO UPDATE
+  SET entry = excluded.entry, reported = excluded.reported, state = excluded.state, reason = excluded.reason,
+      message = excluded.message,
+      state_since = CASE WHEN i.state = excluded.state THEN i.state_since ELSE compute_now() END;
+
+-- name: instances.lock_adoptions
+-- other: makes hosts take turns in reporting instances that the rows lack, so that no two get the same id
+SELECT pg_advisory_xact_lock(hashtextextended('adoptions', 1)) AS locked;
+
+-- name: instances.host
+-- other: read under the host's lock
+SELECT c.enabled, t.attested_body, to_ms(compute_now()) AS now_ms,
+       (SELECT d.reason || ': ' || d.message FROM node_conditions d
+         WHERE d.node_id = :node_id AND d.type = :condition AND d.status = 'true') AS problem
+  FROM capacity c
+  -- Not c.node_id: it has another collation, so the index of node_status could not be used.
+  LEFT JOIN node_status t ON t.node_id = :node_id
+ WHERE c.node_id = :node_id;
+
+-- name: instances.put_usage
+-- other: keeps the highest sums of the day, so a repeated report changes nothing
+INSERT INTO usage AS s (allocation_id, instance_id, running_ms, cpu_ms, received_bytes, sent_bytes, day)
+SELECT u.*, (at_ms(:at_ms::bigint) AT TIME ZONE 'UTC')::date
+  FROM unnest(:allocation_ids::text[], :instance_ids::text[], :running_ms::bigint[], :cpu_ms::bigint[],
+              :received_bytes::bigint[], :sent_bytes::bigint[]) AS u
+ON CONFLICT (allocation_id, day) DO UPDATE
+  SET running_ms = greatest(s.running_ms, excluded.running_ms), cpu_ms = greatest(s.cpu_ms, excluded.cpu_ms),
+      received_bytes = greatest(s.received_bytes, excluded.received_bytes),
+      sent_bytes = greatest(s.sent_bytes, excluded.sent_bytes)
+  WHERE excluded.running_ms > s.running_ms OR excluded.cpu_ms > s.cpu_ms
+     OR excluded.received_bytes > s.received_bytes OR excluded.sent_bytes > s.sent_bytes;
+
+-- name: instances.usage
+-- other: read; each day's sums less the highest of the days before it
+WITH page AS MATERIALIZED (
+  SELECT s.*, i.name, i.owner
+    FROM instances i JOIN allocations a USING (allocation_id) JOIN usage s ON s.instance_id = i.instance_id
+   WHERE i.instance_id >= :after_id AND i.instance_id <= :last_id
+     AND (s.instance_id, s.day) > (:after_id::text, :after_day::date)
+     AND s.day >= :from_day::date AND s.day < :until_day::date
+     AND (:owner::text IS NULL OR i.owner = :owner)
+     AND NOT EXISTS (
+           SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
+            WHERE NOT EXISTS (
+                    SELECT FROM node_labels l
+                     WHERE l.node_id = a.node_id AND l.source = wanted.source AND l.key = wanted.key
+                       AND l.value = wanted.value))
+   ORDER BY s.instance_id, s.day
+   LIMIT :page_size
+)
+SELECT page.instance_id, page.name, page.owner, page.day,
+       greatest(0, page.running_ms - earlier.running_ms) AS running_ms,
+       greatest(0, page.cpu_ms - earlier.cpu_ms) AS cpu_ms,
+       greatest(0, page.received_bytes - earlier.received_bytes) AS received_bytes,
+       greatest(0, page.sent_bytes - earlier.sent_bytes) AS sent_bytes
+  FROM page CROSS JOIN LATERAL (
+    SELECT coalesce(max(e.running_ms), 0) AS running_ms, coalesce(max(e.cpu_ms), 0) AS cpu_ms,
+           coalesce(max(e.received_bytes), 0) AS received_bytes, coalesce(max(e.sent_bytes), 0) AS sent_bytes
+      FROM usage e WHERE e.allocation_id = page.allocation_id AND e.day < page.day) earlier
+ ORDER BY page.instance_id, page.day;
+
+-- name: instances.delete_ended
+-- other: retention of deleted instances; their usage goes with their allocation
+WITH locked AS MATERIALIZED (
+  SELECT a.allocation_id FROM allocations a
+   WHERE a.ended_at < compute_now() - ms(:older_than_ms)
+   ORDER BY a.ended_at LIMIT :batch_size
+   FOR UPDATE SKIP LOCKED
+), gone AS (
+  DELETE FROM instances i WHERE i.allocation_id = ANY (ARRAY (SELECT allocation_id FROM locked))
+)
+DELETE FROM allocations a WHERE a.allocation_id = ANY (ARRAY (SELECT allocation_id FROM locked))
+RETURNING a.allocation_id;
