@@ -1,9 +1,269 @@
-"""`/v1/capacity`: the room on hosts."""
+"""`/v1/capacity`: the room on hosts. See docs/capacity.md."""
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+import asyncio
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Depends, Query, Request
+from pydantic import BaseModel, Field, StringConstraints
+
+from bettercompute.api import fleet, label_scopes
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import ApiContext, Context
+from bettercompute.api.fields import Body, NodeId, Storable
+from bettercompute.api.id_prefixes import ScopedNodeId
+from bettercompute.api.idempotent import Once
+from bettercompute.api.paging import Page, SelectorText
+from bettercompute.api.schemas import rfc3339
+from bettercompute.capacity import placement
+from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
+from bettercompute.delivery import selectors
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.capacity import hosts
+from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
+from bettercompute.services.unknown_node import no_node
+from bettercompute.store.database import Queries, Transaction
 
 __all__ = ["router"]
 
+# A tag gets the copy as it is for this many times as long as reading it took. So however many consoles poll, they cost
+# a twentieth of a core.
+_AGE_PER_READ: Final = 20
+
+_Size = Annotated[int, Field(ge=0, le=SIZE_BYTES_MAX)]
+
 router = APIRouter(prefix="/v1/capacity", tags=["capacity"])
+
+
+class HostsRequest(Body):
+    """Nodes by their ids, or by a selector."""
+
+    node_ids: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
+    selector: SelectorText | None = None
+
+
+class EnableRequest(HostsRequest):
+    """Hosts, and how they are sold. What is left out stays as it is, or has its default on a new host."""
+
+    vcpu_factor: Annotated[int, Field(ge=1, le=VCPU_FACTOR_MAX)] | None = None
+    """vCPUs for each logical processor; the default is 4. With 1, each instance has processors of its own."""
+    keep_memory_bytes: _Size | None = None
+    """What the host keeps for itself; the default is 4 GiB."""
+    keep_disk_bytes: _Size | None = None
+    """The default is 20 GiB."""
+
+
+class AmountsShape(BaseModel):
+    """Room for instances."""
+
+    vcpus: int
+    memory_bytes: int
+    huge_bytes: int
+    """Memory in huge pages, which `memory_bytes` does not include."""
+    disk_bytes: int
+    devices: int = 0
+    """GPUs. No host offers any to instances."""
+
+
+class CapacityShape(BaseModel):
+    """The room of one node."""
+
+    node_id: str
+    enabled: bool
+    reason: str
+    """The first reason why it takes no instance at all. Empty: it takes one that fits."""
+    away_since: str | None
+    rack: str | None
+    """Its label `rack`."""
+    runtimes: list[str]
+    """The default first."""
+    vcpu_factor: int
+    keep_memory_bytes: int
+    keep_disk_bytes: int
+    instances: int
+    shortage: str
+    """What was sold and is not there, as in the condition `CapacityShort`. Empty: nothing."""
+    total: AmountsShape
+    """What may be sold."""
+    free: AmountsShape
+
+
+class CapacityList(Page[CapacityShape]):
+    """Every node that is or was enabled, or what has changed since a tag. It is always one page."""
+
+    tag: str = ""
+    """Pass it as `since` to get only later changes."""
+    whole: bool = True
+    """True: the response lists every host, not just changes."""
+    gone: list[str] = Field(default_factory=list)
+    """Hosts that were deleted (`nodes forget`)."""
+
+
+class ChangedHosts(BaseModel):
+    """The hosts of a request, as they are after it."""
+
+    items: list[CapacityShape]
+    approval_batch_id: str | None = None
+    """The batch that approvers must sign before the hosts take instances."""
+
+
+class _HostsCopy:
+    """The hosts as this process last read them, each with the version of the copy in which it changed."""
+
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._tag_prefix = ""
+        self._version = 0
+        # None stands for a host that is gone.
+        self._hosts: dict[str, tuple[int, Host | None]] = {}
+        self._stale_at_ms = 0
+        self._lock = asyncio.Lock()
+
+    async def answer(self, since: str) -> CapacityList:
+        """Return the changes since a tag. Without a tag of this process, return all hosts as they are now."""
+        async with self._lock:
+            if not since or not self._tag_prefix or self._context.world.clock.monotonic_ms() >= self._stale_at_ms:
+                await self._refresh()
+            prefix, _, version = since.rpartition(".")
+            whole = not (prefix == self._tag_prefix and version.isascii() and version.isdigit())
+            after = -1 if whole else int(version)
+            changed = sorted((node_id, host) for node_id, (at, host) in self._hosts.items() if at > after)
+            return CapacityList(
+                items=[_shape(host) for _, host in changed if host is not None],
+                next=None,
+                tag=f"{self._tag_prefix}.{self._version}",
+                whole=whole,
+                gone=[node_id for node_id, host in changed if host is None and not whole],
+            )
+
+    async def _refresh(self) -> None:
+        world = self._context.world
+        began_ms = world.clock.monotonic_ms()
+        found = {host.node_id: host for host in await hosts.read(self._context.database)}
+        if not self._tag_prefix or len(self._hosts) > len(found) + fleet.GONE_MAX:
+            self._tag_prefix = world.ids.random_bytes(6).hex()
+            self._hosts.clear()
+        changed = [
+            node_id
+            for node_id in found.keys() | self._hosts.keys()
+            if self._hosts.get(node_id, (0, None))[1] != found.get(node_id)
+        ]
+        self._version += bool(changed)
+        self._hosts.update({node_id: (self._version, found.get(node_id)) for node_id in changed})
+        now_ms = world.clock.monotonic_ms()
+        self._stale_at_ms = now_ms + _AGE_PER_READ * (now_ms - began_ms)
+
+
+@router.get("")
+async def list_capacity(
+    request: Request,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    since: Annotated[
+        Annotated[str, StringConstraints(max_length=fleet.TAG_CHARACTERS_MAX), Storable],
+        Query(description="The previous response's `tag`. Returns only later changes, which may lag by seconds."),
+    ] = "",
+) -> CapacityList:
+    """List the nodes that are or were enabled, by id. A customer's token sees none."""
+    if caller.owner is not None:
+        return CapacityList(items=[], next=None)
+    if not hasattr(request.app.state, "capacity"):
+        request.app.state.capacity = _HostsCopy(context)
+    copy: _HostsCopy = request.app.state.capacity
+    if caller.labels is None:
+        return await copy.answer(since)
+    # Changes would reveal hosts that have left the scope, so this caller's tag is no version of the copy.
+    everyone = await copy.answer(since and "scoped")
+    in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in everyone.items]) or ()
+    return CapacityList(items=[item for item in everyone.items if item.node_id in in_scope], next=None, tag="scoped")
+
+
+@router.post("/enable")
+async def enable_hosts(
+    request: EnableRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.FILTERED))],
+    once: Once,
+) -> ChangedHosts:
+    """Let nodes host instances, or change how they are sold. A change that would oversell one is refused for all."""
+    terms = request.model_dump(include=set(Terms._fields), exclude_none=True)
+
+    async def work(transaction: Transaction) -> ChangedHosts:
+        node_ids = await _chosen(transaction, caller, request)
+        batch_id = await hosts.enable(context, transaction, node_ids, terms=terms, asked_by=caller.name)
+        return ChangedHosts(items=await _shapes(transaction, node_ids), approval_batch_id=batch_id)
+
+    return await once(ChangedHosts, work)
+
+
+@router.post("/disable")
+async def disable_hosts(
+    request: HostsRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
+    once: Once,
+) -> ChangedHosts:
+    """Place nothing new on these nodes. Their instances run on."""
+
+    async def work(transaction: Transaction) -> ChangedHosts:
+        node_ids = await _chosen(transaction, caller, request)
+        await hosts.disable(context, transaction, node_ids, asked_by=caller.name)
+        return ChangedHosts(items=await _shapes(transaction, node_ids))
+
+    return await once(ChangedHosts, work)
+
+
+@router.get("/{node_id}")
+async def get_capacity(
+    node_id: ScopedNodeId, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
+) -> CapacityShape:
+    """Return the room of one node. One that was never enabled has none."""
+    found = await _shapes(context.database, [node_id])
+    if not found:
+        raise await no_node(context.database, [node_id])
+    return found[0]
+
+
+async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) -> list[str]:
+    _refuse_customer(caller)
+    if bool(request.node_ids) == (request.selector is not None):
+        raise refuse(Reason.BAD_REQUEST, "name the nodes in `node_ids`, or select them by `selector`; one of the two")
+    if request.selector is None:
+        await label_scopes.check_nodes(queries, caller, request.node_ids or ())
+        return await hosts.choose(queries, Targets(node_ids=request.node_ids))
+    requirements = (*selectors.parse(request.selector), *label_scopes.requirements(caller))
+    return await hosts.choose(queries, Targets(node_ids=None, requirements=requirements))
+
+
+def _refuse_customer(caller: Principal) -> None:
+    if caller.owner is not None:
+        raise refuse(Reason.ACCESS_DENIED, f"the token of {caller.name} is a customer's, and hosts are the provider's")
+
+
+async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacityShape]:
+    found = await hosts.read(queries, node_ids)
+    return [_shape(host) for host in found]
+
+
+def _shape(host: Host) -> CapacityShape:
+    huge_bytes = sum(pages.size_bytes * pages.count for pages in host.room.huge_pages)
+    return CapacityShape(
+        node_id=host.node_id,
+        enabled=host.enabled,
+        reason=placement.why_closed(host),
+        away_since=rfc3339(host.away_since_ms),
+        rack=host.labels[hosts.RACK_LABEL],
+        runtimes=list(host.room.runtimes),
+        **host.terms._asdict(),
+        instances=host.allocations,
+        shortage=host.shortage(),
+        total=_amounts(host.total, huge_bytes),
+        free=_amounts(host.free, huge_bytes - sum(share.huge_bytes for share in host.pinned)),
+    )
+
+
+def _amounts(amounts: Amounts, huge_bytes: int) -> AmountsShape:
+    vcpus, memory_bytes, disk_bytes, huge_bytes = (max(number, 0) for number in (*amounts, huge_bytes))
+    return AmountsShape(vcpus=vcpus, memory_bytes=memory_bytes, huge_bytes=huge_bytes, disk_bytes=disk_bytes)

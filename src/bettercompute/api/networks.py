@@ -1,9 +1,133 @@
-"""`/v1/networks`: the pools that instances get their addresses from."""
+"""`/v1/networks`: the pools that instances get their addresses from. See docs/networks.md."""
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+import re
+from collections.abc import Sequence
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Query
+from pydantic import BaseModel, Field
+
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Body, Id, Text
+from bettercompute.api.idempotent import Once
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page, SelectorText
+from bettercompute.capacity import addresses
+from bettercompute.delivery import selectors
+from bettercompute.protocol.limits import MAX_NAMESERVERS
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.instances import networks
+from bettercompute.store import networks as stored_networks
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.networks import Network
+from bettercompute.text.quoting import shown
 
 __all__ = ["router"]
 
+_NAME = re.compile("[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+# JavaScript's numbers are exact up to here, and an IPv6 range may have more addresses.
+_COUNT_MAX = 2**53 - 1
+
 router = APIRouter(prefix="/v1/networks", tags=["networks"])
+
+
+class NetworkRequest(Body):
+    """A new network. With ranges of both families, each instance gets an IPv4 address and an IPv6 prefix."""
+
+    name: Text
+    ranges: Annotated[list[Text], Field(min_length=1, max_length=addresses.RANGES_MAX)]
+    """Each is CIDR, FIRST-LAST or one IPv4 address."""
+    nat: bool = False
+    """The addresses are private: guests leave by their host's address."""
+    selector: SelectorText = ""
+    """The hosts that may use it. Empty: all."""
+    nameservers: list[Text] = Field(default_factory=list, max_length=MAX_NAMESERVERS)
+    """Empty: the host's upstream ones."""
+
+
+class NetworkShape(BaseModel):
+    """A network."""
+
+    name: str
+    ranges: list[str]
+    nat: bool
+    selector: str
+    nameservers: list[str]
+    addresses_total: int
+    """How many instances it has addresses for. With both families, the scarcer one counts."""
+    addresses_used: int
+
+
+@router.get("")
+async def list_networks(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))],
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[NetworkShape]:
+    """List networks by name. A customer's token sees none."""
+    if caller.owner is not None:
+        return Page(items=[], next=None)
+    page = await stored_networks.page(context.database, after=after or "", page_size=limit)
+    return Page(items=await _shapes(context.database, page), next=page[-1].name if len(page) == limit else None)
+
+
+@router.post("", status_code=201)
+async def add_network(
+    request: NetworkRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))], once: Once
+) -> NetworkShape:
+    """Add a network. Its ranges may overlap no other range."""
+    if not _NAME.fullmatch(request.name):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"{shown(request.name)} is not a name for a network: use up to 63 lower-case letters, digits and hyphens, "
+            "beginning and ending with a letter or digit",
+        )
+    selector = request.selector.strip()
+    if selector:
+        selectors.parse(selector)
+    network = Network(
+        name=request.name,
+        ranges=tuple(map(addresses.parse_range, request.ranges)),
+        nat=request.nat,
+        selector=selector,
+        nameservers=tuple(dict.fromkeys(map(addresses.parse_nameserver, request.nameservers))),
+    )
+
+    async def work(transaction: Transaction) -> NetworkShape:
+        await networks.add(context, transaction, network, added_by=caller.name)
+        [shape] = await _shapes(transaction, [network])
+        return shape
+
+    return await once(NetworkShape, work)
+
+
+@router.delete("/{name}", status_code=204)
+async def remove_network(
+    name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
+) -> None:
+    """Remove a network of which no instance has an address."""
+    await networks.remove(context, name, removed_by=caller.name)
+
+
+async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShape]:
+    ranges = [one for network in page for one in network.ranges]
+    used = dict(zip(ranges, await stored_networks.used(queries, ranges), strict=True))
+    shapes = []
+    for network in page:
+        counts = [(sum(one.count for one in family), sum(used[one] for one in family)) for family in network.families]
+        total, in_use = min(counts)
+        shapes.append(
+            NetworkShape(
+                name=network.name,
+                ranges=[str(one) for one in network.ranges],
+                nat=network.nat,
+                selector=network.selector,
+                nameservers=list(network.nameservers),
+                addresses_total=min(total, _COUNT_MAX),
+                addresses_used=in_use,
+            )
+        )
+    return shapes

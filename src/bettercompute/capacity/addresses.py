@@ -101,8 +101,8 @@ class Range:
     @property
     def _start(self) -> int:
         first, bits = int(self.first), self._bits
-        # The router and the host of a /64 are usually ::1 and ::2, so its first /112 is left to them.
-        if bits == 16 and first % (1 << 64) == 0 and int(self.last) - first >= (2 << 16) - 1:
+        # The router and the host are usually ::1 and ::2 of a provider's prefix, so its first lease is left to them.
+        if bits and first % (1 << 64) == 0 and int(self.last) - first >= (2 << bits) - 1:
             return (first >> bits) + 1
         return -(-first >> bits)
 

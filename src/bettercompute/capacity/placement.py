@@ -15,7 +15,7 @@ from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable
 
 __all__ = [
-    "RUNTIME_LABEL",
+    "LABEL_KEYS",
     "Demand",
     "Fit",
     "Outcome",
@@ -28,8 +28,10 @@ __all__ = [
     "why_closed",
 ]
 
+# Only a daemon with a runtime has this label. No other will ever state its room.
 RUNTIME_LABEL: Final = capabilities.LABEL_PREFIX + capabilities.TUNNEL_INSTANCE_DIAL
-"""Only a daemon with a runtime has this label. No other will ever state its room."""
+LABEL_KEYS: Final = (RUNTIME_LABEL, capabilities.LABEL_PREFIX + capabilities.INSTANCE_PLACEMENT)
+"""The keys that `Host.labels` must have for any demand."""
 
 DISABLED: Final = "disabled"
 LOCKED: Final = "locked"
@@ -88,8 +90,7 @@ class Demand:
     @property
     def label_keys(self) -> set[str]:
         """Return the keys that `Host.labels` must have for this demand."""
-        placement = capabilities.LABEL_PREFIX + capabilities.INSTANCE_PLACEMENT
-        return {RUNTIME_LABEL, placement, *(requirement.key for requirement in self.requirements)}
+        return {*LABEL_KEYS, *(requirement.key for requirement in self.requirements)}
 
 
 class Fit(NamedTuple):
@@ -364,6 +365,9 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
             return f" ({host.node_id} shares its processors: dedicated ones need --vcpu-factor 1)"
         beside = " beside its huge pages" if demand.huge_pages and amount >= demand.vcpus else ""
         return f" ({host.node_id} has {'too few' if beside else amount} {free}{beside})"
+    what, total = ("disk", host.total.disk_bytes) if reason == NO_DISK else ("memory", host.total.memory_bytes)
+    if not total:
+        return f" ({host.node_id} keeps all its {what} for itself: lower it with `capacity enable --keep-{what}`)"
     text = f"{host.node_id} has {format_size(amount)} {free}"
     if reason == NO_MEMORY and demand.huge_pages:
         text += " in huge pages"

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import format_size
 
 __all__ = [
@@ -24,6 +25,7 @@ __all__ = [
     "Host",
     "Share",
     "Terms",
+    "check_terms",
     "format_cpus",
     "parse_cpus",
 ]
@@ -167,7 +169,12 @@ class Host:
 
     def shortage(self) -> str:
         """Return what was sold and is not there, such as `2 GiB of memory`. Empty: nothing."""
+        # Of a host that has stated no room, nothing is known.
+        if not self.room.runtimes:
+            return ""
         free, lost = self.free, self.lost_cpus()
+        if min(free) >= 0 and not self.pinned:
+            return ""
         lacking = (
             (free.memory_bytes < 0, f"{format_size(-free.memory_bytes)} of memory"),
             (self.lacks_huge_pages(), "huge pages"),
@@ -185,6 +192,44 @@ class Host:
         vcpus, memory_bytes, disk_bytes = self.sold
         sold = Amounts(vcpus - share.vcpus, memory_bytes - share.memory_bytes, disk_bytes - share.disk_bytes)
         return replace(self, allocations=self.allocations - 1, sold=sold, pinned=tuple(pinned))
+
+
+def check_terms(before: Host, after: Host) -> None:
+    """Refuse new terms that would take from the host's instances what they were sold."""
+    node_id, factor = before.node_id, after.terms.vcpu_factor
+    dedicated = sum(1 for share in before.pinned if share.cpus)
+    if factor > 1 and before.terms.vcpu_factor == 1 and dedicated:
+        raise refuse(
+            Reason.CONFLICT,
+            f"instances on {node_id} have processors of their own, which a vCPU factor of {factor} would share: "
+            "delete them first, or keep the factor 1",
+        )
+    if factor == 1 and before.terms.vcpu_factor > 1 and before.allocations > dedicated:
+        raise refuse(
+            Reason.CONFLICT,
+            f"instances on {node_id} may run on all its processors, so with a vCPU factor of 1 no new one would have "
+            "any to itself: delete them first, or choose a factor of 2 or more",
+        )
+    # A host that is already short may stay so.
+    vcpus, memory, disk = (new < min(old, 0) for old, new in zip(before.free, after.free, strict=True))
+    if vcpus:
+        least = -(-before.sold.vcpus // before.processors)
+        raise refuse(
+            Reason.CONFLICT,
+            f"instances on {node_id} have {before.sold.vcpus} vCPUs on its {before.processors} processors: choose a "
+            f"vCPU factor of {least} or more, or delete some first",
+        )
+    if memory or disk:
+        what, sold, most = (
+            ("memory", before.sold.memory_bytes, before.terms.keep_memory_bytes + before.free.memory_bytes)
+            if memory
+            else ("disk", before.sold.disk_bytes, before.terms.keep_disk_bytes + before.free.disk_bytes)
+        )
+        raise refuse(
+            Reason.CONFLICT,
+            f"instances on {node_id} have {format_size(sold)} of {what}, which leaves {format_size(max(most, 0))} for "
+            "the host: keep less, or delete some first",
+        )
 
 
 @lru_cache(maxsize=256)

@@ -11,6 +11,7 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.selectors import check_label, check_label_key
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import identities
+from bettercompute.services.capacity import hosts
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
 from bettercompute.session import node_locks as rules
@@ -75,9 +76,15 @@ async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reas
 
 
 async def forget(context: ServiceContext, *, node_id: str, forgotten_by: str, reason: str = "") -> RevokedWork:
-    """Remove a node with its labels, spec and inventory, and end its commands. Refuses a node that has a session."""
+    """Remove a node with its labels, spec and inventory, and end its commands.
+
+    Refuses a node that has a session or instances.
+    """
     notice = rules.forgotten_notice(node_id, by=forgotten_by)
-    async with _node_transaction(context, node_id) as transaction:
+    async with context.database.transaction() as transaction:
+        await hosts.check_empty(transaction, node_id)
+        if not await nodes.lock_session(transaction, node_id=node_id):
+            raise await no_node(transaction, [node_id])
         gateway_id = await node_locks.holder(transaction, node_id=node_id)
         if gateway_id is not None:
             raise refuse(

@@ -197,7 +197,7 @@ def _share(record: Sequence[Any]) -> Share:
         vcpus=vcpus,
         memory_bytes=memory_bytes,
         disk_bytes=disk_bytes,
-        cpus=tuple(cpus),
+        cpus=tuple(map(int, cpus.split())),  # the driver decodes no array within a record
         huge_bytes=huge_bytes,
         huge_page_bytes=huge_page_bytes,
         numa_node=numa_node,

@@ -36,6 +36,11 @@ class Network:
     """The hosts that may use it. Empty: all."""
     nameservers: tuple[str, ...] = ()
 
+    @property
+    def families(self) -> list[list[Range]]:
+        """Return its IPv4 ranges and its IPv6 ranges, if it has any. An instance gets a lease from each list."""
+        return [found for version in (4, 6) if (found := [one for one in self.ranges if one.version == version])]
+
 
 async def get(queries: Queries, name: str) -> Network | None:
     """Return one network."""

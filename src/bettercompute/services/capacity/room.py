@@ -166,7 +166,7 @@ async def settle(transaction: Transaction, node_ids: Sequence[str]) -> None:
     were_short = await capacity.set_hints(transaction, hints, condition=CAPACITY_SHORT)
     changes = []
     for host in hosts:
-        shortage = host.shortage() if host.room.runtimes else ""
+        shortage = host.shortage()
         fine = conditions.NewCondition(
             node_id=host.node_id, type=CAPACITY_SHORT, source="controller", status=conditions.FALSE
         )

@@ -40,8 +40,8 @@ async def add(context: ServiceContext, transaction: Transaction, network: Networ
     await _record(context, transaction, network, actor=added_by, action="network.add")
 
 
-async def remove(context: ServiceContext, name: str, *, removed_by: str) -> Network:
-    """Remove a network and return it. Refuses one of which an instance has an address."""
+async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:
+    """Remove a network. Refuses one of which an instance has an address."""
     async with context.database.transaction() as transaction:
         await networks.lock_all(transaction)
         network = await networks.lock(transaction, name)
@@ -55,7 +55,6 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> Netw
             )
         await networks.delete(transaction, network)
         await _record(context, transaction, network, actor=removed_by, action="network.remove")
-    return network
 
 
 async def requirements(queries: Queries, name: str) -> tuple[selectors.Requirement, ...]:
@@ -67,7 +66,7 @@ async def requirements(queries: Queries, name: str) -> tuple[selectors.Requireme
 async def check_free(queries: Queries, name: str) -> None:
     """Raise NO_ROOM if `lease` would."""
     network = await _existing(queries, name)
-    for ranges in _families(network):
+    for ranges in network.families:
         await _next_lease(queries, ranges, name=name)
 
 
@@ -81,7 +80,7 @@ async def lease(transaction: Transaction, name: str, *, instance_id: str) -> mes
     if network is None:
         raise _no_network(name)
     leased = []
-    for ranges in _families(network):
+    for ranges in network.families:
         found = await _next_lease(transaction, ranges, name=name)
         # Only `adopt` can have come between, because it does not lock the network.
         while not await networks.take(transaction, found, network=name, instance_id=instance_id):
@@ -141,10 +140,6 @@ async def _next_lease(queries: Queries, ranges: Sequence[Range], *, name: str) -
         f"the network {name} has no free IPv{ranges[0].version} address: all {sum(one.count for one in ranges)} are "
         "in use; delete an instance, or add a network with `better-compute networks add`",
     )
-
-
-def _families(network: Network) -> list[list[Range]]:
-    return [found for version in (4, 6) if (found := [one for one in network.ranges if one.version == version])]
 
 
 async def _existing(queries: Queries, name: str) -> Network:

@@ -99,7 +99,8 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
                 FROM unnest(:keys::text[], :sources::text[]) WITH ORDINALITY AS wanted (key, source, position)
                ORDER BY wanted.position) AS label_values,
        sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes,
-       ARRAY (SELECT ROW (a.vcpus, a.memory_bytes, a.disk_bytes, a.cpus, a.huge_bytes, a.huge_page_bytes, a.numa_node)
+       ARRAY (SELECT ROW (a.vcpus, a.memory_bytes, a.disk_bytes, array_to_string(a.cpus, ' '), a.huge_bytes,
+                          a.huge_page_bytes, a.numa_node)
                 FROM allocations a
                WHERE a.node_id = n.node_id AND a.state <> 'ended' AND (a.cpus <> '{}' OR a.huge_bytes > 0)) AS pinned
   FROM nodes n
@@ -115,7 +116,8 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
 
 -- name: capacity.allocation
 -- other: read
-SELECT node_id, state, ROW (vcpus, memory_bytes, disk_bytes, cpus, huge_bytes, huge_page_bytes, numa_node) AS share
+SELECT node_id, state,
+       ROW (vcpus, memory_bytes, disk_bytes, array_to_string(cpus, ' '), huge_bytes, huge_page_bytes, numa_node) AS share
   FROM allocations WHERE allocation_id = :allocation_id;
 
 -- name: capacity.put_allocation

@@ -1,0 +1,99 @@
+"""Enable and disable hosts, and change how they are sold. See docs/capacity.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from bettercompute.capacity.placement import LABEL_KEYS
+from bettercompute.capacity.room import Host, Terms, check_terms
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import spec_decisions
+from bettercompute.services.capacity import room
+from bettercompute.services.commands.targets import Targets, choose_by_role
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import audit, capacity
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["RACK_LABEL", "check_empty", "choose", "disable", "enable", "read"]
+
+RACK_LABEL: Final = "rack"
+
+
+async def choose(queries: Queries, targets: Targets) -> list[str]:
+    """Return the named or selected nodes. Refuses unknown ones, other roles than `node`, and an empty selection."""
+    return [node.node_id for node in await choose_by_role(queries, targets, roles={"node"}, work="an instance")]
+
+
+async def read(queries: Queries, node_ids: Sequence[str] | None = None) -> list[Host]:
+    """Return those of the nodes that exist, by id. Without `node_ids`: all that are or were enabled."""
+    if node_ids is None:
+        node_ids, _ = await capacity.node_ids(queries)
+    return await capacity.hosts(queries, node_ids=node_ids, label_keys={RACK_LABEL, *LABEL_KEYS})
+
+
+async def enable(
+    context: ServiceContext,
+    transaction: Transaction,
+    node_ids: Sequence[str],
+    *,
+    terms: Mapping[str, int],
+    asked_by: str,
+) -> str | None:
+    """Let nodes host instances, all or none. Return the batch that approvers must sign first, if there is one.
+
+    `terms` has the fields of `Terms` that change. The others stay, or have their defaults on a new host.
+    """
+    if context.signing is None:
+        raise refuse(
+            Reason.CONFLICT,
+            "this installation does not sign commands, and hosts run instances only from signed specs: set "
+            "`command_signing = true` in [pki] of the configuration of every api and worker process, and restart them",
+        )
+    await capacity.insert(transaction, node_ids=node_ids)
+    await capacity.lock(transaction, node_ids=node_ids)
+    changed = {}
+    for host in await read(transaction, node_ids):
+        if host.barred == "tenant-controlled":
+            raise refuse(
+                Reason.CONFLICT,
+                f"a tenant controls {host.node_id} and could read the disks of its guests: enable your own nodes only",
+            )
+        wanted = Terms(**{**host.terms._asdict(), **terms})
+        check_terms(host, replace(host, terms=wanted))
+        if not host.enabled or wanted != host.terms:
+            changed[host.node_id] = wanted._asdict()
+    await capacity.configure(transaction, node_ids=list(changed), enabled=True, terms=terms)
+    await room.settle(transaction, list(changed))
+    await room.mark(transaction, node_ids)
+    await _record(context, transaction, changed, actor=asked_by, action="capacity.enable")
+    return await spec_decisions.allow_instances(context, transaction, node_ids, asked_by=asked_by)
+
+
+async def disable(context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], *, asked_by: str) -> None:
+    """Place nothing new on these nodes. Their instances run on, and can be changed and deleted."""
+    enabled = [row.node_id for row in await capacity.lock(transaction, node_ids=node_ids) if row.enabled]
+    await capacity.configure(transaction, node_ids=enabled, enabled=False, terms={})
+    changed: dict[str, dict[str, Any]] = {node_id: {} for node_id in enabled}
+    await _record(context, transaction, changed, actor=asked_by, action="capacity.disable")
+
+
+async def check_empty(transaction: Transaction, node_id: str) -> None:
+    """Refuse to forget a node whose allocations count. It takes the node's first lock, so no new one can come."""
+    await room.lock_host(transaction, node_id, mark=False, create=True)
+    for host in await capacity.hosts(transaction, node_ids=[node_id]):
+        if host.allocations:
+            raise refuse(
+                Reason.CONFLICT,
+                f"node {node_id} has {host.allocations} instance{'' if host.allocations == 1 else 's'}: delete what "
+                f"`better-compute instances list --node {node_id}` shows while the node is connected, and forget it "
+                "when the list is empty",
+            )
+
+
+async def _record(
+    context: ServiceContext, queries: Queries, details: Mapping[str, Mapping[str, Any]], *, actor: str, action: str
+) -> None:
+    by_target = {f"node/{node_id}": one for node_id, one in details.items()}
+    await audit.record_each(queries, by_target, actor=actor, action=action, why="", draw_id=context.world.ids.uuid7)
