@@ -15,6 +15,7 @@ from typing import Final
 import typer
 
 from bettercompute.cli import output
+from bettercompute.errors import Refused
 from bettercompute.text import files
 
 __all__: list[str] = []
@@ -27,7 +28,8 @@ _CLOUD_INIT: Final = re.compile(
 
 _PRIVATE: Final = re.compile(r"BEGIN [A-Z0-9 ]*PRIVATE KEY|PuTTY-User-Key-File")
 _KEY_TYPE: Final = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+"
-_KEY_LINE: Final = re.compile(rf"({_KEY_TYPE})\s+([A-Za-z0-9+/]+=*)(?:\s+(.*))?")
+# In `authorized_keys`, options such as `from="..."` may stand before the type.
+_KEY_LINE: Final = re.compile(rf'{_KEY_TYPE}\s|(restrict|cert-authority|no-[a-zA-Z0-9-]+)[\s,]|[a-z-]+="')
 _KEY_WITH_PREFIX: Final = re.compile(rf"\s{_KEY_TYPE}\s+AAAA")
 _RFC_4716_BEGIN: Final = "---- BEGIN SSH2 PUBLIC KEY ----"
 _RFC_4716_END: Final = "---- END SSH2 PUBLIC KEY ----"
@@ -62,12 +64,12 @@ def parse_ssh_keys(text: str) -> list[str]:
     for number, line in lines:
         if line == _RFC_4716_BEGIN:
             keys.append(_rfc_4716_key(lines, number))
-        elif found := _KEY_LINE.fullmatch(line):
-            keys.append(_key(found[2], found[3] or "", number, stated_type=found[1]))
+        elif _KEY_LINE.match(line):
+            keys.append(_checked(line, number))
         elif line.startswith("#"):
             continue
         elif _KEY_WITH_PREFIX.search(line):
-            raise ValueError(f"line {number} has options or a host name before its key: remove them")
+            raise ValueError(f"line {number} has a host name or other text before its key: remove that")
         elif line:
             raise ValueError(
                 f"line {number} is not a public key: a key is one line that begins like `ssh-ed25519 AAAA`"
@@ -85,7 +87,10 @@ def _rfc_4716_key(lines: Iterator[tuple[int, str]], first_number: int) -> str:
     for _, part in lines:
         line, continued = continued + part, ""
         if line == _RFC_4716_END:
-            return _key(body, comment, first_number)
+            # This form states the key's type only inside its data.
+            start = re.sub("[^A-Za-z0-9+/]", "", body).ljust(64, "A")[:64]
+            key_type = re.search(_KEY_TYPE.encode(), base64.b64decode(start))
+            return _checked(f"{key_type[0].decode() if key_type else ''} {body} {comment}", first_number)
         header, is_header, value = line.partition(":")
         if line.endswith("\\"):
             continued = line[:-1]
@@ -96,23 +101,17 @@ def _rfc_4716_key(lines: Iterator[tuple[int, str]], first_number: int) -> str:
     raise ValueError(f"the key that begins in line {first_number} has no END line: copy the whole file")
 
 
-def _key(encoded: str, comment: str, number: int, *, stated_type: str = "") -> str:
-    """Return a key's line. Its data are a row of strings with a length before each (RFC 4251), the first its type."""
+def _checked(line: str, number: int) -> str:
+    # Imported lazily: it loads the protocol's messages, which no other command about instances needs.
+    from bettercompute.capacity import entries
+
     try:
-        data = base64.b64decode(encoded, validate=True)
-    except ValueError:
-        data = b""
-    fields, position = [], 0
-    while position < len(data):
-        start, position = position + 4, position + 4 + int.from_bytes(data[position : position + 4])
-        fields.append(data[start:position])
-    key_type = fields[0].decode("latin-1") if fields else ""
-    if key_type.endswith("-cert-v01@openssh.com"):
-        raise ValueError(f"line {number} is a certificate: give the public key, whose file has no -cert in its name")
-    is_whole = position == len(data) and len(fields) > 1 and re.fullmatch(_KEY_TYPE, key_type)
-    if not is_whole or stated_type not in ("", key_type):
-        raise ValueError(f"the key in line {number} is cut off or damaged: copy it again, without line breaks")
-    return " ".join([key_type, encoded, *"".join(c if c.isprintable() else " " for c in comment).split()])
+        [key] = entries.parse_ssh_keys([line])
+    except Refused:
+        raise ValueError(
+            f"the key in line {number} is cut off or damaged: copy it again, without line breaks"
+        ) from None
+    return key
 
 
 def read_user_data(value: str | None) -> str | None:

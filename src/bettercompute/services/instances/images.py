@@ -6,6 +6,7 @@ and nothing has to be locked. The control plane never fetches a URL: a token mus
 
 from __future__ import annotations
 
+from bettercompute.capacity.entries import check_owner
 from bettercompute.capacity.images import check_name, check_url, without_query
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
@@ -22,6 +23,7 @@ async def add(context: ServiceContext, transaction: Transaction, image: NewImage
     """Store an image. Adding the same one again changes nothing; another under that name needs `replace`."""
     check_name(image.name)
     check_url(image.url)
+    check_owner(image.owner)
     before = await images.get(transaction, image.name)
     if before is not None and replace:
         # A forgotten option must not publish a customer's private image.

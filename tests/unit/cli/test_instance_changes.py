@@ -1,0 +1,161 @@
+"""How a change is sent and awaited, against an API that answers from a script. tests/e2e has the real one."""
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from bettercompute.cli.application import app
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances import changes, commands
+from bettercompute.errors import Unavailable
+
+
+def instance(state, **fields):
+    return {
+        "instance_id": "id-of-a",
+        "name": "a",
+        "owner": "acme",
+        "node_id": "host-1",
+        "addresses": [],
+        "state": state,
+        "reason": "",
+        "message": "",
+        "host_away_since": None,
+    } | fields
+
+
+class Api:
+    """Gives its answers in turn, and the last one for ever."""
+
+    def __init__(self, *answers):
+        self.answers, self.asked = list(answers), []
+
+    def _answer(self, *request):
+        self.asked.append(request)
+        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def get(self, path):
+        return self._answer("GET", path)
+
+    def delete(self, path):
+        return self._answer("DELETE", path)
+
+    def patch(self, path, body):
+        return self._answer("PATCH", path, body)
+
+    def post(self, path, body, *, idempotency_key):
+        return self._answer("POST", path, body, idempotency_key)
+
+    def pages(self, path, **query):
+        return self._answer("GET", path, query)
+
+
+@pytest.fixture
+def run(monkeypatch):
+    monkeypatch.setattr(changes, "_RETRY_PAUSES_S", (0, 0))
+    monkeypatch.setattr(changes, "_POLL_S_MIN", 0)
+
+    def invoke(api, line, typed=""):
+        monkeypatch.setattr(ApiClient, "from_environment", lambda _: api)
+        return CliRunner().invoke(app, line.split(), input=typed, catch_exceptions=False)
+
+    return invoke
+
+
+@pytest.mark.parametrize(
+    ("last", "said"),
+    [
+        (instance("failed", reason="no-kvm", message="turn it on"), "a failed: no-kvm: turn it on"),
+        (instance("lost"), "a is lost: its disk is gone from host-1"),
+        (instance("off"), "a turned itself off"),
+        (instance("deleted"), "a is deleted, because a later request changed it"),
+    ],
+)
+def test_a_wait_that_ends_badly_says_why(run, last, said):
+    done = run(Api(instance("starting"), instance("starting"), last), "instances start a --wait 1h --json")
+    assert (done.exit_code, json.loads(done.stdout)) == (1, last)
+    assert said in done.stderr
+
+
+def test_when_time_runs_out_the_work_goes_on(run):
+    done = run(Api(instance("deleting", host_away_since="2020-01-01T00:00:00Z")), "instances delete a --wait 0s")
+    assert done.exit_code == 1
+    assert "a is still deleting" in done.stderr
+    assert "host-1 went offline" in done.stderr
+    assert "the work goes on" in done.stderr
+
+
+def test_a_restart_of_the_api_neither_repeats_a_change_nor_ends_its_wait(run):
+    api = Api(Unavailable("gone"), instance("starting"), Unavailable("gone"), instance("running"))
+    assert run(api, "instances restart a --wait 1h").exit_code == 0
+    first, second, *polls = api.asked
+    assert first == second
+    assert first[-1]
+    assert polls == [("GET", "/v1/instances/id-of-a")] * 2
+
+
+def test_a_password_is_printed_although_the_wait_fails(run):
+    for output in ("", "--json"):
+        done = run(
+            Api(instance("starting", password="made-up"), instance("failed")),
+            f"instances password a --wait 1h {output}",
+        )
+        assert (done.exit_code, "made-up" in done.stdout) == (1, True)
+    assert "run the command again" in run(Api(instance("starting", password=None)), "instances password a").stderr
+
+
+@pytest.mark.parametrize("line", ["delete a", "rebuild a", "set a --remove-volume 1"])
+def test_a_terminal_is_asked_before_data_are_destroyed(run, monkeypatch, line):
+    monkeypatch.setattr(commands, "should_prompt", lambda *, yes: not yes)
+    api = Api(instance("running"))
+    declined = run(api, f"instances {line}", typed="\n")
+    assert "a: running on host-1, owner acme" in declined.stderr
+    assert (declined.exit_code, api.asked) == (1, [("GET", "/v1/instances/a")])
+    assert run(api, f"instances {line}", typed="y\n").exit_code == 0
+    assert api.asked[-1][1].startswith("/v1/instances/id-of-a")
+    assert run(api, f"instances {line} --yes").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "sent"),
+    [
+        ("--bandwidth 2.5Gbit", {"bandwidth_bits_per_second": 2_500_000_000}),
+        (
+            "--bandwidth 100Mbps --disk-rate 1MiB/s",
+            {"bandwidth_bits_per_second": 10**8, "disk_bytes_per_second": 2**20},
+        ),
+        ("--bandwidth none --no-protected", {"bandwidth_bits_per_second": 0, "protected": False}),
+        ("--allow tcp/80,icmp --allow udp/53", {"allow": ["tcp/80", "icmp", "udp/53"]}),
+        ("--allow default --deny-out none", {"allow": [], "deny_out": []}),
+        ("--bandwidth 100MB/s", None),
+        ("--bandwidth 100MBps", None),
+        ("--bandwidth 100", None),
+        ("--memory 2048", None),
+        ("", None),
+    ],
+)
+def test_set_sends_only_what_was_given_and_guesses_no_unit(run, options, sent):
+    api = Api(instance("running"))
+    assert run(api, f"instances set a {options}").exit_code == (0 if sent else 2)
+    assert api.asked == ([("PATCH", "/v1/instances/a", sent)] if sent else [])
+
+
+def test_usage_adds_up_the_days_of_each_instance(run):
+    counters = dict.fromkeys(("running_ms", "cpu_ms", "received_bytes", "sent_bytes"), 2)
+    api = Api([{"instance_id": one, "name": "a", "owner": "", "day": "", **counters} for one in ("1", "2", "1")])
+    printed = run(api, "instances usage --from 2026-11 --until 2026-12 --json").stdout
+    assert [(row["instance_id"], row["cpu_ms"]) for row in map(json.loads, printed.splitlines())] == [
+        ("1", 4),
+        ("2", 2),
+    ]
+    assert api.asked[0][2].items() >= {"from": "2026-11-01", "until": "2026-12-01"}.items()
+
+
+def test_enable_says_what_must_be_approved(run):
+    done = run(Api({"items": [], "approval_batch_id": "b-1"}), "capacity enable host-1")
+    assert "to host instances" in done.stderr
+    assert "better-compute approve b-1" in done.stderr
