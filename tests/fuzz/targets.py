@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.api import spec_json
+from bettercompute.capacity import addresses
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import profile
 from bettercompute.daemon import config as daemon_config
@@ -656,6 +657,10 @@ TARGETS = {
     "image_header": Target(
         lambda data: read_header(data, file_bytes=len(data)),
         lambda: [test_image_header.qcow2(), test_image_header.raw()],
+    ),
+    "address_range": Target(
+        lambda data: addresses.guest_address(addresses.parse_range(_text(data)).lease(0)),
+        lambda: [b"203.0.113.8/29", b"10.0.0.5-10.0.1.9", b"2001:db8::/48", b"2001:db8::1:0 - 2001:db8::9:ffff"],
     ),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(

@@ -105,7 +105,7 @@ class LibvirtKvm:
             await _virsh(
                 *("blkdeviotune", domain_uuid(plan.entry.allocation_id), os.fspath(disk.path), "--live"),
                 *(f"--total-iops-sec={limits.disk_iops}", f"--total-bytes-sec={limits.disk_bytes_per_second}"),
-                unless=f"{_NOT_RUNNING}|not found in the domain",
+                unless=f"{_NOT_RUNNING}|not found in (the )?domain",
             )
 
     async def look(self) -> Mapping[str, Guest]:

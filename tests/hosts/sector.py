@@ -1,0 +1,56 @@
+"""A guest of one disk sector. It writes `boot N` to its serial line, obeys the power button, and echoes keys.
+
+Some keys do more: see `POWER_OFF`, `PANIC`, `FLOOD` and `WRITE`. The BIOS loads it at 0x7C00, with its disk in DL.
+"""
+
+POWER_OFF, PANIC, FLOOD, WRITE = b"0", b"1", b"2", b"3"
+
+_TEXT_AT = 0x180
+_CODE = """
+    31 c0 8e d8 8e c0   # xor ax, ax; mov ds, ax; mov es, ax
+    fe 06 85 7d         # inc byte [0x7D85]: the digit of the text
+    b8 01 03 b9 01 00   # mov ax, 0x0301; mov cx, 1: write one sector, the first
+    b6 00 bb 00 7c      # mov dh, 0; mov bx, 0x7C00
+    cd 13               # int 0x13
+    ba 02 06 b8 00 01   # mov dx, 0x602; mov ax, 0x100
+    ef                  # out dx, ax: ACPI enables the power button
+    be 80 7d b1 08      # mov si, 0x7D80; mov cl, 8
+    ba f8 03 f3 6e      # mov dx, 0x3F8; rep outsb: the text
+wait:
+    fb f4               # sti; hlt: until the next tick of the timer
+    ba 00 06 ed         # mov dx, 0x600; in ax, dx
+    f6 c4 01 75 off     # test ah, 1; jnz off: the button was pressed
+    ba fd 03 ec         # mov dx, 0x3FD; in al, dx
+    a8 01 74 wait       # test al, 1; jz wait: no key has come
+    b2 f8 ec            # mov dl, 0xF8; in al, dx
+echo:
+    ee                  # out dx, al
+    3c 32 74 echo       # cmp al, FLOOD; je echo
+    3c 30 74 off        # cmp al, POWER_OFF; je off
+    3c 33 74 write      # cmp al, WRITE; je write
+    3c 31 75 wait       # cmp al, PANIC; jne wait
+    ba 05 05 b0 01 ee   # mov dx, 0x505; mov al, 1; out dx, al: QEMU's panic device
+    eb wait             # jmp wait
+off:
+    ba 04 06 b8 00 20   # mov dx, 0x604; mov ax, 0x2000
+    ef eb wait          # out dx, ax: ACPI cuts the power; jmp wait
+write:
+    b8 01 03 b9 01 04   # mov ax, 0x0301; mov cx, 0x0401: one sector of the fifth cylinder, which needs new space
+    ba 80 00 cd 13      # mov dx, 0x80; int 0x13
+    b0 21 ba f8 03      # mov al, '!'; mov dx, 0x3F8
+    eb echo             # jmp echo
+"""
+
+
+def _assemble():
+    """A word is a byte in hexadecimal, a label with its colon, or the distance of a short jump to a label."""
+    words, labels = [], {}
+    for word in (word for line in _CODE.splitlines() for word in line.partition("#")[0].split()):
+        if word.endswith(":"):
+            labels[word[:-1]] = len(words)
+        else:
+            words.append(word)
+    return bytes((labels[word] - end) % 256 if word in labels else int(word, 16) for end, word in enumerate(words, 1))
+
+
+SECTOR = (_assemble().ljust(_TEXT_AT, b"\0") + b"boot 0\r\n").ljust(510, b"\0") + b"\x55\xaa"
