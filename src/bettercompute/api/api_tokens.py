@@ -14,6 +14,7 @@ from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import AnyCase, Body, Id, Text
 from bettercompute.api.schemas import rfc3339
+from bettercompute.delivery.selectors import OWNER_LABEL
 from bettercompute.services import api_tokens as services
 from bettercompute.store import api_tokens
 from bettercompute.store.api_tokens import ApiToken, Login
@@ -43,6 +44,8 @@ class ApiTokenRequest(Body):
     """The token is valid only for nodes with all of these labels. Empty: every node."""
     login: Annotated[Literal["none", "user", "root"] | None, AnyCase] = None
     """The account on a node that the token may run programs as. None: the role's default, see docs/access.md."""
+    owner: Text | None = None
+    """The token is valid only for the instances of this customer, see docs/customers.md."""
 
 
 class ApiTokenShape(BaseModel):
@@ -57,6 +60,7 @@ class ApiTokenShape(BaseModel):
     revoked_at: str | None
     login: str
     """`none`, `user` or `root`."""
+    owner: str | None = None
 
 
 class NewApiTokenShape(ApiTokenShape):
@@ -79,6 +83,7 @@ async def create(request: ApiTokenRequest, context: Context, caller: Admin) -> N
         labels=request.labels,
         created_by=caller.name,
         login=None if request.login is None else Login[request.login.upper()],
+        owner=request.owner,
     )
     return NewApiTokenShape(**_shape(token).model_dump(), token=text)
 
@@ -112,4 +117,5 @@ def _shape(token: ApiToken) -> ApiTokenShape:
         expires_at=rfc3339(token.expires_at_ms),
         revoked_at=rfc3339(token.revoked_at_ms),
         login=token.login.name.lower(),
+        owner=(token.label_scope or {}).get(OWNER_LABEL),
     )

@@ -8,7 +8,7 @@ from enum import Enum, IntEnum, auto
 from starlette.requests import HTTPConnection
 
 from bettercompute.delivery.selectors import OWNER_LABEL
-from bettercompute.errors import Bug
+from bettercompute.errors import Bug, Refused
 from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import api_sessions, api_tokens
@@ -95,6 +95,16 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
     )
 
 
+def refuse_customer(caller: Principal) -> Refused:
+    """Return the refusal of a customer's token. It names nothing of the provider's."""
+    may = "use" if caller.role >= Role.OPERATOR else "look at"
+    return refuse(
+        Reason.ACCESS_DENIED,
+        f"the token of {caller.name} is a customer's: it may only {may} the instances of {caller.owner}. Ask your "
+        "provider for anything else",
+    )
+
+
 def authenticated(request: HTTPConnection) -> Principal:
     """Return the caller, as authenticated by the middleware."""
     caller = getattr(request.state, "principal", None)
@@ -113,6 +123,8 @@ class Access:
     async def __call__(self, request: HTTPConnection) -> Principal:
         """Return the caller. Refuses a lower role, and a token with a label scope on a route about the whole fleet."""
         caller = authenticated(request)
+        if caller.owner is not None and (caller.role < self.role or self.scope is LabelScope.REFUSED):
+            raise refuse_customer(caller)
         if caller.role < self.role:
             needed = self.role.name.lower()
             raise refuse(

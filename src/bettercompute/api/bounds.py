@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
@@ -51,6 +52,9 @@ QUERY_BYTES_MAX: Final = 8 * KIB
 REQUESTS_MAX: Final = 512
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
+# Of both limits, all customers together get three quarters and one customer an eighth. The rest is the operators'.
+CUSTOMERS_SHARE: Final = 3 / 4
+OWNER_SHARE: Final = 1 / 8
 # Browsers cannot set headers on a WebSocket, so they send the token as a subprotocol with this prefix.
 TOKEN_PROTOCOL: Final = "bc.token."  # noqa: S105 - a prefix, not a secret
 # Read and discard up to this much of a refused body. Closing with unread data resets the connection, and the client
@@ -77,6 +81,8 @@ def body_bytes_max(method: str, path: str) -> int:
         return SPEC_BODY_BYTES_MAX
     if method == "PUT" and path.startswith("/v1/secrets/"):
         return SECRET_BODY_BYTES_MAX
+    if method == "POST" and path.startswith("/v1/instances"):
+        return SECRET_BODY_BYTES_MAX  # user data are a secret
     if method == "POST" and path == "/v1/releases":
         return RELEASE_BYTES_MAX
     return BODY_BYTES_MAX
@@ -89,6 +95,7 @@ class RequestLimitsMiddleware:
         self._app = app
         self._admit = admit
         self._open = {"http": 0, "websocket": 0}
+        self._open_by_owner = {kind: Counter[str]() for kind in self._open}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the application, or refuse it."""
@@ -106,15 +113,24 @@ class RequestLimitsMiddleware:
         except BetterComputeError as error:
             await answer(error, path=scope["path"])(scope, exchange.receive, exchange.send)
             return
-        if self._open[kind] >= (REQUESTS_MAX if kind == "http" else WEBSOCKETS_MAX):
+        limit, by_owner = REQUESTS_MAX if kind == "http" else WEBSOCKETS_MAX, self._open_by_owner[kind]
+        customer = Counter(() if principal.owner is None else [principal.owner])
+        if principal.owner is not None and (
+            by_owner[principal.owner] >= limit * OWNER_SHARE or by_owner.total() >= limit * CUSTOMERS_SHARE
+        ):
+            await _over_share(kind)(scope, exchange.receive, exchange.send)
+            return
+        if self._open[kind] >= limit:
             await _overloaded(kind)(scope, exchange.receive, exchange.send)
             return
         scope = {**scope, "state": {**scope.get("state", {}), "principal": principal}}
         self._open[kind] += 1
+        by_owner += customer
         try:
             await self._app(scope, exchange.receive, exchange.send)
         finally:
             self._open[kind] -= 1
+            by_owner -= customer  # drops an owner at 0
 
 
 def _authorization(scope: Scope) -> str:
@@ -152,6 +168,15 @@ def _refuse_oversized(scope: Scope, *, body_bytes: int) -> Response | None:
 def _too_large(scope: Scope, limit: int) -> str:
     cure = "split the nodes over several runs" if scope["path"] in RUN_PATHS else "send less"
     return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {cure}"
+
+
+def _over_share(kind: str) -> Response:
+    return problem(
+        HTTPStatus.SERVICE_UNAVAILABLE,
+        f"too many {'requests are in progress' if kind == 'http' else 'tunnels are open'}: wait until one has ended",
+        reason="overloaded" if kind == "http" else "too-many",
+        headers={"retry-after": "1"},
+    )
 
 
 def _overloaded(kind: str) -> Response:

@@ -22,7 +22,7 @@ from pydantic import AwareDatetime, BaseModel
 from starlette.types import Send
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, refuse_customer, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
@@ -156,6 +156,8 @@ async def _visible_events(
 
 
 def _subscribe(context: ApiContext, after: int, event_filter: EventFilter, caller: Principal) -> Response:
+    if caller.owner is not None:
+        raise refuse_customer(caller)  # its stream would stay empty, and take one of the few places
     if context.finished.subscribers >= SUBSCRIBERS_MAX:
         return problem(
             HTTPStatus.SERVICE_UNAVAILABLE,

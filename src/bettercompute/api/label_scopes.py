@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from bettercompute.api.auth import Principal
+from bettercompute.api.auth import Principal, refuse_customer
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import commands, nodes, rollouts, tunnels
@@ -28,6 +28,8 @@ async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[st
     """Refuse nodes outside the caller's scope. Unknown node ids get the same refusal."""
     if caller.labels is None:
         return
+    if caller.owner is not None:
+        raise refuse_customer(caller)
     outside = await nodes.outside(queries, requirements(caller), node_ids=node_ids)
     if outside:
         more = f" and {len(outside) - SHOWN_MAX} more" if len(outside) > SHOWN_MAX else ""

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Depends, Query, Request
 from pydantic import BaseModel
 from starlette.requests import ClientDisconnect
 
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, refuse_customer, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Id, Text
 from bettercompute.api.paging import Page
@@ -43,9 +43,11 @@ class ReleaseShape(BaseModel):
 
 @router.get("")
 async def list_releases(
-    context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
+    context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
 ) -> Page[ReleaseShape]:
     """List all releases, the highest version first."""
+    if caller.owner is not None:
+        raise refuse_customer(caller)
     return Page(items=list(map(_shape, await releases.newest_first(context.database))), next=None)
 
 

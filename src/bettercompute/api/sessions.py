@@ -37,6 +37,8 @@ class MeShape(BaseModel):
     expires_at: str | None
     node_link: str
     """The address of a node's dashboard, with `{node}` for its id. Empty: there is none."""
+    owner: str | None = None
+    """The customer whose token this is. Null: it is the provider's."""
 
 
 class ApiSessionShape(BaseModel):
@@ -65,7 +67,8 @@ async def get_me(context: Context, caller: Caller) -> MeShape:
         labels=None if caller.labels is None else dict(caller.labels),
         session_id=caller.session_id,
         expires_at=rfc3339(caller.expires_at_ms),
-        node_link=context.node_link,
+        node_link=context.node_link if caller.owner is None else "",
+        owner=caller.owner,
     )
 
 

@@ -37,6 +37,9 @@ def create(
     ] = None,
     api: Api = None,
     json: Json = False,
+    owner: Annotated[
+        str | None, typer.Option(help="A customer's token: only for the instances of this owner, and for no node.")
+    ] = None,
 ) -> None:
     """Create an API token and print it once. Programs read it from BETTER_COMPUTE_TOKEN."""
     labels = {}
@@ -48,6 +51,8 @@ def create(
     body: dict[str, object] = {"name": name, "role": role, "labels": labels}
     if login is not None:
         body["login"] = login
+    if owner is not None:
+        body["owner"] = owner
     if ttl is not None:
         body["ttl_ms"] = parse_duration_ms(ttl, option="--ttl")
     token = output.run(lambda: ApiClient.from_environment(api).post("/v1/api-tokens", body))
@@ -123,6 +128,8 @@ def _login(token: dict[str, object]) -> str:
 
 
 def _scope(token: dict[str, object]) -> str:
+    if token.get("owner") is not None:
+        return f"the instances of {token['owner']}"
     labels = token["labels"]
     if not isinstance(labels, dict):
         return "every node"

@@ -23,10 +23,14 @@ def main() -> None:
     # Imports make many objects and no garbage. At the default threshold, GC takes a quarter of the startup time.
     gc.set_threshold(20_000)
     entry = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
+    command = None
     if entry is not None and entry.light:
         module, _, name = entry.where.partition(":")
         command = getattr(import_module(module), name)
-        options = command.parse(sys.argv[2:])
+    elif sys.argv[1:2] == ["instances"] and len(sys.argv) > 2:
+        command = import_module("bettercompute.cli.instance_tunnels").COMMANDS.get(sys.argv[2])
+    if command is not None:
+        options = command.parse(sys.argv[1 + len(command.name.split()) :])
         if not options.help:
             sys.exit(command.main(options))
     # Imported lazily: importing typer takes longer than listing the commands.

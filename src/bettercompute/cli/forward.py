@@ -23,8 +23,8 @@ from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed, Data, InputEnd
-from bettercompute.protocol.tunnel_requests import PORT_MAX, TcpRequest
-from bettercompute.session.tunnels import DATA_BYTES_MAX, TUNNELS_PER_NODE_MAX
+from bettercompute.protocol.tunnel_requests import PORT_MAX, ConsoleRequest, TcpRequest
+from bettercompute.session.tunnels import DATA_BYTES_MAX, TUNNELS_PER_INSTANCE_MAX, TUNNELS_PER_NODE_MAX
 
 LOOPBACK: Final = "127.0.0.1"
 
@@ -38,6 +38,18 @@ class Forwarding:
     port: int
     host: str
     host_port: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Listener:
+    """A local port, and the tunnel that each of its connections gets."""
+
+    port: int
+    request: TcpRequest | ConsoleRequest
+    target: str
+    """Where it leads, for messages."""
+    other_port: str
+    """What to type if the port is taken."""
 
 
 def parse_forwarding(text: str) -> Forwarding:
@@ -71,56 +83,69 @@ def run(options: argparse.Namespace) -> int:
     forwardings = [parse_forwarding(port) for port in ports]
     api = ApiClient.from_environment(options.api)
     api.get(path_of("nodes", node))  # report a wrong name now, not at the first connection
-    asyncio.run(_listen(api, node, forwardings, address=options.listen, why=options.why))
+    listeners = [
+        Listener(
+            port=one.port,
+            request=TcpRequest(host=one.host, port=one.host_port, why=options.why),
+            target=authority_of(one.host, one.host_port),
+            other_port=f"{10_000 + one.port % 10_000}:{authority_of(one.host, one.host_port)}",
+        )
+        for one in forwardings
+    ]
+    asyncio.run(listen(api, node, listeners, address=options.listen))
     return 0
 
 
-async def _listen(api: ApiClient, node: str, forwardings: list[Forwarding], *, address: str, why: str) -> None:
+async def listen(api: ApiClient, name: str, listeners: Sequence[Listener], *, address: str) -> None:
+    """Forward connections to the node or instance with this name, until cancelled."""
     servers = []
-    # Connections beyond the node's tunnel limit wait until another one closes.
-    slots = asyncio.Semaphore(TUNNELS_PER_NODE_MAX)
-    for forwarding in forwardings:
-        request = TcpRequest(host=forwarding.host, port=forwarding.host_port, why=why)
+    to_instance = listeners[0].request.instance
+    kind, limit = ("an instance", TUNNELS_PER_INSTANCE_MAX) if to_instance else ("a node", TUNNELS_PER_NODE_MAX)
+    # Connections beyond the limit wait until another one closes.
+    slots = asyncio.Semaphore(limit)
+    for listener in listeners:
 
         async def serve(
-            reader: asyncio.StreamReader, writer: asyncio.StreamWriter, request: TcpRequest = request
+            reader: asyncio.StreamReader, writer: asyncio.StreamWriter, listener: Listener = listener
         ) -> None:
             if slots.locked():
-                say(f"a node accepts {TUNNELS_PER_NODE_MAX} connections at once: this one waits until another closes")
+                say(f"{kind} accepts {limit} connections at once: this one waits until another closes")
             async with slots:
-                await _forward_connection(api, node, request, reader, writer)
+                await _forward_connection(api, name, listener, reader, writer)
 
         try:
-            server = await asyncio.start_server(serve, address, forwarding.port, limit=DATA_BYTES_MAX)
+            server = await asyncio.start_server(serve, address, listener.port, limit=DATA_BYTES_MAX)
         except OSError as error:
-            raise _cannot_listen(error, address, forwarding) from None
+            raise _cannot_listen(error, address, listener) from None
         except UnicodeError:  # a DNS label is empty or too long
             raise refuse(Reason.BAD_REQUEST, f"--listen {address!a} is not an address: write {LOOPBACK}") from None
         servers.append(server)
         for sock in server.sockets:
             local_address = authority_of(*sock.getsockname()[:2])
-            sys.stdout.write(f"{local_address} -> {authority_of(forwarding.host, forwarding.host_port)} of {node}\n")
+            sys.stdout.write(f"{local_address} -> {listener.target} of {name}\n")
     sys.stdout.flush()
     await asyncio.gather(*(server.serve_forever() for server in servers))
 
 
-def _cannot_listen(error: OSError, address: str, forwarding: Forwarding) -> Exception:
-    local_address = authority_of(address, forwarding.port)
+def _cannot_listen(error: OSError, address: str, listener: Listener) -> Exception:
+    local_address = authority_of(address, listener.port)
     if error.errno in {errno.EADDRINUSE, errno.EACCES}:
         why = "another program listens there" if error.errno == errno.EADDRINUSE else "that port requires root"
-        suggestion = f"{10_000 + forwarding.port % 10_000}:{authority_of(forwarding.host, forwarding.host_port)}"
-        return refuse(Reason.BAD_REQUEST, f"{local_address}: {why}; use another port, as in {suggestion}")
+        return refuse(Reason.BAD_REQUEST, f"{local_address}: {why}; use another port, as in {listener.other_port}")
     return refuse(Reason.BAD_REQUEST, f"{local_address}: {error.strerror or error}")
 
 
 async def _forward_connection(
-    api: ApiClient, node: str, request: TcpRequest, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    api: ApiClient, name: str, listener: Listener, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     """Forward one connection. On failure, print a line and reset the client's connection."""
     tunnel: ClientTunnel | Closed | None = None
-    prefix = f"{authority_of(request.host, request.port)}: "  # the node's own messages begin with it too
+    request = listener.request
+    prefix = f"{listener.target}: "  # the node's own messages begin with it too
     try:
-        tunnel = await open_tunnel(api, node, request)
+        tunnel = await open_tunnel(
+            api, request.instance or name, request, noun="instances" if request.instance else "nodes"
+        )
         if isinstance(tunnel, ClientTunnel):
             closed = await both_ways(_to_local(tunnel, writer), _to_node(tunnel, reader))
         else:
@@ -128,7 +153,7 @@ async def _forward_connection(
         if not closed.reason:
             writer.close()
             return
-        say(prefix + describe_close(closed, node=node).removeprefix(prefix))
+        say(prefix + describe_close(closed, node=name).removeprefix(prefix))
     except BetterComputeError as error:
         say(prefix + error.message.removeprefix(prefix))
     except OSError:

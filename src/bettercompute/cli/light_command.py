@@ -108,9 +108,9 @@ class LightCommand:
             parser.add_argument("words", nargs="*")
             options, unknown = parser.parse_known_intermixed_args(arguments)
         if unknown:
-            hint = (
-                f"; options for {self.name} itself go after NODE" if self.rest is TrailingArguments.EVERYTHING else ""
-            )
+            hint = ""
+            if self.rest is TrailingArguments.EVERYTHING:
+                hint = f"; options for {self.name.split()[-1]} itself go after {self.arguments[0].name}"
             parser.error(parser.unknown(unknown[0]) + hint)
         missing = [argument.name for argument in self.arguments if argument.required][len(options.words) :]
         if missing and not options.help:

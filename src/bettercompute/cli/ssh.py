@@ -10,15 +10,15 @@ import asyncio
 import os
 import shlex
 import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.light_command import Argument, LightCommand, TrailingArguments, say
 from bettercompute.cli.tunnel_client import open_tunnel
 from bettercompute.cli.tunnel_ends import finish
 from bettercompute.cli.tunnel_streams import LocalStreams, attach
-from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import SshRequest
@@ -53,7 +53,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print the configuration, act as ssh's ProxyCommand, or start ssh."""
-    proxy = _proxy_command(options)
+    proxy = proxy_command(options, "ssh")
     if options.config:
         sys.stdout.write(CONFIG.format(suffix=SUFFIX, proxy=proxy, host_key_checking=_HOST_KEY_CHECKING))
         sys.stdout.flush()
@@ -64,29 +64,35 @@ def run(options: argparse.Namespace) -> int:
     node = destination.rpartition("@")[2].removesuffix(SUFFIX)
     if options.stdio:
         return asyncio.run(_connect(ApiClient.from_environment(options.api), node, SshRequest(why=options.why)))
-    settings = {
-        "ProxyCommand": f"{proxy} {shlex.quote(node).replace('%', '%%')}",
-        "HostKeyAlias": f"{node}{SUFFIX}",
+    settings = settings_for(node, proxy=proxy, host_key_alias=f"{node}{SUFFIX}")
+    return execute(destination, arguments, settings, instead=f"exec -it {node}")
+
+
+def settings_for(target: str, *, proxy: str, host_key_alias: str) -> dict[str, str]:
+    """Return the settings with which ssh reaches a node or an instance through a tunnel."""
+    return {
+        "ProxyCommand": f"{proxy} {shlex.quote(target).replace('%', '%%')}",
+        "HostKeyAlias": host_key_alias,
         "StrictHostKeyChecking": _HOST_KEY_CHECKING,
     }
+
+
+def execute(destination: str, arguments: Sequence[str], settings: Mapping[str, str], *, instead: str) -> NoReturn:
+    """Replace this process with ssh. `instead` is the command to suggest where ssh is missing."""
     ssh_options = [word for name, value in settings.items() for word in ("-o", f"{name}={value}")]
     try:
         os.execvp("ssh", ["ssh", *ssh_options, destination, *arguments])  # noqa: S606 - no shell is wanted
     except FileNotFoundError:
-        raise _no_ssh(node) from None
+        raise refuse(
+            Reason.INVALID_CONFIG, f"ssh is not installed here; `better-compute {instead}` opens a shell without it"
+        ) from None
 
 
-def _no_ssh(node: str) -> Refused:
-    return refuse(
-        Reason.INVALID_CONFIG, f"ssh is not installed here; `better-compute exec -it {node}` opens a shell without it"
-    )
-
-
-def _proxy_command(options: argparse.Namespace) -> str:
-    """Return ssh's ProxyCommand, without the node."""
+def proxy_command(options: argparse.Namespace, *command: str) -> str:
+    """Return ssh's ProxyCommand, without its last argument: the node or the instance."""
     program = Path(sys.executable).with_name("better-compute")
     words = [str(program)] if program.exists() else [sys.executable, "-m", "bettercompute.cli.better_compute"]
-    words += ["ssh", "--stdio"]
+    words += [*command, "--stdio"]
     if options.api:
         words += ["--api", options.api]
     if options.ca_file:

@@ -86,14 +86,19 @@ class ClientTunnel:
 
 
 async def open_tunnel(
-    api: ApiClient, node_id: str, request: TunnelRequest, *, alive_interval_s: float = ALIVE_INTERVAL_S
+    api: ApiClient,
+    node_id: str,
+    request: TunnelRequest,
+    *,
+    alive_interval_s: float = ALIVE_INTERVAL_S,
+    noun: str = "nodes",
 ) -> ClientTunnel | Closed:
-    """Return an open tunnel, or the `Closed` frame if it was refused.
+    """Return an open tunnel, or the `Closed` frame if it was refused. With the noun `instances`, the id is one's.
 
     Raises:
         Refused, Unavailable: as `ApiClient` does; the API did not accept the connection.
     """
-    path = api.http.folder + path_of("nodes", node_id, "tunnel")
+    path = api.http.folder + path_of(noun, node_id, "tunnel")
     link = _WebSocketLink(api, path, alive_interval_s=alive_interval_s)
     try:
         try:

@@ -11,7 +11,7 @@ import errno
 import os
 import select
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -34,6 +34,8 @@ class LocalStreams:
     edit_input: Callable[[bytes], bytes] | None = None
     """Transforms input before it is sent."""
     watch_output: Callable[[memoryview], None] | None = None
+    after_input: Callable[[], Awaitable[object]] | None = None
+    """Is awaited when the input has ended, before the other end learns of that."""
 
 
 class BlockingThread:
@@ -113,6 +115,8 @@ async def _send(tunnel: ClientTunnel, streams: LocalStreams) -> None:
                     await tunnel.send(edited)
         finally:
             reader.close()
+    if streams.after_input is not None:
+        await streams.after_input()
     tunnel.end_input()
 
 

@@ -80,6 +80,8 @@ def show(tunnel_id: str, api: Api = None, json: Json = False) -> None:
         {
             "tunnel": tunnel["tunnel_id"],
             "node": tunnel["node_id"],
+            "instance": tunnel.get("instance_id"),
+            "owner": tunnel.get("owner"),
             "by": tunnel["opened_by"],
             "why": tunnel["why"],
             "what": _describe_request(tunnel),
@@ -119,8 +121,8 @@ def _describe_request(tunnel: Mapping[str, Any]) -> str:
         argv = request.get("argv", ())
         return describe_copy(argv) or shlex.join(argv) or "shell"
     if tunnel["op"] == "tcp":
-        return f"{request.get('host')}:{request.get('port')}"
-    return f"ssh {request.get('instance', '')}".strip()
+        return f"{request.get('host') or request.get('instance')}:{request.get('port')}"
+    return f"{request.get('name', tunnel['op'])} {request.get('instance', '')}".strip()
 
 
 def _describe_outcome(tunnel: Mapping[str, Any]) -> str:

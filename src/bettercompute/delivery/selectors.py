@@ -78,7 +78,8 @@ class Requirement:
     @property
     def source(self) -> Source:
         """Return where this key's value is stored."""
-        if self.key in NODE_FIELDS:
+        # No node has such a field, while a gateway could write such a label.
+        if self.key in NODE_FIELDS or self.key == OWNER_LABEL:
             return Source.FIELD
         return Source.SYSTEM if self.key.startswith(SYSTEM_PREFIX) else Source.OPERATOR
 

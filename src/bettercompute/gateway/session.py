@@ -89,6 +89,10 @@ class LiveSession:
         self._receiver: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
 
+    def allow_streams(self, streams_max: int) -> None:
+        """Raise the number of calls that the node's connection may have at once."""
+        self._call.allow_streams(streams_max)
+
     def handle(self, event: GatewayInput) -> None:
         """Take an input and carry out its effects; a closed session ignores it."""
         if self.ending is not None:

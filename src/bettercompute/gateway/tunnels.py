@@ -21,14 +21,16 @@ from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.revocation import RevocationFeed
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.gateway.session import LiveSession
-from bettercompute.pki.tickets import verify_ticket
+from bettercompute.pki.tickets import Ticket, verify_ticket
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.statuses import Reason, Status, refuse
+from bettercompute.protocol.tunnel_requests import instance_of
 from bettercompute.session.gateway.inputs import TunnelRequested
 from bettercompute.session.tunnels import OPEN_S, TunnelReason, refuse_tunnel
 from bettercompute.store import sessions
 from bettercompute.store.database import Database
+from bettercompute.transport.limits import HOST_LIMITS
 from bettercompute.transport.streams import (
     NO_METADATA,
     CallEnded,
@@ -137,15 +139,18 @@ class GatewayTunnels:
 
     async def open(self, node_id: str, opening: messages.OpenTunnel) -> NodeTunnel:
         """Ask the node to open a tunnel for this ticket, and return it. See `services.tunnel_relay`."""
-        await self._check_ticket(node_id, opening)
+        ticket = await self._check_ticket(node_id, opening)
         session = self._session_of(node_id)
         if session is None or session.ending is not None:
             raise refuse_tunnel(TunnelReason.NOT_CONNECTED, f"{node_id} is not connected to this gateway: try again")
         if not session.state.opens_tunnels:
             raise refuse_tunnel(TunnelReason.NO_TUNNELS, f"the daemon of {node_id} cannot open tunnels: upgrade it")
+        if instance_of(ticket.request):
+            # Only now, so that no node can claim the memory for so many streams by itself.
+            session.allow_streams(HOST_LIMITS.streams_max)
         return await self._request_tunnel(session, opening)
 
-    async def _check_ticket(self, node_id: str, opening: messages.OpenTunnel) -> None:
+    async def _check_ticket(self, node_id: str, opening: messages.OpenTunnel) -> Ticket:
         """Refuse a ticket that the node would refuse. Verify it with the keys in the node's spec."""
         spec = (await sessions.newer_specs(self._database, generations={node_id: 0})).get(node_id)
         access = messages.AccessSection()
@@ -164,6 +169,7 @@ class GatewayTunnels:
         )
         if ticket.tunnel_id != opening.tunnel_id:
             raise refuse(Reason.BAD_PROOF, "the ticket is for another tunnel")
+        return ticket
 
     async def _request_tunnel(self, session: LiveSession, opening: messages.OpenTunnel) -> NodeTunnel:
         """Ask the node, and wait for its call for as long as the session lives, at most `OPEN_S`."""

@@ -1,4 +1,4 @@
-"""Tunnel requests: open a program, the node's SSH server, or a TCP connection.
+"""Tunnel requests: open a program, an SSH server, a TCP connection, or a console of an instance.
 
 The client sends the request as JSON, the API puts it into the signed ticket, and the node acts on it. All three use
 `parse_request`, so that none of them accepts what another refuses. Only the standard library is imported, because the
@@ -25,6 +25,7 @@ TERMINAL_SIZE_MAX: Final = 65_535
 PORT_MAX: Final = 65_535
 PATH_BYTES_MAX: Final = 4_095
 ENVIRONMENT_MAX: Final = 64
+CONSOLES: Final = ("serial", "log", "vnc")
 
 _ENVIRONMENT_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}", re.ASCII)
 
@@ -56,12 +57,15 @@ class ExecRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TcpRequest:
-    """Connect to an address that the node reaches."""
+    """Connect to an address that the node reaches, or to a port of an instance on it."""
 
     op: ClassVar[str] = "tcp"
     host: str
+    """Empty with an instance: the node knows its address."""
     port: int
     why: str = ""
+    instance: str = ""
+    """The instance's id. Empty: connect to `host`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +78,24 @@ class SshRequest:
     why: str = ""
 
 
-TunnelRequest: TypeAlias = ExecRequest | TcpRequest | SshRequest
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleRequest:
+    """Connect to a console of an instance."""
+
+    op: ClassVar[str] = "console"
+    instance: str
+    """The instance's id."""
+    name: str
+    """`serial`: its serial line. `log`: the last 64 KiB that it has written there. `vnc`: its screen."""
+    why: str = ""
+
+
+TunnelRequest: TypeAlias = ExecRequest | TcpRequest | SshRequest | ConsoleRequest
+
+
+def instance_of(request: TunnelRequest) -> str:
+    """Return the id of the instance that a request leads into. Empty: it leads into the node."""
+    return "" if isinstance(request, ExecRequest) else request.instance
 
 
 def parse_request(value: object) -> TunnelRequest:
@@ -86,7 +107,7 @@ def parse_request(value: object) -> TunnelRequest:
     reader = _Reader(value)
     parse = _PARSERS.get(reader.text("op", characters_max=MAX_NAME_CHARS))
     if parse is None:
-        raise reader.field_error("op", "must be exec, tcp or ssh")
+        raise reader.field_error("op", "must be exec, tcp or ssh, or console for an instance")
     request = parse(reader)
     reader.refuse_unknown()
     return request
@@ -105,8 +126,13 @@ def request_fields(request: TunnelRequest) -> dict[str, Any]:
             }
             if size is not None:
                 fields["terminal"] = {"rows": size.rows, "columns": size.columns}
-        case TcpRequest():
+        case TcpRequest(instance=""):
             fields = {"host": request.host, "port": request.port}
+        case TcpRequest():
+            # Without `host`, a daemon that knows no instances has nothing to connect to.
+            fields = {"instance": request.instance, "port": request.port}
+        case ConsoleRequest():
+            fields = {"instance": request.instance, "name": request.name}
         case _:
             fields = {"instance": request.instance}
     return {"op": request.op, "why": request.why, **fields}
@@ -125,13 +151,16 @@ def _exec(reader: _Reader) -> ExecRequest:
 
 def _tcp(reader: _Reader) -> TcpRequest:
     host = reader.text("host", characters_max=MAX_NAME_CHARS)
-    if not host:
+    instance = reader.text("instance", characters_max=MAX_NAME_CHARS)
+    if instance and host:
+        raise reader.field_error("host", "must be left out: a tunnel into an instance reaches only that instance")
+    if not instance and not host:
         raise reader.field_error("host", "must be an address or a name, for example 127.0.0.1")
     requirement = f"must be a port from 1 to {PORT_MAX}"
     port = reader.take("port", 0, requirement, lambda number: 0 < number <= PORT_MAX)
     if not port:
         raise reader.field_error("port", requirement)
-    return TcpRequest(why=reader.text("why", characters_max=WHY_CHARS_MAX), host=host, port=port)
+    return TcpRequest(why=reader.text("why", characters_max=WHY_CHARS_MAX), host=host, port=port, instance=instance)
 
 
 def _ssh(reader: _Reader) -> SshRequest:
@@ -141,8 +170,18 @@ def _ssh(reader: _Reader) -> SshRequest:
     )
 
 
+def _console(reader: _Reader) -> ConsoleRequest:
+    instance = reader.text("instance", characters_max=MAX_NAME_CHARS)
+    if not instance:
+        raise reader.field_error("instance", "must be the id of an instance: a node has no console")
+    name = reader.text("name", characters_max=MAX_NAME_CHARS)
+    if name not in CONSOLES:
+        raise reader.field_error("name", "must be serial, log or vnc")
+    return ConsoleRequest(why=reader.text("why", characters_max=WHY_CHARS_MAX), instance=instance, name=name)
+
+
 _PARSERS: Mapping[str, Callable[[_Reader], TunnelRequest]] = MappingProxyType(
-    {ExecRequest.op: _exec, TcpRequest.op: _tcp, SshRequest.op: _ssh}
+    {ExecRequest.op: _exec, TcpRequest.op: _tcp, SshRequest.op: _ssh, ConsoleRequest.op: _console}
 )
 
 

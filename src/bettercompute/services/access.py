@@ -19,7 +19,6 @@ from bettercompute.services.unknown_node import no_node
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 from bettercompute.store import controller_runs, specs
 from bettercompute.store.api_tokens import Login
-from bettercompute.store.database import Queries
 
 ISSUED_BY: Final = "better-compute"
 """The author that `spec history` shows for spec generations that only publish ticket keys."""
@@ -65,6 +64,12 @@ def check_login(caller: Caller, *, root: bool) -> None:
     )
 
 
+def owner_of(caller: Caller) -> str | None:
+    """Return the customer whose token this is. None: it is the provider's, as is every caller without `owner`."""
+    owner: str | None = getattr(caller, "owner", None)
+    return owner
+
+
 async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> TicketSigner:
     """Publish the ticket key to the node if it lacks it, wait until the node accepts it, and return the signer.
 
@@ -82,13 +87,15 @@ async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> Ticket
             "`command_signing = true` in [pki] of the configuration of every api and worker process, and restart them",
         )
     signer = await context.signing.signer(context.database)
-    if not await _has_keys(context, signer.key.public_key(), node_id=node_id):
-        await set_spec(
+    key, published_in = signer.key.public_key(), 0
+    if not await _has_keys(context, key, node_id=node_id):
+        published = await set_spec(
             context, node_id=node_id, edit=_with_access, issued_by=ISSUED_BY, why="keys for tunnels to this node"
         )
+        published_in = published.generation
     try:
         async with asyncio.timeout(PUBLISHED_S):
-            while not await _accepts_keys(context, signer.key.public_key(), node_id=node_id):  # noqa: ASYNC110 - the gateway writes the report
+            while not await _accepts_keys(context, key, node_id=node_id, published_in=published_in):  # noqa: ASYNC110 - the gateway writes the report
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         raise refuse_tunnel(
@@ -118,7 +125,9 @@ async def _has_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey, *, 
     return _spec_lists_key(newest.body, key, issuer=context.trust_domain)
 
 
-async def _accepts_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey, *, node_id: str) -> bool:
+async def _accepts_keys(
+    context: ServiceContext, key: ec.EllipticCurvePublicKey, *, node_id: str, published_in: int
+) -> bool:
     """Return whether the node has reported its section `access` as converged, in a generation that lists the key."""
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is None:
@@ -127,18 +136,12 @@ async def _accepts_keys(context: ServiceContext, key: ec.EllipticCurvePublicKey,
         if (state.section, state.convergence) == ("access", messages.SECTION_CONVERGENCE_CONVERGED):
             if state.generation == newest.generations.generation:
                 return _spec_lists_key(newest.body, key, issuer=context.trust_domain)
-            return await _reported_spec_lists_key(
-                context.database, key, issuer=context.trust_domain, node_id=node_id, state=state
-            )
+            found = await specs.generation(context.database, node_id=node_id, number=state.generation)
+            if found is None:
+                # Few of the instances controller's generations are kept: on a busy host, the reported one is gone.
+                return state.generation >= published_in
+            return _spec_lists_key(found[1], key, issuer=context.trust_domain)
     return False
-
-
-async def _reported_spec_lists_key(
-    queries: Queries, key: ec.EllipticCurvePublicKey, *, issuer: str, node_id: str, state: messages.SectionState
-) -> bool:
-    """Return whether the older generation that the node reports lists the key."""
-    found = await specs.generation(queries, node_id=node_id, number=state.generation)
-    return found is not None and _spec_lists_key(found[1], key, issuer=issuer)
 
 
 def _spec_lists_key(body: bytes, key: ec.EllipticCurvePublicKey, *, issuer: str) -> bool:

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from bettercompute import telemetry
-from bettercompute.delivery.selectors import SYSTEM_PREFIX, check_label
+from bettercompute.capacity.entries import check_owner
+from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_label
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
@@ -26,12 +27,17 @@ async def create(
     labels: Mapping[str, str],
     created_by: str,
     login: Login | None = None,
+    owner: str | None = None,
 ) -> tuple[ApiToken, str]:
     """Create an API token, limited to nodes with these labels. Return it with its secret, which is not stored.
 
     `login` is the account that the token may run programs as. Its default depends on the role. Refuses a name that was
-    ever used, because the audit log identifies tokens by name.
+    ever used, because the audit log identifies tokens by name. With `owner`, it is a customer's token.
     """
+    owner = labels.get(OWNER_LABEL) if owner is None else owner
+    if owner is not None:
+        _check_customer(owner, role=role, labels=labels, login=login)
+        labels, login = {OWNER_LABEL: owner}, Login.NONE
     for key, value in labels.items():
         if not key.startswith(SYSTEM_PREFIX):
             check_label(key, value)
@@ -70,6 +76,16 @@ async def create(
     token = await api_tokens.find(context.database, sha256=api_tokens.sha256_of(secret))
     assert token is not None, "the transaction committed"
     return token, secret
+
+
+def _check_customer(owner: str, *, role: str, labels: Mapping[str, str], login: Login | None) -> None:
+    if not owner:
+        raise refuse(Reason.BAD_REQUEST, "the owner is empty: name the customer, as in acme, or leave the owner out")
+    check_owner(owner)
+    if role == "admin":
+        raise refuse(Reason.BAD_REQUEST, "a customer's token cannot be an admin's: use role operator or viewer")
+    if login or (labels and labels != {OWNER_LABEL: owner}):
+        raise refuse(Reason.BAD_REQUEST, "a customer's token reaches no node: leave out the login and the labels")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Tunnels from a client of the API into a node: who may open one, how it runs, and what ends it.
+"""Tunnels from a client of the API into a node or an instance: who may open one, how it runs, and what ends it.
 
 From the client to the API, only TLS protects the frames. From the API to the node they are encrypted end to end, so a
 gateway can interrupt a tunnel but cannot read or alter it. Nothing is queued: if one side stops reading, the other
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from typing import Any, Final, NoReturn, Protocol, TypeVar
@@ -27,10 +28,11 @@ from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSe
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.frames import ProtocolError, decode_message
 from bettercompute.protocol.statuses import REASON_TRAILER, Reason
-from bettercompute.protocol.tunnel_requests import ExecRequest, SshRequest, TunnelRequest, request_fields
-from bettercompute.services.access import Caller, TicketSigner, check_login, ensure_ticket_keys
+from bettercompute.protocol.tunnel_requests import ExecRequest, TunnelRequest, instance_of, request_fields
+from bettercompute.services.access import Caller, TicketSigner, check_login, ensure_ticket_keys, owner_of
 from bettercompute.services.api_sessions import SessionCaller
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.instance_tunnels import check_entry, closed_for_customer, entry_refusal
 from bettercompute.services.tunnel_recording import TerminalRecording
 from bettercompute.services.tunnel_relay import TunnelRelay
 from bettercompute.services.unknown_node import no_node
@@ -40,6 +42,7 @@ from bettercompute.session.tunnels import (
     CLIENT_SILENCE_S,
     DATA_BYTES_MAX,
     FAILED_EXIT_CODE,
+    TUNNELS_PER_INSTANCE_MAX,
     TUNNELS_PER_NODE_MAX,
     TunnelReason,
     TunnelState,
@@ -62,6 +65,8 @@ SLOT_WAIT_S: Final = 30.0
 """How long a tunnel waits for a free slot on a node that is at its limit."""
 PROBE_S: Final = 1.0
 """How often to send an empty frame to a client whose input is blocked."""
+OWNER_TUNNELS_PER_MINUTE_MAX: Final = 300
+"""How many tunnels one customer may open. Each costs an audit record, and a write to the journal of the host."""
 
 _log = structlog.get_logger(__name__)
 
@@ -93,7 +98,8 @@ class TunnelService:
         self._relay = relay
         self._recordings = recordings
         self._open: dict[str, _Tunnel] = {}
-        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._slots: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._opened_at_ms: defaultdict[str, deque[int]] = defaultdict(deque)
         self._supervisor: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -143,31 +149,50 @@ class TunnelService:
             return messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=Reason.BUG, message=detail)
 
     async def _run(self, tunnel: _Tunnel) -> messages.TunnelClosed:
-        check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
+        if tunnel.instance_id:
+            entries = await tunnels.entries(self._context.database, instance_ids=[tunnel.instance_id])
+            tunnel.entry = entries.get(tunnel.instance_id)
+            check_entry(tunnel.entry, tunnel.caller)
+        else:
+            check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
+        self._count_for_customer(tunnel.caller)
         node = await self._accessible_node(tunnel.node_id)
         _check_session(node, tunnel.request)
         await self._record(tunnel)  # before waiting, so that the tunnel can be ended meanwhile
         async with self._slot(tunnel):
             return await self._connect(tunnel, node)
 
+    def _count_for_customer(self, caller: Caller) -> None:
+        owner = owner_of(caller)
+        if owner is None:
+            return
+        times, now_ms = self._opened_at_ms[owner], self._context.world.clock.monotonic_ms()
+        while times and times[0] <= now_ms - 60_000:
+            times.popleft()
+        if len(times) >= OWNER_TUNNELS_PER_MINUTE_MAX:
+            raise refuse_tunnel(TunnelReason.TOO_MANY, f"{owner} has opened {len(times)} tunnels in a minute")
+        times.append(now_ms)
+
     @contextlib.asynccontextmanager
     async def _slot(self, tunnel: _Tunnel) -> AsyncIterator[None]:
-        """Wait for one of a node's tunnel slots and hold it.
+        """Wait for one of the tunnel slots of a node, or of an instance, and hold it.
 
         It waits instead of refusing, because browsers, connection pools and Ansible open many short tunnels at once.
 
         This counts the tunnels of this process. The node enforces the limit for all of them.
         """
-        slots = self._slots.setdefault(tunnel.node_id, asyncio.Semaphore(TUNNELS_PER_NODE_MAX))
+        limit = TUNNELS_PER_INSTANCE_MAX if tunnel.instance_id else TUNNELS_PER_NODE_MAX
+        slots = self._slots.setdefault((tunnel.node_id, tunnel.instance_id), asyncio.Semaphore(limit))
         try:
             async with asyncio.timeout(SLOT_WAIT_S):
                 await slots.acquire()
         except TimeoutError:
+            target = "an instance" if tunnel.instance_id else f"node {tunnel.node_id}"
             raise refuse_tunnel(
                 TunnelReason.TOO_MANY,
-                f"node {tunnel.node_id} allows {TUNNELS_PER_NODE_MAX} tunnels, and no slot became free in "
-                f"{SLOT_WAIT_S:g} s: `better-compute tunnels list --open` shows them, and an operator can end one "
-                "with `tunnels end`",
+                f"{target} allows {limit} tunnels, and no slot "
+                f"became free in {SLOT_WAIT_S:g} s: `better-compute tunnels list --open` shows them, and an operator "
+                "can end one with `tunnels end`",
             ) from None
         try:
             yield
@@ -220,15 +245,18 @@ class TunnelService:
                 op=op,
                 root=root,
                 request=fields,
+                instance_id=tunnel.instance_id or None,
+                owner=None if tunnel.entry is None else tunnel.entry.owner or None,
             )
             await tunnels.insert(transaction, new)
             await self._context.record(
                 transaction,
                 actor=tunnel.caller.name,
                 action="tunnel.open",
-                target=f"node/{tunnel.node_id}",
+                target=f"node/{tunnel.node_id}" if tunnel.entry is None else f"instance/{tunnel.entry.name}",
                 why=why,
                 details={"tunnel_id": tunnel.tunnel_id, "op": op, "root": root, **fields},
+                node_ids=() if tunnel.entry is None else [tunnel.node_id],
             )
         tunnel.stored = True
 
@@ -275,11 +303,14 @@ class TunnelService:
         """
         while True:
             await asyncio.sleep(SUPERVISE_INTERVAL_S)
-            byte_counts = [tunnel.byte_counts() for tunnel in self._open.values() if tunnel.stored]
+            stored = [tunnel for tunnel in self._open.values() if tunnel.stored]
+            byte_counts = [tunnel.byte_counts() for tunnel in stored]
             if not byte_counts:
                 continue
             try:
                 end_requests = await tunnels.keep(self._context.database, byte_counts)
+                instance_ids = {tunnel.instance_id for tunnel in stored if tunnel.instance_id}
+                entries = await tunnels.entries(self._context.database, instance_ids=instance_ids)
             except BetterComputeError as error:
                 _log.warning("tunnels cannot be marked as alive", tunnels=len(byte_counts), why=str(error))
                 continue
@@ -287,6 +318,9 @@ class TunnelService:
                 tunnel = self._open.get(end_request.tunnel_id)
                 if tunnel is not None:
                     tunnel.end(_refusal_of(end_request, tunnel))
+            for tunnel in stored:
+                if tunnel.instance_id and (refusal := entry_refusal(entries.get(tunnel.instance_id), tunnel.caller)):
+                    tunnel.end(refusal)
 
 
 class _Tunnel:
@@ -299,6 +333,8 @@ class _Tunnel:
         self.node_id = node_id
         self.request = request
         self.caller = caller
+        self.instance_id = instance_of(request)
+        self.entry: messages.InstanceSpec | None = None
         self.state = TunnelState.OPENING
         self.stored = False
         self.finished = asyncio.Event()
@@ -363,6 +399,8 @@ class _Tunnel:
 
         The client may take its time to read earlier frames, as long as it sends keep-alives.
         """
+        if owner_of(self.caller) is not None:
+            closed = closed_for_customer(closed)
         message = messages.TunnelFrame(closed=closed).SerializeToString()
         with contextlib.suppress(Refused):
             await _race(self._client.send(message), self._wait_for_silence(), self.lost())
@@ -489,10 +527,9 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
             f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support tunnels: upgrade it, "
             "or connect it by gRPC if it uses a WebSocket",
         )
-    to_instance = isinstance(request, SshRequest) and request.instance
-    if to_instance and capabilities.TUNNEL_INSTANCE_DIAL not in node.session.capabilities:
+    if instance_of(request) and capabilities.TUNNEL_INSTANCE_DIAL not in node.session.capabilities:
         raise refuse_tunnel(
-            TunnelReason.NO_TUNNELS, f"node {node_id} runs no instances that can be reached: leave out the instance"
+            TunnelReason.NO_TUNNELS, f"node {node_id} runs no instances that can be reached: its daemon has no runtime"
         )
 
 

@@ -68,9 +68,9 @@ class WorkloadTokenIssuer:
         try:
             now_ms = await controller_runs.now_ms(self._context.database)
             audience = self._audience(request.audience)
-            await self._check_entitled(request, node_id=node_id, now_ms=now_ms)
+            entry = await self._entitled(request, node_id=node_id, now_ms=now_ms)
             self._check_rate_limit(request.instance_id, now_ms=now_ms)
-            token = await self._token(request.instance_id, node_id=node_id, audience=audience, now_s=now_ms // 1000)
+            token = await self._token(entry, node_id=node_id, audience=audience, now_s=now_ms // 1000)
             response.jwe = _seal(request, token, now_ms=now_ms)
             response.expires_at_ms = (now_ms // 1000 + LIFETIME_S) * 1000
         except _NoToken as refusal:
@@ -107,8 +107,10 @@ class WorkloadTokenIssuer:
             raise _NoToken("audience", f"[identity] does not list the audience {audience[:100]!a}")
         return audience
 
-    async def _check_entitled(self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int) -> None:
-        """Refuse an instance unless the newest signed spec of this node lists it as running."""
+    async def _entitled(
+        self, request: messages.WorkloadTokenRequest, *, node_id: str, now_ms: int
+    ) -> messages.InstanceSpec:
+        """Return the instance's entry. Refuses unless the newest signed spec of this node lists it as running."""
         database = self._context.database
         try:
             await check_node_signature(
@@ -120,13 +122,10 @@ class WorkloadTokenIssuer:
             spec = await verified_spec(database, node_id=node_id, now_ms=now_ms)
         except Refused as refused:
             raise _NoToken("not-bound", f"the node's spec: {refused.message}") from refused
-        running = {
-            instance.instance_id
-            for instance in spec.instances.instances
-            if instance.state == messages.INSTANCE_STATE_RUNNING
-        }
-        if request.instance_id not in running:
-            raise _NoToken("not-bound", "the node's spec does not list this instance as running")
+        for entry in spec.instances.instances:
+            if entry.instance_id == request.instance_id and entry.state == messages.INSTANCE_STATE_RUNNING:
+                return entry
+        raise _NoToken("not-bound", "the node's spec does not list this instance as running")
 
     def _check_rate_limit(self, instance_id: str, *, now_ms: int) -> None:
         if len(self._request_times) > INSTANCES_COUNTED_MAX:
@@ -138,11 +137,11 @@ class WorkloadTokenIssuer:
             raise _NoToken("rate-limited", f"more than {PER_MINUTE_MAX} tokens a minute")
         times.append(now_ms)
 
-    async def _token(self, instance_id: str, *, node_id: str, audience: str, now_s: int) -> str:
+    async def _token(self, entry: messages.InstanceSpec, *, node_id: str, audience: str, now_s: int) -> str:
         node = await nodes.get(self._context.database, node_id=node_id)
         claims = {
             "iss": self.settings.issuer,
-            "sub": f"spiffe://{self._context.trust_domain}/instance/{instance_id}",
+            "sub": f"spiffe://{self._context.trust_domain}/instance/{entry.instance_id}",
             "aud": audience,
             "iat": now_s,
             "exp": now_s + LIFETIME_S,
@@ -150,6 +149,8 @@ class WorkloadTokenIssuer:
             "node": node_id,
             "site": "" if node is None else node.site,
         }
+        if entry.changed_at_ms:  # no entry that was written by hand has it
+            claims |= {"name": entry.name, "owner": entry.owner}
         return sign_jwt(claims, token_keys.signing_key(await self._keys(now_s=now_s), now_s=now_s).key)
 
     async def _keys(self, *, now_s: int) -> tuple[token_keys.TokenKey, ...]:

@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 OPEN_S: Final = 10.0
 """How long a gateway waits for the node to open a tunnel."""
 TUNNELS_PER_NODE_MAX: Final = 16
+# Tunnels into instances count apart from those, so that customers cannot lock operators out. The share of one owner on
+# a host keeps customers from locking one another out.
+TUNNELS_PER_INSTANCE_MAX: Final = 8
+OWNER_TUNNELS_PER_NODE_MAX: Final = 64
+INSTANCE_TUNNELS_PER_NODE_MAX: Final = 256
 HANGUP_GRACE_S: Final = 5.0
 """How long a tunnel's programs may take to end after HUP before they are killed."""
 ALIVE_INTERVAL_S: Final = 20.0
@@ -119,6 +124,8 @@ class TunnelReason(StrEnum):
     ACCESS_PENDING = "access-pending"
     SIGNING_OFF = "signing-off"
     OPEN_TIMEOUT = "open-timeout"
+    SUSPENDED = "suspended"
+    DELETED = "deleted"
     # The host refuses.
     OP_OFF = "op-off"
     NOT_ALLOWED = "not-allowed"
@@ -129,7 +136,9 @@ class TunnelReason(StrEnum):
     NOT_EXECUTABLE = "not-executable"
     CONNECT_REFUSED = "connect-refused"
     UNREACHABLE = "unreachable"
+    NOT_RUNNING = "not-running"
     # An open tunnel was ended.
+    REPLACED = "replaced"
     CLIENT_GONE = "client-gone"
     ENDED = "ended"
     NODE_LOCKED = "node-locked"
@@ -140,7 +149,7 @@ class TunnelReason(StrEnum):
     LOST = "lost"
 
 
-_DENIED: Final = frozenset({TunnelReason.ACCESS_DENIED, TunnelReason.LOGIN_DENIED})
+_DENIED: Final = frozenset({TunnelReason.ACCESS_DENIED, TunnelReason.LOGIN_DENIED, TunnelReason.SUSPENDED})
 
 
 def refuse_tunnel(reason: TunnelReason, message: str) -> Refused:

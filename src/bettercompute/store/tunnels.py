@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS, MAX_SENTENCE_CHARS
 from bettercompute.session.tunnels import TunnelReason
 from bettercompute.store import json_columns
@@ -34,6 +35,10 @@ class NewTunnel:
     """The rest of the request, without the values of environment variables."""
     session_id: str | None = None
     """The console session that opens it. The tunnel ends with that session."""
+    instance_id: str | None = None
+    """None: it leads into the node."""
+    owner: str | None = None
+    """The customer of that instance."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +94,8 @@ class Tunnel:
     message: str
     recording: str
     recording_problem: str
+    instance_id: str | None = None
+    owner: str | None = None
 
 
 async def insert(queries: Queries, tunnel: NewTunnel) -> None:
@@ -103,7 +110,15 @@ async def insert(queries: Queries, tunnel: NewTunnel) -> None:
         op=tunnel.op,
         root=tunnel.root,
         request=json_columns.encode(tunnel.request),
+        instance_id=tunnel.instance_id,
+        owner=tunnel.owner,
     )
+
+
+async def entries(queries: Queries, *, instance_ids: Collection[str]) -> dict[str, messages.InstanceSpec]:
+    """Return the entries of the instances that tunnels lead into, by instance id."""
+    rows = await queries.fetch("tunnels.entries", instance_ids=list(instance_ids)) if instance_ids else []
+    return {row["instance_id"]: messages.InstanceSpec.FromString(row["entry"]) for row in rows}
 
 
 async def keep(queries: Queries, byte_counts: Sequence[TunnelBytes]) -> list[EndRequest]:

@@ -7,13 +7,14 @@ from dataclasses import replace
 
 from bettercompute.testing.transport.memory import MemoryServer
 from bettercompute.transport import streams
+from bettercompute.transport.limits import HOST_LIMITS
 from bettercompute.transport.streams import Connection, DialTarget, TransportLimits
 from bettercompute.world import World
 
 Dial = Callable[[], Awaitable[Connection]]
 
 
-def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = streams.DEFAULT_LIMITS) -> Dial:
+def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = HOST_LIMITS) -> Dial:
     """Return a dial function for a real gateway. The first dial fetches the pinned CA, and later ones reuse it.
 
     The keys are read once and not at each dial, because a thousand FakeDaemons share one processor.

@@ -30,7 +30,8 @@ from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki.tickets import Ticket, verify_ticket
 from bettercompute.pki.tunnel_cipher import KEY_BYTES, FrameDirection, FrameOpener, FrameSealer, offer_key
 from bettercompute.protocol import messages, service
-from bettercompute.session.tunnels import FAILED_EXIT_CODE, TUNNELS_PER_NODE_MAX, TunnelReason
+from bettercompute.protocol.tunnel_requests import instance_of
+from bettercompute.session.tunnels import FAILED_EXIT_CODE, TUNNELS_PER_INSTANCE_MAX, TUNNELS_PER_NODE_MAX, TunnelReason
 from bettercompute.transport.calls import ClientCall, Connection
 from bettercompute.world import World
 
@@ -152,8 +153,10 @@ class FakeTunnels:
         handler = self._current_handler()
         if handler is None:
             return
-        if len(self.open) >= TUNNELS_PER_NODE_MAX:
-            handler = refusing(TunnelReason.TOO_MANY, f"{TUNNELS_PER_NODE_MAX} tunnels are open: end one")
+        instance = instance_of(ticket.request)
+        limit = TUNNELS_PER_INSTANCE_MAX if instance else TUNNELS_PER_NODE_MAX
+        if sum(instance_of(other.ticket.request) == instance for other in self.open) >= limit:
+            handler = refusing(TunnelReason.TOO_MANY, f"{limit} tunnels are open: end one")
         # The gateway, or whatever a test has put in its place, may be gone at any moment.
         with contextlib.suppress(BetterComputeError):
             await self._serve(await connection.call(service.TUNNEL), ticket, opening.ticket, handler)

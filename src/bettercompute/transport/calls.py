@@ -170,6 +170,10 @@ class ServerCall(Protocol):
         """Exempt calls of `path` on this connection from the abuse limit. For tunnels of an authenticated session."""
         ...
 
+    def allow_streams(self, streams_max: int) -> None:
+        """Raise the number of calls that this connection may have at once."""
+        ...
+
     async def drained(self) -> None:
         """Wait until all queued messages are sent. Raises `CallEnded` if the call is aborted first."""
         ...

@@ -261,6 +261,12 @@ class BoundedH2(H2Connection):
         self.initiate_connection()
         self.increment_flow_control_window(self.limits.connection_window_bytes - self.inbound_flow_control_window)
 
+    def widen(self, limits: TransportLimits) -> None:
+        """Change to higher limits, and queue the frames that tell the peer."""
+        self.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: limits.streams_max})
+        self.increment_flow_control_window(limits.connection_window_bytes - self.limits.connection_window_bytes)
+        self.limits = limits
+
     def receive_at(self, data: memoryview | bytes, *, now_ms: int) -> list[Event]:
         """Process received bytes. Raises h2's `ProtocolError` after queueing the GOAWAY."""
         self.now_ms = now_ms

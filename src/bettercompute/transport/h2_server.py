@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 import h2.events
 from h2.errors import ErrorCodes
@@ -15,6 +16,7 @@ from bettercompute.transport.calls import EndKind
 from bettercompute.transport.grpc_call import CallInput, CallState, Headers, MessageReader
 from bettercompute.transport.h2_connection import CallRecord, H2Core
 from bettercompute.transport.h2_events import CallDone, CallLost, CallOpened, Event, PeerEnded
+from bettercompute.transport.limits import STREAM_WINDOW_BYTES
 
 
 class H2Server(H2Core):
@@ -45,6 +47,13 @@ class H2Server(H2Core):
     def never_bill(self, path: str) -> None:
         """Exempt calls of `path` from the abuse limit."""
         self._h2.free_paths.add(path)
+
+    def allow_streams(self, streams_max: int) -> None:
+        """Raise the number of calls that the client may have at once, and the memory for their windows."""
+        if self.ended is None and streams_max > self.limits.streams_max:
+            held_bytes_max = max(self.limits.held_bytes_max, streams_max * STREAM_WINDOW_BYTES)
+            self.limits = replace(self.limits, streams_max=streams_max, held_bytes_max=held_bytes_max)
+            self._h2.widen(self.limits)
 
     def announce_goaway(self) -> None:
         """Ask the client to open no new calls.

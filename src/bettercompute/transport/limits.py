@@ -125,5 +125,8 @@ class TransportLimits:
 
 DEFAULT_LIMITS = TransportLimits()
 
+# For the connection of a host of instances: 256 more streams for tunnels into them, and a larger reserve.
+HOST_LIMITS = TransportLimits(streams_max=320, held_bytes_max=320 * STREAM_WINDOW_BYTES)
+
 # For two programs on one host. A lost peer is noticed at once, and most gRPC servers treat frequent PINGs as abuse.
 LOCAL_LIMITS = TransportLimits(message_bytes_max=MIB, ping_interval_ms=0)

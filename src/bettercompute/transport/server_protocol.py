@@ -209,6 +209,11 @@ class SocketServerCall:
         """Exempt calls of `path` on this connection from the abuse limit."""
         self._link.core.never_bill(path)
 
+    def allow_streams(self, streams_max: int) -> None:
+        """Raise the number of calls that this connection may have at once."""
+        self._link.core.allow_streams(streams_max)
+        self._link.flush_soon()
+
     async def drained(self) -> None:
         """Wait until all queued messages are sent."""
         await self._link.drained(self._stream_id)

@@ -75,6 +75,9 @@ class _HttpCall:
     def never_bill(self, path: str) -> None:
         """Do nothing: this connection carries only one call, so it needs no exemption from the abuse limit."""
 
+    def allow_streams(self, streams_max: int) -> None:
+        """Do nothing: this connection carries only one call."""
+
     async def _next(self) -> Message:
         event = await self._receive()
         self._last_heard_ms = self._clock.monotonic_ms()

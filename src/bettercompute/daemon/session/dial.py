@@ -24,6 +24,7 @@ from bettercompute.protocol.addresses import gateway_list
 from bettercompute.protocol.statuses import ATTEMPT_METADATA
 from bettercompute.session.node.effects import Redial
 from bettercompute.transport import streams
+from bettercompute.transport.limits import HOST_LIMITS
 from bettercompute.transport.streams import ClientCall, Connection, DialFailed, DialKind, DialTarget
 from bettercompute.world import World
 
@@ -250,7 +251,7 @@ class GatewayLink:
         )
 
     async def _dial_socket(self, target: DialTarget) -> Connection:
-        return await streams.dial(target, world=self._world)
+        return await streams.dial(target, world=self._world, limits=HOST_LIMITS)
 
     def _next_url(self, urls: tuple[str, ...]) -> str:
         self._untried = [url for url in self._untried if url in urls]

@@ -29,6 +29,7 @@ async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: Acc
     Names are resolved first, and then each address is checked. Otherwise the owner of a name could point the tunnel
     anywhere.
     """
+    _refuse_instance(request.instance)
     destination = authority_of(request.host, request.port)
     allowed, refusals = [], []
     for resolved in await _resolve(request.host, request.port, destination=destination):
@@ -40,20 +41,20 @@ async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: Acc
             allowed.append(resolved)
     if not allowed:
         raise refusals[0]
-    return await _relay(stream, await _connect(allowed, destination=destination))
+    return await relay(stream, await _connect(allowed, destination=destination))
 
 
 async def tunnel_ssh(stream: TunnelStream, request: SshRequest, *, server: str) -> messages.TunnelClosed:
     """Connect to the node's own SSH server at `server`, as `[access] ssh` names it."""
-    if request.instance:
-        raise refuse_tunnel(
-            TunnelReason.NOT_ALLOWED,
-            f"this node cannot reach the instance {request.instance[:100]!a}: it does not have the capability "
-            "tunnel.instance-dial",
-        )
+    _refuse_instance(request.instance)
     host, _, port = server.rpartition(":")
     addresses = await _resolve(host.strip("[]"), int(port), destination=server)
-    return await _relay(stream, await _connect(addresses, destination=f"the SSH server at {server}"))
+    return await relay(stream, await _connect(addresses, destination=f"the SSH server at {server}"))
+
+
+def _refuse_instance(instance: str) -> None:
+    if instance:
+        raise refuse_tunnel(TunnelReason.NOT_ALLOWED, f"a tunnel into the instance {instance[:100]!a} cannot end here")
 
 
 async def _resolve(host: str, port: int, *, destination: str) -> list[_Address]:
@@ -99,8 +100,11 @@ async def _connect(addresses: Sequence[_Address], *, destination: str) -> socket
     raise refuse_tunnel(TunnelReason.UNREACHABLE, f"{destination}: this node cannot connect: {why}")
 
 
-async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.TunnelClosed:
-    """Relay bytes until both ends have sent everything. Each direction closes independently, as in TCP."""
+async def relay(stream: TunnelStream, connection: socket.socket, *, half_close: bool = True) -> messages.TunnelClosed:
+    """Relay bytes until both ends have sent everything. Each direction closes independently, as in TCP.
+
+    Without `half_close`, the tunnel ends with the server's output.
+    """
     loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
 
     async def send_input() -> None:
@@ -123,8 +127,9 @@ async def _relay(stream: TunnelStream, connection: socket.socket) -> messages.Tu
                 await stream.send(messages.TunnelFrame(data=messages.TunnelData(data=data)))
         except OSError as error:
             raise refuse_tunnel(TunnelReason.LOST, f"the server broke the connection: {error.strerror}") from None
-        await stream.send(messages.TunnelFrame(input_end=messages.TunnelInputEnd()))
-        await input_ended.wait()
+        if half_close:
+            await stream.send(messages.TunnelFrame(input_end=messages.TunnelInputEnd()))
+            await input_ended.wait()
         return messages.TunnelClosed()
 
     try:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from bettercompute.daemon.access import AccessSettings, check_op, check_power
 from bettercompute.daemon.commands.programs import ProgramStarter
 from bettercompute.daemon.tunnels.connections import tunnel_ssh, tunnel_tcp
+from bettercompute.daemon.tunnels.instances import HostedInstances, InstanceTunnels
 from bettercompute.daemon.tunnels.programs import find_user, tunnel_exec
 from bettercompute.daemon.tunnels.stream import TunnelStream
 from bettercompute.pki.tickets import Ticket
 from bettercompute.protocol import messages
-from bettercompute.protocol.tunnel_requests import ExecRequest, SshRequest, TcpRequest
+from bettercompute.protocol.tunnel_requests import ConsoleRequest, ExecRequest, SshRequest, TcpRequest
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 
 
@@ -25,18 +26,31 @@ class HostRequests:
     approvers: Callable[[], bool]
     """Returns whether destructive commands need approvals on this node."""
     starter: ProgramStarter
+    instances: Callable[[], HostedInstances | None] = lambda: None
+    """Returns None on a node that hosts none."""
+    _instance_tunnels: InstanceTunnels = field(default_factory=InstanceTunnels, init=False)
+
+    def owner_of(self, instance_id: str) -> str:
+        """Return the customer whose instance this is. Empty: none."""
+        hosted = self.instances()
+        entry = None if hosted is None else hosted.entry_of(instance_id)
+        return "" if entry is None else entry.owner
 
     async def __call__(self, stream: TunnelStream, ticket: Ticket) -> messages.TunnelClosed:
         """Run a ticket's request to its end. Raises a `refuse_tunnel` error that says who can allow it."""
         request, access, settings = ticket.request, self.access(), self.settings()
-        if request.op not in access.ops:
+        op = SshRequest.op if isinstance(request, ConsoleRequest) else request.op
+        if op not in access.ops:
             allowed = ", ".join(access.ops) or "nothing"
             raise refuse_tunnel(
                 TunnelReason.OP_OFF,
-                f"the spec of this node allows {allowed}, not {request.op}: an operator can change `ops` of its "
+                f"the spec of this node allows {allowed}, not {op}: an operator can change `ops` of its "
                 "`access` section with `better-compute spec set`",
             )
-        check_op(settings, request.op)
+        check_op(settings, op)
+        if isinstance(request, ConsoleRequest) or (not isinstance(request, ExecRequest) and request.instance):
+            check_power(settings, request.op if isinstance(request, ConsoleRequest) else f"instances.{op}")
+            return await self._instance_tunnels.run(stream, request, self.instances())
         check_power(settings, "exec.root" if isinstance(request, ExecRequest) and request.root else request.op)
         match request:
             case TcpRequest():

@@ -23,12 +23,16 @@ from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki.tickets import Ticket, TicketFault, TicketRefused, verify_ticket
 from bettercompute.pki.tunnel_cipher import KEY_BYTES, offer_key
 from bettercompute.protocol import messages, service
+from bettercompute.protocol.tunnel_requests import instance_of
 from bettercompute.session.node import clock as session_clock
 from bettercompute.session.node.state import DaemonSession
 from bettercompute.session.tunnels import (
     FAILED_EXIT_CODE,
+    INSTANCE_TUNNELS_PER_NODE_MAX,
     OPEN_S,
+    OWNER_TUNNELS_PER_NODE_MAX,
     SHELL_EXIT_CODES,
+    TUNNELS_PER_INSTANCE_MAX,
     TUNNELS_PER_NODE_MAX,
     TunnelReason,
     refuse_tunnel,
@@ -58,6 +62,8 @@ class TunnelParts:
     open_request: OpenRequest
     refused: Callable[[str], None]
     """Counts a refused ticket, by reason."""
+    owner_of: Callable[[str], str] = lambda _: ""
+    """Returns the customer of an instance."""
 
 
 class Tunnels:
@@ -150,16 +156,39 @@ class Tunnels:
         except BetterComputeError as error:
             self._record_refusal(ticket.tunnel_id, error.reason, error.message)
             return
-        limit = min(parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
-        tunnel.granted = sum(other.granted for other in self._tunnels.values()) < limit
+        tunnel.owner = parts.owner_of(tunnel.instance) if tunnel.instance else ""
+        exceeded = self._exceeded_limit(tunnel)
+        tunnel.granted = tunnel.admitted = not exceeded
         try:
             await tunnel.run(
                 TunnelStream(call, key),
-                parts.open_request if tunnel.granted else partial(_refuse_over_limit, limit),
+                parts.open_request if tunnel.granted else partial(_refuse_over_limit, exceeded),
                 gone=call.wait_closed(),
             )
         finally:
             call.cancel()
+
+    def _exceeded_limit(self, tunnel: _Tunnel) -> str:
+        """Return the sentence for the limit that one more tunnel would exceed. Empty: there is room."""
+        others = self._tunnels.values()
+        alongside = sum(other.granted and other.instance == tunnel.instance for other in others)
+        if tunnel.instance:
+            owners = [other.owner for other in others if other.admitted and other.instance]
+            limits = {
+                "this instance has reached its limit of open tunnels": (alongside, TUNNELS_PER_INSTANCE_MAX),
+                "this owner has reached its limit of open tunnels on the node": (
+                    owners.count(tunnel.owner) if tunnel.owner else 0,
+                    OWNER_TUNNELS_PER_NODE_MAX,
+                ),
+                "this node has reached its limit of tunnels into instances": (
+                    len(owners),
+                    INSTANCE_TUNNELS_PER_NODE_MAX,
+                ),
+            }
+        else:
+            allowed = min(self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
+            limits = {"this node has reached its limit of open tunnels": (alongside, allowed)}
+        return next((f"{text} ({limit} at most)" for text, (count, limit) in limits.items() if count >= limit), "")
 
     def _session_time_ms(self) -> int:
         now_ms = self._parts.world.clock.monotonic_ms()
@@ -175,11 +204,8 @@ class _TicketRejected(Exception):
         self.message = message
 
 
-async def _refuse_over_limit(limit: int, _: TunnelStream, __: Ticket) -> messages.TunnelClosed:
-    raise refuse_tunnel(
-        TunnelReason.TOO_MANY,
-        f"this node has reached its limit of open tunnels ({limit} at most): close one, or wait",
-    )
+async def _refuse_over_limit(exceeded: str, _: TunnelStream, __: Ticket) -> messages.TunnelClosed:
+    raise refuse_tunnel(TunnelReason.TOO_MANY, f"{exceeded}: close one, or wait")
 
 
 class _Tunnel:
@@ -187,8 +213,12 @@ class _Tunnel:
 
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
+        self.instance = instance_of(ticket.request)
+        self.owner = ""
         self.granted = False
         """Whether it counts towards the limit of concurrent tunnels."""
+        self.admitted = False
+        """It was granted. Until its client has read the last frame, it holds a stream of the node's connection."""
         self._ended: asyncio.Future[TunnelReason] = asyncio.get_running_loop().create_future()
         self._log = log.bind(tunnel_id=ticket.tunnel_id, op=ticket.request.op, by=ticket.opened_by)
 

@@ -2,8 +2,12 @@
 
 -- name: tunnels.insert
 -- other: runs before the node is contacted, so that every tunnel is recorded
-INSERT INTO tunnels (tunnel_id, node_id, opened_by, session_id, why, op, root, request)
-VALUES (:tunnel_id, :node_id, :opened_by, :session_id, :why, :op, :root, :request::text::jsonb);
+INSERT INTO tunnels (tunnel_id, node_id, opened_by, session_id, why, op, root, request, instance_id, owner)
+VALUES (:tunnel_id, :node_id, :opened_by, :session_id, :why, :op, :root, :request::text::jsonb, :instance_id, :owner);
+
+-- name: tunnels.entries
+-- other: read
+SELECT instance_id, entry FROM instances WHERE instance_id = ANY (:instance_ids::text[]);
 
 -- name: tunnels.keep
 -- other: an api process marks its own tunnels as alive, and reads which of them must end
@@ -13,7 +17,7 @@ WITH marked AS (
     FROM unnest(:tunnel_ids::text[], :input_bytes::bigint[], :output_bytes::bigint[])
            AS own (tunnel_id, input_bytes, output_bytes)
    WHERE t.tunnel_id = own.tunnel_id AND t.ended_at IS NULL
-  RETURNING t.tunnel_id, t.node_id, t.opened_by, t.session_id, t.root, t.end_asked_by
+  RETURNING t.tunnel_id, t.node_id, t.opened_by, t.session_id, t.root, t.end_asked_by, t.owner
 ), judged AS (
   SELECT m.tunnel_id, m.end_asked_by, n.locked_by, n.lock_reason,
          CASE WHEN m.end_asked_by IS NOT NULL THEN 'ended'
@@ -23,6 +27,8 @@ WITH marked AS (
               WHEN NOT still_allowed(m.opened_by, m.session_id) OR EXISTS (
                      SELECT FROM api_tokens a
                       WHERE a.name = m.opened_by
+                        -- The token of the instance's owner needs neither a login nor the node's labels.
+                        AND (a.role <> 'viewer' AND a.label_scope ->> 'bc.dev/owner' = m.owner) IS NOT TRUE
                         AND (a.role = 'viewer' OR a.login = 'none' OR (a.login = 'user' AND m.root) OR EXISTS (
                               SELECT FROM jsonb_each_text(a.label_scope) AS wanted (key, value)
                                WHERE NOT EXISTS (
@@ -51,14 +57,14 @@ RETURNING tunnel_id;
 -- other: read
 SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, to_ms(started_at) AS started_at_ms,
        to_ms(alive_at) AS alive_at_ms, to_ms(ended_at) AS ended_at_ms, to_ms(compute_now()) AS now_ms, end_asked_by,
-       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem
+       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem, instance_id, owner
   FROM tunnels WHERE tunnel_id = :tunnel_id;
 
 -- name: tunnels.list
 -- other: read, newest first
 SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, to_ms(started_at) AS started_at_ms,
        to_ms(alive_at) AS alive_at_ms, to_ms(ended_at) AS ended_at_ms, to_ms(compute_now()) AS now_ms, end_asked_by,
-       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem
+       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem, instance_id, owner
   FROM tunnels WHERE tunnel_id < :before
  ORDER BY tunnel_id DESC LIMIT :page_size;
 
@@ -66,7 +72,7 @@ SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, t
 -- other: read, newest first
 SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, to_ms(started_at) AS started_at_ms,
        to_ms(alive_at) AS alive_at_ms, to_ms(ended_at) AS ended_at_ms, to_ms(compute_now()) AS now_ms, end_asked_by,
-       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem
+       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem, instance_id, owner
   FROM tunnels WHERE node_id = :node_id AND tunnel_id < :before
  ORDER BY tunnel_id DESC LIMIT :page_size;
 
@@ -74,7 +80,7 @@ SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, t
 -- other: read, newest first
 SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, to_ms(started_at) AS started_at_ms,
        to_ms(alive_at) AS alive_at_ms, to_ms(ended_at) AS ended_at_ms, to_ms(compute_now()) AS now_ms, end_asked_by,
-       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem
+       input_bytes, output_bytes, exit_code, reason, message, recording, recording_problem, instance_id, owner
   FROM tunnels
  WHERE ended_at IS NULL AND alive_at > compute_now() - ms(:lost_after_ms)
    AND tunnel_id < :before AND (:node_id::text IS NULL OR node_id = :node_id)

@@ -290,6 +290,9 @@ class MemoryServerCall(_CallEndpoint):
     def never_bill(self, path: str) -> None:
         """Do nothing: there is no abuse limit in memory."""
 
+    def allow_streams(self, streams_max: int) -> None:
+        """Do nothing: a connection in memory keeps the limits that it was made with."""
+
     async def wait_closed(self) -> None:
         """Wait until the call has ended."""
         await self._closed.wait()

@@ -1,0 +1,75 @@
+"""The rules of tunnels into instances: who may have one, and what a customer learns of its end.
+
+See docs/customers.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final
+
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.services.access import Caller, check_login, owner_of
+from bettercompute.session.tunnels import FAILED_EXIT_CODE, TUNNELS_PER_INSTANCE_MAX, TunnelReason, refuse_tunnel
+
+__all__ = ["check_entry", "closed_for_customer", "entry_refusal"]
+
+_R = TunnelReason
+
+# The messages of the API, of gateways and of bcd are for operators: they name nodes, addresses and people.
+_FOR_CUSTOMERS: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        _R.ACCESS_DENIED: "this token may not open tunnels into that instance",
+        _R.ACCESS_REVOKED: "this token has expired or was revoked, or its session has ended",
+        _R.SUSPENDED: "the instance is suspended: ask your provider",
+        _R.DELETED: "the instance was deleted",
+        _R.NOT_RUNNING: "the instance does not run: `better-compute instances show` says why",
+        _R.REPLACED: "another serial console has taken over: an instance has one",
+        _R.CONNECT_REFUSED: "connection refused: nothing listens on that port of the instance, or not yet",
+        _R.UNREACHABLE: "the instance does not answer: `better-compute instances console --log` shows how it booted",
+        _R.TOO_MANY: f"too many tunnels are open, or were opened in the last minute (an instance has "
+        f"{TUNNELS_PER_INSTANCE_MAX} at once): close one, or wait",
+        _R.OP_OFF: "your provider does not allow this kind of tunnel here",
+        _R.NOT_ALLOWED: "your provider does not allow this kind of tunnel here",
+        _R.ENDED: "your provider has ended the tunnel",
+        _R.CLIENT_GONE: "the API has heard nothing from this client for a minute",
+        _R.BAD_FRAME: "a frame of the tunnel was invalid: open it again",
+        _R.LOST: "the connection to the instance was lost: open it again",
+    }
+)
+_HOST_AWAY: Final = "the host of the instance cannot be reached: try again, and tell your provider if it lasts"
+
+
+def check_entry(entry: messages.InstanceSpec | None, caller: Caller) -> None:
+    """Refuse a caller who may not open a tunnel into this instance. None: the database does not know it.
+
+    The provider's tokens need a login, so that one with the login `none` manages instances and never gets into one.
+    """
+    if owner_of(caller) is None:
+        check_login(caller, root=False)
+    if refusal := entry_refusal(entry, caller):
+        raise refusal
+
+
+def entry_refusal(entry: messages.InstanceSpec | None, caller: Caller) -> Refused | None:
+    """Return why the instance, as it is now, refuses or ends the caller's tunnels."""
+    owner = owner_of(caller)
+    if owner is not None and (entry is None or not owner or entry.owner != owner):
+        return refuse_tunnel(_R.ACCESS_DENIED, f"the instance does not belong to {owner}")
+    if entry is not None and entry.state == messages.INSTANCE_STATE_DELETED:
+        return refuse_tunnel(_R.DELETED, f"the instance {entry.name} was deleted")
+    if entry is not None and entry.suspended and owner is not None:
+        return refuse_tunnel(_R.SUSPENDED, f"the instance {entry.name} is suspended: ask your provider")
+    return None
+
+
+def closed_for_customer(closed: messages.TunnelClosed) -> messages.TunnelClosed:
+    """Return the last frame of a tunnel without anything that tells of the node. The tunnel's record has the rest."""
+    if not closed.reason:
+        return messages.TunnelClosed()
+    reason = closed.reason if closed.reason in _FOR_CUSTOMERS else _R.NOT_CONNECTED
+    return messages.TunnelClosed(
+        exit_code=FAILED_EXIT_CODE, reason=reason, message=_FOR_CUSTOMERS.get(reason, _HOST_AWAY)
+    )
