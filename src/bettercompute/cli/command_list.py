@@ -11,6 +11,13 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 
+class _MoreCommands(NamedTuple):
+    """`where` is the `module:name` of a dictionary that has a command for each of the `names`."""
+
+    where: str
+    names: tuple[str, ...]
+
+
 class LazyCommand(NamedTuple):
     """A lazily imported command. `where` is the `module:name` of a function or a `typer.Typer`."""
 
@@ -20,6 +27,8 @@ class LazyCommand(NamedTuple):
     """The words after `--` are a program and its arguments: see `program_words`."""
     light: bool = False
     """It is a `LightCommand`, which starts without typer."""
+    more: _MoreCommands | None = None
+    """Further commands of this group, whose module takes too long to import for the others."""
 
 
 ABOUT = "The control plane of a fleet: run it, join nodes, run commands on them."
@@ -44,7 +53,11 @@ COMMANDS = {
     "commands": LazyCommand(f"{_CLI}.commands:app", "Commands and their results."),
     "spec": LazyCommand(f"{_CLI}.spec:app", "Desired state of nodes."),
     "tunnels": LazyCommand(f"{_CLI}.tunnels:app", "Tunnels into nodes: terminals, programs and ports."),
-    "instances": LazyCommand(f"{_CLI}.instances.commands:app", "Virtual machines on the fleet's hosts."),
+    "instances": LazyCommand(
+        f"{_CLI}.instances.commands:app",
+        "Virtual machines on the fleet's hosts.",
+        more=_MoreCommands(f"{_CLI}.instance_tunnels:COMMANDS", ("ssh", "forward", "console", "vnc")),
+    ),
     "images": LazyCommand(f"{_CLI}.instances.images:app", "The disk images that instances are made from."),
     "networks": LazyCommand(f"{_CLI}.instances.networks:app", "The address pools of instances."),
     "capacity": LazyCommand(f"{_CLI}.instances.capacity:app", "Which nodes host instances, and their free room."),

@@ -6,10 +6,11 @@ simply raise `Refused` or `Unavailable`.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from functools import wraps
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
@@ -40,7 +41,11 @@ class _LazyCommands(Mapping[str, Any]):
             entry = self._table[name]
             module, _, attribute = entry.where.partition(":")
             target = getattr(import_module(module), attribute)
-            self._cache[name] = _command(name, target, takes_program=entry.takes_program)
+            target = target[name] if isinstance(target, Mapping) else target
+            command = self._cache[name] = _command(name, target, takes_program=entry.takes_program)
+            if entry.more:
+                table = dict.fromkeys(entry.more.names, LazyCommand(entry.more.where, ""))
+                command.commands = ChainMap(cast("Any", _LazyCommands(table)), command.commands)
         return self._cache[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -123,7 +128,7 @@ class _LightCommandAdapter(TyperCommand):
             for action in actions
         ]
         super().__init__(
-            light.name,
+            light.name.split()[-1],
             help=light.description,
             params=[*arguments, *options],
             context_settings={"help_option_names": ["--help", "-h"]},

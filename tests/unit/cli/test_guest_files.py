@@ -117,3 +117,6 @@ def test_compressed_user_data_stay_as_they_are(saved):
 def test_user_data_that_cloud_init_would_ignore_get_a_warning(saved, capsys):
     assert base64.b64decode(read_user_data(saved("packages: [nginx]\n"))) == b"packages: [nginx]\n"
     assert "`#cloud-config`" in capsys.readouterr().err
+    for mistake in ("---\n#cloud-config\n", "```sh\n#!/bin/sh\n", "# cloud-config\n"):
+        with pytest.raises(typer.BadParameter, match="very first line"):
+            read_user_data(saved(mistake))

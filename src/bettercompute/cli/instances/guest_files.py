@@ -131,6 +131,10 @@ def read_user_data(value: str | None) -> str | None:
 
 def _user_data_text(text: str) -> str:
     if not _CLOUD_INIT.match(text):
+        if re.search(r"^(# ?cloud-config\s*$|#!/)", text[:200], re.MULTILINE):
+            raise ValueError(
+                "cloud-init would ignore it: its very first line must be exactly `#cloud-config`, or `#!...`"
+            )
         if text.strip():
             output.note(
                 "warning: cloud-init ignores this user data: make `#cloud-config` or `#!/bin/sh` its first line"

@@ -98,7 +98,7 @@ NoWait = Annotated[int | None, typer.Option("--wait", parser=parse_duration_ms, 
 
 Vcpus = Annotated[int | None, typer.Option("--vcpus", min=1, metavar="N", help="Virtual processors. Default: 1.")]
 Memory = Annotated[int | None, _size_option("--memory", "Memory. Default: 1GiB.")]
-Disk = Annotated[int | None, _size_option("--disk", "The disk that the image is copied to. Default: 10GiB.")]
+Disk = Annotated[int | None, _size_option("--disk", "Its disk. Default: 10GiB, or the image's size if larger.")]
 Volumes = Annotated[list[int] | None, _size_option("--volume", "Add a disk that survives a rebuild; may be repeated.")]
 Network = Annotated[str | None, typer.Option("--network", help="The pool that gives the addresses. Default: nat.")]
 Dedicated = Annotated[bool, typer.Option("--dedicated", help="Give it processors that no other instance uses.")]
