@@ -242,7 +242,8 @@ async def test_a_forgotten_instance_counts_whether_it_fits_or_not(database):
     entry = messages.InstanceSpec(vcpus=2**32 - 1, memory_bytes=most, root_disk_bytes=most)
     async with database.transaction() as transaction:
         assert await room.lock_host(transaction, "h1") is None
-        assert not (await room.lock_host(transaction, "h1", create=True)).enabled
+        await room.remember(transaction, ["h1"])
+        assert not (await room.lock_host(transaction, "h1")).enabled
         absurd = messages.HostRoom(runtimes=["x"], memory_bytes=most, disk_bytes=most)
         await room.take_room(transaction, "h1", absurd, at_ms=1, session_id="first")
         for number in range(130):

@@ -29,6 +29,7 @@ __all__ = [
     "marked",
     "place",
     "preview",
+    "remember",
     "resize",
     "set_state",
     "settle",
@@ -96,20 +97,20 @@ async def resize(transaction: Transaction, *, allocation_id: str, node_id: str, 
     return Placed(node_id=node_id, runtime=demand.runtime, placement=share.placement)
 
 
-async def lock_host(
-    transaction: Transaction, node_id: str, *, mark: bool = True, create: bool = False
-) -> Locked | None:
+async def lock_host(transaction: Transaction, node_id: str, *, mark: bool = True) -> Locked | None:
     """Take the node's lock and return its row as it was. None: it was never enabled, or does not exist.
 
-    `mark` makes the controller compose its section. `create` gives a node without a row a disabled one, as for a host
-    whose instances a restored database has forgotten.
+    `mark` makes the controller compose its section.
     """
-    if create:
-        await capacity.insert(transaction, node_ids=[node_id])
     rows = await capacity.lock(transaction, node_ids=[node_id])
     if rows and mark:
         await capacity.mark(transaction, node_ids=[node_id])
     return rows[0] if rows else None
+
+
+async def remember(transaction: Transaction, node_ids: Sequence[str]) -> None:
+    """Give each node without a row a disabled one, as for a host that a restored database has forgotten."""
+    await capacity.insert(transaction, node_ids=node_ids)
 
 
 async def adopt(transaction: Transaction, node_id: str, entry: messages.InstanceSpec) -> bool:
