@@ -24,6 +24,7 @@ from bettercompute.api import spec_json
 from bettercompute.capacity import addresses
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import profile
+from bettercompute.cli.instances import guest_files
 from bettercompute.daemon import config as daemon_config
 from bettercompute.daemon.identity import tpm_key
 from bettercompute.daemon.identity.tpm import KeyBlob, Tpm
@@ -87,6 +88,7 @@ from bettercompute.transport.limits import DEFAULT_LIMITS
 from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
+from tests.unit.cli import test_guest_files
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -244,6 +246,11 @@ def spec_file(data: bytes) -> None:
 
 def payload_file(data: bytes) -> None:
     payloads.read(KINDS["logs.collect"], _saved(data, files.parse_json))
+
+
+def ssh_key_file(data: bytes) -> None:
+    with suppress(ValueError):
+        guest_files.parse_ssh_keys(data.decode(errors="replace"))
 
 
 def quantity(data: bytes) -> None:
@@ -662,6 +669,7 @@ TARGETS = {
         lambda data: addresses.guest_address(addresses.parse_range(_text(data)).lease(0)),
         lambda: [b"203.0.113.8/29", b"10.0.0.5-10.0.1.9", b"2001:db8::/48", b"2001:db8::1:0 - 2001:db8::9:ffff"],
     ),
+    "ssh_key_file": Target(ssh_key_file, lambda: [test_guest_files.KEY.encode(), test_guest_files.RFC_4716.encode()]),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(
         database_address,

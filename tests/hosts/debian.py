@@ -23,9 +23,7 @@ PACKAGES = (
     *("linux-image-cloud-amd64", "systemd-sysv", "systemd-boot-efi", "udev", "dbus", "iproute2", "iputils-ping"),
     *("cloud-init", "cloud-guest-utils", "fdisk", "e2fsprogs", "netplan.io", "locales", "openssh-server", "sudo"),
 )
-KERNEL_OPTIONS = (
-    "root=LABEL=root rw console=tty0 console=ttyS0,115200 quiet rootdelay=600 mitigations=off no_timer_check"
-)
+KERNEL_OPTIONS = "root=/dev/vda2 rw console=tty0 console=ttyS0,115200 quiet mitigations=off no_timer_check"
 
 MIB = 2**20
 SECTOR = 512

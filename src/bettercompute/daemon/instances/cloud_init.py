@@ -88,7 +88,7 @@ def _password_hook(reference: str, password_hash: str) -> bytes:
     if not password_hash:
         return b""
     if _PASSWORD_HASH.fullmatch(password_hash) is None:
-        raise InstanceFailed("invalid-entry", "the hash of root's password is damaged: run `instances password` again")
+        raise InstanceFailed("bad-entry", "the hash of root's password is damaged: run `instances password` again")
     once = f"cloud-init-per once password_{_digest(reference, password_hash)}"
     return f"#cloud-boothook\n#!/bin/sh\necho 'root:{password_hash}' | {once} chpasswd -e\n".encode()
 

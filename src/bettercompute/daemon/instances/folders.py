@@ -33,7 +33,7 @@ _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 def checked_id(text: str) -> str:
     """Return the id of an allocation or a volume if it is safe in the name of a file or a domain."""
     if _ID.fullmatch(text) is None or text in (IMAGES, TRASH):
-        raise InstanceFailed("invalid-entry", f"{text[:80]!r} is not a valid id: delete the instance")
+        raise InstanceFailed("bad-entry", f"{text[:80]!r} is not a valid id: delete the instance")
     return text
 
 
@@ -88,4 +88,4 @@ def file_errors() -> Iterator[None]:
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise disk_full() from None
-        raise InstanceFailed("disk-failed", f"{error}: check the `folder` under [instances] on the host") from None
+        raise InstanceFailed("host-error", f"{error}: check the `folder` under [instances] on the host") from None
