@@ -12,6 +12,8 @@ SYSTEM = {
     TESTS / name
     for name in (
         "e2e",
+        "hosts",
+        "instances",
         "kills",
         "tpm",
         # These check the repository and the test tools, not the product.
