@@ -27,6 +27,7 @@ from bettercompute.pki.possession import VerifiedChain
 from bettercompute.pki.rotation import Purpose
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import attested_report_input, command_update_input
+from bettercompute.services.instances import hosts
 from bettercompute.store import attestation, controller_runs, nodes, outbox, trust
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store.attestation import DueReport, DueUpdate, JudgedReport
@@ -36,7 +37,7 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.controllers.attestation")
 
 NAME = "attestation"
-# Also runs when a notification reports the end of a command.
+# Also runs when a notification reports the end of a command, or a report of a host of instances.
 INTERVAL_MS = 5_000
 BATCH = 200
 
@@ -152,7 +153,12 @@ class AttestationController:
             for node_id, report in reports.items()
             if report.judged.attestation is Attestation.FORGED and report.due.attestation != Attestation.FORGED
         }
-        record = partial(attestation.record_reports, verdicts=list(reports.values()))
+        statements = [report.statement for report in reports.values() if report.statement is not None]
+
+        async def record(transaction: Transaction) -> frozenset[str]:
+            await hosts.note_reports(transaction, statements)
+            return await attestation.record_reports(transaction, list(reports.values()))
+
         for node_id in await self._commit(record, alerts):
             self._verdicts.labels("attested-report", reports[node_id].judged.attestation.value).inc()
 
@@ -278,10 +284,11 @@ def check_report(due: DueReport) -> JudgedReport:
     if verdict.attestation is not Attestation.VERIFIED:
         return JudgedReport(due=due, judged=verdict)
     body = report.attested.body
-    at_ms = messages.AttestedReportBody.FromString(body).at_ms
+    statement = messages.AttestedReportBody.FromString(body)
+    at_ms = statement.at_ms
     if not rules.is_newest(at_ms, newest_ms=due.newest_ms, now_ms=due.now_ms):
         return JudgedReport(due=due, judged=verdict)
-    return JudgedReport(due=due, judged=verdict, body=body, at_ms=at_ms)
+    return JudgedReport(due=due, judged=verdict, body=body, at_ms=at_ms, statement=statement)
 
 
 def _verdict_fields(verdict: AttestationVerdict) -> dict[str, Any]:

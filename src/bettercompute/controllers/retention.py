@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from bettercompute.store import api_sessions, idempotency, leases, replay, retention, rollouts
+from bettercompute.store import api_sessions, idempotency, instances, leases, replay, retention, rollouts
 from bettercompute.store.database import Database
 
 log = structlog.get_logger("bettercompute.controllers.retention")
@@ -16,6 +16,8 @@ INTERVAL_MS = 60_000
 BATCH = 1_000
 # Small, because deleting one rollout may delete the rows of 20,000 nodes.
 ROLLOUTS_BATCH = 10
+# Each has a row of usage for every day of its life.
+INSTANCES_BATCH = 50
 DAY_MS = 86_400_000
 
 
@@ -34,6 +36,8 @@ class RetentionRule:
     idempotency_ms: int = DAY_MS
     replay_ms: int = 300_000
     """How long replay-protection records are kept after they expire, to allow for clock skew."""
+    instances_ms: int = 400 * DAY_MS
+    """Deleted instances and their usage: a year's invoices can still be checked."""
 
 
 DEFAULT_KEEP = RetentionRule()
@@ -68,6 +72,9 @@ class RetentionController:
             "join_tokens": await retention.delete_join_tokens(
                 database, older_than_ms=keep.join_tokens_ms, batch_size=BATCH
             ),
+            "instances": await instances.delete_ended(
+                database, older_than_ms=keep.instances_ms, batch_size=INSTANCES_BATCH
+            ),
             "leases": await leases.delete_retired(database, retired_for_ms=keep.leases_ms),
             "sessions": await api_sessions.delete_expired(database),
             "idempotency": await idempotency.delete_old(database, older_than_ms=keep.idempotency_ms, batch_size=BATCH),
@@ -75,4 +82,5 @@ class RetentionController:
         }
         if any(removed.values()):
             log.info("removed old rows", **removed)
-        return max(removed.values()) >= BATCH or removed["rollouts"] >= ROLLOUTS_BATCH
+        batches = {"rollouts": ROLLOUTS_BATCH, "instances": INSTANCES_BATCH}
+        return any(count >= batches.get(kind, BATCH) for kind, count in removed.items())

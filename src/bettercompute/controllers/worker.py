@@ -7,10 +7,11 @@ from collections.abc import Callable, Mapping
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from bettercompute.controllers import attestation, node_spec, outbox, rollouts
+from bettercompute.controllers import attestation, instances, node_spec, outbox, rollouts
 from bettercompute.controllers.attestation import AttestationController
 from bettercompute.controllers.expiry import ExpiryController
 from bettercompute.controllers.fleet_metrics import FleetMetricsController
+from bettercompute.controllers.instances import InstancesController
 from bettercompute.controllers.inventory_labels import InventoryLabelsController
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.controllers.loop import Controller, ControllerSet
@@ -43,8 +44,8 @@ class Worker:
         authorities: Callable[[], Mapping[str, x509.Certificate]] = dict,
         context: ServiceContext | None = None,
     ) -> None:
-        """`holder` names this process in the database. Without `context` or `trust_domain` it runs no rollouts."""
-        rollout_controllers: list[Controller] = []
+        """`holder` names this process in the database. Rollouts and instances need `context` or `trust_domain`."""
+        with_context: list[Controller] = []
         if context is None and trust_domain is not None:
             context = ServiceContext(
                 database=database,
@@ -54,13 +55,13 @@ class Worker:
                 allowed_references=allowed_references,
             )
         if context is not None:
-            rollout_controllers.append(RolloutController(context))
+            with_context += [RolloutController(context), InstancesController(context)]
         metrics = (
             [] if registry is None else [FleetMetricsController(database, registry=registry, authorities=authorities)]
         )
         self.controllers = ControllerSet(
             [
-                *rollout_controllers,
+                *with_context,
                 OutboxController(database),
                 ExpiryController(database, world=world),
                 LivenessController(database, world=world, holder=holder),
@@ -75,7 +76,12 @@ class Worker:
         self._listener = NotificationListener(
             database,
             application_name=f"{holder} controllers",
-            channels={channels.OUTBOX: lambda _: self._poke_for_events(), channels.NODES: lambda _: self._poke_specs()},
+            channels={
+                channels.OUTBOX: lambda _: self._poke_for_events(),
+                channels.NODES: lambda _: self._poke_specs(),
+                channels.HOST_REPORTS: lambda _: self.controllers.poke(attestation.NAME),
+                channels.CAPACITY: lambda _: self.controllers.poke(instances.NAME),
+            },
             connected=self._poke_all,
             world=world,
         )
@@ -93,6 +99,7 @@ class Worker:
     def _poke_all(self) -> None:
         self._poke_for_events()
         self._poke_specs()
+        self.controllers.poke(instances.NAME)
 
     def _poke_specs(self) -> None:
         self.controllers.poke(node_spec.NAME)

@@ -31,6 +31,8 @@ def style_of(event: Mapping[str, Any]) -> str:
         return "red"
     if event["type"] == telemetry.EVENT_COMMAND_FINISHED:
         return "" if event["payload"].get("state") == SUCCEEDED_STATE else "yellow"
+    if event["type"] == telemetry.EVENT_INSTANCE_CHANGED:
+        return {"lost": "red", "failed": "yellow"}.get(event["payload"].get("state"), "")
     return "yellow" if event["type"] in _WARNINGS else ""
 
 
@@ -92,6 +94,11 @@ def _not_attested(node: str, payload: Payload) -> str:
     return f"{sentence}: {payload['commandId']}" if payload.get("commandId") else sentence
 
 
+def _instance_changed(node: str, payload: Payload) -> str:
+    sentence = f"instance {payload.get('name', '?')} on {node} is {payload.get('state', '?')}{_because(payload)}"
+    return sentence + ("; its host knew more than the database: was that restored?" if payload.get("adopted") else "")
+
+
 _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_NODE_JOINED: _joined,
     telemetry.EVENT_NODE_CONNECTED: _connected,
@@ -108,6 +115,7 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_ROLLOUT_HALTED: lambda _, payload: f"{_rollout(payload)} has halted: {payload.get('message', '?')}",
     telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} has ended: {payload.get('state', '?')}",
     telemetry.EVENT_COMMAND_FINISHED: _command_finished,
+    telemetry.EVENT_INSTANCE_CHANGED: _instance_changed,
     telemetry.EVENT_DUPLICATE_SESSION: _duplicate_session,
     telemetry.EVENT_NODE_QUARANTINED: lambda node, payload: f"{node} was quarantined{_because(payload)}",
     telemetry.EVENT_NODE_REVOKED: lambda node, payload: f"{node} was revoked{_by(payload)}{_because(payload)}",

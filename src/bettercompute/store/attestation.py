@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bettercompute.pki.attestation import AttestationVerdict
+from bettercompute.protocol import messages
 from bettercompute.store.database import Queries, Transaction
 
 
@@ -50,6 +51,8 @@ class JudgedReport:
     """The verdict."""
     body: bytes | None = None
     at_ms: int | None = None
+    statement: messages.AttestedReportBody | None = None
+    """The decoded `body`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

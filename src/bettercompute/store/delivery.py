@@ -19,6 +19,7 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_OUTPUT_BYTES
 from bettercompute.session.gateway.hello_records import HeldCommand
 from bettercompute.session.gateway.state_machine import DispatchDemand
+from bettercompute.store import channels
 from bettercompute.store.columns import columns
 from bettercompute.store.database import Queries, Row
 from bettercompute.store.errors import StatementFailed
@@ -201,17 +202,19 @@ def _joined_column(values: Sequence[str]) -> str:
 
 async def store_statuses(queries: Queries, statuses: Sequence[MergedStatus]) -> None:
     """Write the last status of each node; generations and trust versions only rise."""
+    reports = {
+        status.node_id: decode_message(messages.StatusReport, status.report) for status in statuses if status.report
+    }
     conditions = [
         (
-            status.node_id,
+            node_id,
             condition.type,
             CONDITION_STATUSES.get(condition.status, "unknown"),
             condition.reason,
             condition.message,
         )
-        for status in statuses
-        if status.report
-        for condition in decode_message(messages.StatusReport, status.report).conditions
+        for node_id, report in reports.items()
+        for condition in report.conditions
     ]
     await queries.execute(
         "delivery.store_statuses",
@@ -234,6 +237,9 @@ async def store_statuses(queries: Queries, statuses: Sequence[MergedStatus]) -> 
             "condition_messages",
         ),
     )
+    # Somebody may be waiting for an instance. Other nodes' reports are verified in batches, at the next interval.
+    if any(report.instances or report.HasField("volume_storage") for report in reports.values()):
+        await queries.execute("outbox.notify", channel=channels.HOST_REPORTS, payload="")
 
 
 async def store_output(queries: Queries, pieces: Sequence[ReceivedOutput]) -> None:

@@ -20,6 +20,7 @@ __all__ = [
     "Host",
     "Instance",
     "Scope",
+    "count_addresses",
     "delete_ended",
     "get",
     "get_many",
@@ -175,6 +176,12 @@ async def weight_of_host(queries: Queries, node_id: str) -> int:
     """Return how much of `sections.HOST_BYTES_MAX` a host's entries take."""
     [row] = await queries.fetch("instances.weight", node_id=node_id)
     return weight(entries_bytes=row["entries_bytes"], count=row["count"])
+
+
+async def count_addresses(queries: Queries, instance_ids: Sequence[str]) -> dict[str, int]:
+    """Return how many addresses are recorded for each of these instances that has any."""
+    rows = await queries.fetch("instances.count_addresses", instance_ids=list(instance_ids)) if instance_ids else []
+    return {row["instance_id"]: row["count"] for row in rows}
 
 
 async def put(transaction: Transaction, changed: Sequence[Learned], *, created_by: str) -> None:

@@ -55,6 +55,10 @@ SELECT count(*) AS count, coalesce(sum(octet_length(i.entry)), 0) AS entries_byt
   FROM allocations a JOIN instances i USING (allocation_id)
  WHERE a.node_id = :node_id AND a.state <> 'ended';
 
+-- name: instances.count_addresses
+-- other: read under the host's lock
+SELECT instance_id, count(*) AS count FROM addresses WHERE instance_id = ANY (:instance_ids::text[]) GROUP BY instance_id;
+
 -- name: instances.put
 -- other: under the host's lock
 INSERT INTO instances AS i (instance_id, allocation_id, entry, name, owner, reported, state, reason, message, created_by)

@@ -1,0 +1,213 @@
+"""What each request does to an instance's entry, and when it is refused.
+
+Every function edits the entry that it is given. The caller passes a copy, and gives it a new time if it differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from bettercompute.capacity import entries, rules
+from bettercompute.capacity.states import State
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_VOLUMES
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import shown
+
+__all__ = ["Settings", "apply", "delete", "end_rescue", "rebuild", "rescue", "restart", "start", "stop"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """What can be set of an instance. None: it stays as it is."""
+
+    vcpus: int | None = None
+    memory_bytes: int | None = None
+    disk_bytes: int | None = None
+    add_volumes: Sequence[int] = ()
+    grow_volumes: Mapping[str, int] = field(default_factory=dict)
+    remove_volumes: Sequence[str] = ()
+    allow: Sequence[str] | None = None
+    deny_out: Sequence[str] | None = None
+    ssh_host_only: bool | None = None
+    bandwidth_bits_per_second: int | None = None
+    disk_iops: int | None = None
+    disk_bytes_per_second: int | None = None
+    protected: bool | None = None
+    suspended: bool | None = None
+
+
+def start(entry: messages.InstanceSpec, state: State) -> None:
+    """Start a guest, unless it runs or is starting."""
+    if state not in {State.RUNNING, State.STARTING}:
+        restart(entry, state)
+
+
+def restart(entry: messages.InstanceSpec, state: State) -> None:
+    """Boot a guest, and stop it first if it runs."""
+    _check_usable(entry, state)
+    if entry.suspended:
+        raise _conflict(entry, f"is suspended: first run `better-compute instances set {entry.name} --no-suspended`")
+    entry.state = messages.INSTANCE_STATE_RUNNING
+    entry.boots += 1
+
+
+def stop(entry: messages.InstanceSpec, state: State) -> None:
+    """Stop a guest, and keep it off when its host boots."""
+    _check_usable(entry, state)
+    entry.state = messages.INSTANCE_STATE_STOPPED
+
+
+def delete(entry: messages.InstanceSpec, state: State) -> None:
+    """Delete an instance. Deleting it again changes nothing."""
+    if state not in {State.DELETING, State.DELETED}:
+        _check_unprotected(entry)
+        entry.state = messages.INSTANCE_STATE_DELETED
+
+
+def rebuild(
+    entry: messages.InstanceSpec, state: State, *, image: messages.InstanceImage | None, ssh_keys: Sequence[str] | None
+) -> None:
+    """Make the root disk again. A stopped guest stays stopped, and the old system's password is not set again."""
+    _check_usable(entry, state)
+    _check_unprotected(entry)
+    if image is not None:
+        entry.image.CopyFrom(image)
+    if ssh_keys is not None:
+        entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
+    entry.ClearField("rescue_image")
+    entry.password_ref = ""
+    entry.rebuilds += 1
+    entry.boots += 1
+
+
+def rescue(entry: messages.InstanceSpec, state: State, *, image: messages.InstanceImage) -> None:
+    """Boot another image, with the instance's disks behind it."""
+    restart(entry, state)
+    if image.sha256 == entry.image.sha256:
+        raise _conflict(
+            entry,
+            f"was made from the same file as {image.name}, so the file systems have equal ids and its own disk might "
+            "be booted: rescue it with another image",
+        )
+    entry.rescue_image.CopyFrom(image)
+
+
+def end_rescue(entry: messages.InstanceSpec, state: State) -> None:
+    """Return to the instance's own system, which keeps its own password. A stopped guest stays stopped."""
+    _check_usable(entry, state)
+    if entry.HasField("rescue_image"):
+        entry.ClearField("rescue_image")
+        entry.password_ref = ""
+        entry.boots += 1
+
+
+def apply(entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]) -> None:
+    """Set sizes, rules, limits and marks. `volume_id` draws the id of a new volume."""
+    if state in {State.DELETING, State.DELETED}:
+        _check_usable(entry, state)
+    _resize(entry, state, settings, volume_id=volume_id)
+    policy = messages.NetworkPolicy(
+        ingress=entry.network_policy.ingress if settings.allow is None else rules.ingress(settings.allow),
+        egress=entry.network_policy.egress if settings.deny_out is None else rules.egress(settings.deny_out),
+    )
+    limits = entries.checked_limits(
+        disk_iops=_or(settings.disk_iops, entry.limits.disk_iops),
+        disk_bytes_per_second=_or(settings.disk_bytes_per_second, entry.limits.disk_bytes_per_second),
+        bits_per_second=_or(settings.bandwidth_bits_per_second, entry.limits.bandwidth_bits_per_second),
+    )
+    entry.ClearField("network_policy")
+    entry.ClearField("limits")
+    if policy.ByteSize():
+        entry.network_policy.CopyFrom(policy)
+    if limits.ByteSize():
+        entry.limits.CopyFrom(limits)
+    entry.ssh_host_only = bool(_or(settings.ssh_host_only, entry.ssh_host_only))
+    entry.protected = bool(_or(settings.protected, entry.protected))
+    entry.suspended = bool(_or(settings.suspended, entry.suspended))
+    if entry.suspended:
+        entry.state = messages.INSTANCE_STATE_STOPPED
+
+
+def _resize(entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]) -> None:
+    vcpus = entries.checked_vcpus(_or(settings.vcpus, entry.vcpus))
+    memory_bytes = entries.checked_memory(_or(settings.memory_bytes, entry.memory_bytes))
+    disk_bytes = _grown(entry.root_disk_bytes, _or(settings.disk_bytes, entry.root_disk_bytes), option="--disk")
+    volumes = _volumes(entry, state, settings, volume_id=volume_id)
+    sizes = (vcpus, memory_bytes, disk_bytes)
+    if sizes == (entry.vcpus, entry.memory_bytes, entry.root_disk_bytes) and volumes is None:
+        return
+    # The room that is given up is sold at once, so the host must have signed that the guest is off.
+    shrinks = vcpus < entry.vcpus or memory_bytes < entry.memory_bytes or bool(settings.remove_volumes)
+    if state not in {State.STOPPED, State.OFF} and (shrinks or entry.state != messages.INSTANCE_STATE_STOPPED):
+        _check_usable(entry, state)
+        raise _conflict(
+            entry,
+            f"is {state}, and its size changes only while it is stopped: first run "
+            f"`better-compute instances stop {entry.name} --wait 2m`",
+        )
+    entry.state = messages.INSTANCE_STATE_STOPPED
+    entry.vcpus, entry.memory_bytes, entry.root_disk_bytes = sizes
+    if volumes is not None:
+        del entry.volumes[:]
+        entry.volumes.extend(volumes)
+
+
+def _volumes(
+    entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]
+) -> list[messages.InstanceVolume] | None:
+    """Return the volumes after the change. None: they stay as they are."""
+    # A removed volume stays in the entry until the host has carried an entry with the removal out.
+    before = [volume for volume in entry.volumes if not volume.deleted or state not in {State.STOPPED, State.OFF}]
+    volumes = [messages.InstanceVolume.FromString(volume.SerializeToString()) for volume in before]
+    by_id = {volume.volume_id: volume for volume in volumes if not volume.deleted}
+    for named in (*settings.grow_volumes, *settings.remove_volumes):
+        if named not in by_id:
+            known = ", ".join(by_id) or "none"
+            raise refuse(Reason.NOT_FOUND, f"instance {entry.name} has no volume {shown(named)}: it has {known}")
+    for named, size_bytes in settings.grow_volumes.items():
+        by_id[named].size_bytes = _grown(by_id[named].size_bytes, size_bytes, option=f"volume {named}")
+    for named in settings.remove_volumes:
+        _check_unprotected(entry)
+        by_id[named].deleted = True
+    sizes = entries.checked_volumes(settings.add_volumes)
+    if len(volumes) + len(sizes) > MAX_VOLUMES:
+        raise _conflict(
+            entry, f"can have {MAX_VOLUMES} volumes: grow one, or first remove one and wait until it is stopped again"
+        )
+    volumes += [messages.InstanceVolume(volume_id=volume_id(), size_bytes=size_bytes) for size_bytes in sizes]
+    return None if volumes == before else volumes
+
+
+def _grown(before_bytes: int, asked_bytes: int, *, option: str) -> int:
+    size_bytes = entries.checked_disk(asked_bytes, option=option)
+    if size_bytes < before_bytes:
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"{option} cannot shrink from {format_size(before_bytes)} to {format_size(size_bytes)}, because disks only "
+            "grow: give a larger size, or create a smaller instance and copy the data",
+        )
+    return size_bytes
+
+
+def _or(value: int | None, otherwise: int) -> int:
+    return otherwise if value is None else value
+
+
+def _check_usable(entry: messages.InstanceSpec, state: State) -> None:
+    if state in {State.DELETING, State.DELETED}:
+        raise _conflict(entry, "was deleted, which cannot be undone: create another")
+    if state is State.LOST:
+        raise _conflict(entry, "is lost, because its host lacks its disk: bring the disk back, or delete the instance")
+
+
+def _check_unprotected(entry: messages.InstanceSpec) -> None:
+    if entry.protected:
+        raise _conflict(entry, f"is protected: first run `better-compute instances set {entry.name} --no-protected`")
+
+
+def _conflict(entry: messages.InstanceSpec, why: str) -> Refused:
+    return refuse(Reason.CONFLICT, f"instance {entry.name} {why}")

@@ -1,0 +1,42 @@
+"""The instances controller: serves each host whose row in `capacity` is marked. See docs/instance-states.md.
+
+A step takes everything that has changed on a host at once, so a burst of requests makes few generations of its spec.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import hosts
+
+__all__ = ["NAME", "InstancesController"]
+
+NAME: Final = "instances"
+# Also runs when a row is marked.
+_INTERVAL_MS: Final = 1_000
+# All marked hosts are subjects of one run, so that those which fail cannot hide the others.
+_HOSTS_MAX: Final = 100_000
+
+
+class InstancesController:
+    """Takes hosts' verified reports into the rows, and publishes their sections."""
+
+    name = NAME
+    interval_ms = _INTERVAL_MS
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
+        report = partial(hosts.report_failure, context.database)
+        self._hosts = SubjectLoop(NAME, step=self._step, report=report, world=context.world)
+
+    async def reconcile(self) -> bool:
+        """Take a step for each marked host. Return whether some had to wait."""
+        return await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
+
+    async def _step(self, node_id: str) -> bool:
+        await self._context.database.retrying(partial(hosts.reconcile, self._context, node_id=node_id))
+        return False

@@ -1,0 +1,187 @@
+"""Bring one host and its rows into agreement: take its signed report, then publish its section.
+
+Both compare first, so they may be repeated at any time. See docs/instance-states.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.capacity import entries, sections
+from bettercompute.capacity.sections import Held, Learned, Reading
+from bettercompute.capacity.states import State, state_of
+from bettercompute.delivery.desired_state import overtaken_by
+from bettercompute.errors import Bug
+from bettercompute.protocol import messages
+from bettercompute.protocol.frames import ProtocolError
+from bettercompute.protocol.validation import validate_message
+from bettercompute.services import specs
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import networks, rows
+from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
+from bettercompute.store import capacity, conditions, instances
+from bettercompute.store import specs as stored_specs
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instances import Host, Instance
+
+__all__ = ["OUT_OF_STEP", "note_reports", "reconcile", "report_failure"]
+
+OUT_OF_STEP: Final = "InstancesOutOfStep"
+"""The condition of a host whose report cannot be taken whole, or whose section cannot be published."""
+
+_SHOWN_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Taken:
+    live: Sequence[messages.InstanceSpec]
+    refused: Sequence[str] = ()
+
+
+async def note_reports(transaction: Transaction, statements: Sequence[messages.AttestedReportBody]) -> None:
+    """Make the controller take these verified statements. It takes the hosts' locks, so call it before other writes."""
+    of_hosts = {body.node_id: body for body in statements if body.HasField("room")}
+    if not of_hosts:
+        return
+    with_instances = [node_id for node_id, body in of_hosts.items() if body.instances]
+    # A restored database may have forgotten that a node hosts instances. Only an admin enables it again.
+    if with_instances:
+        await capacity.insert(transaction, node_ids=with_instances)
+    await room.mark(transaction, list(of_hosts))
+
+
+async def reconcile(context: ServiceContext, transaction: Transaction, node_id: str) -> None:
+    """Take a marked host's report into the rows, publish what the rows say, and unmark it."""
+    locked = await room.lock_host(transaction, node_id, mark=False)
+    host = await instances.host(transaction, node_id, condition=OUT_OF_STEP) if locked and locked.marked else None
+    if host is None:
+        return
+    taken = await _take_report(context, transaction, node_id, host)
+    await _publish(context, transaction, node_id, host, sections.compose(taken.live))
+    more = f"; and {len(taken.refused) - _SHOWN_MAX} more" if len(taken.refused) > _SHOWN_MAX else ""
+    message = "; ".join(taken.refused[:_SHOWN_MAX]) + more
+    if host.problem != (f"entry-refused: {message}" if message else ""):
+        await _set_condition(transaction, node_id, reason="entry-refused" if message else "", message=message)
+    await room.unmark(transaction, node_id)
+
+
+async def report_failure(queries: Queries, node_id: str, error: str) -> None:
+    """Show operators why the controller cannot serve a host. The next success clears it."""
+    await _set_condition(queries, node_id, reason="controller-failed", message=error)
+
+
+async def _take_report(context: ServiceContext, transaction: Transaction, node_id: str, host: Host) -> _Taken:
+    body, refused = host.statement, []
+    is_usable = body is not None and body.HasField("room")
+    if body is not None and is_usable:
+        try:
+            validate_message(body)
+        except ProtocolError as error:
+            is_usable, refused = False, [f"its report is invalid: {error.message}"]
+    statuses = body.instances if body is not None and is_usable else ()
+    if any(status.HasField("spec") for status in statuses):
+        await instances.lock_adoptions(transaction)
+    before = {one.instance_id: one for one in await instances.of_host(transaction, node_id, statuses=statuses)}
+    if body is None or not is_usable:
+        if body is not None:
+            await room.take_room(transaction, node_id, None, at_ms=max(0, body.at_ms), session_id="")
+        return _Taken(live=[one.entry for one in before.values()], refused=refused)
+
+    reading = _read(body, before, now_ms=host.now_ms)
+    refused += reading.refused
+    for item in reading.learned:
+        if item.adopted and not await room.adopt(transaction, node_id, item.entry):
+            raise Bug(f"allocation {item.entry.allocation_id} is another node's, although no instance has it")
+    live = [item.entry for item in reading.learned if not _has_ended(item)]
+    refused += await _hold_addresses(transaction, live)
+    await rows.write(
+        context, transaction, reading.learned, node_id=node_id, before=before, created_by=f"node/{node_id}"
+    )
+    await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms)
+    # Without its session the host counts as `not-reported`: room that the rows cannot account for is not sold.
+    session_id = body.session_id if reading.complete else ""
+    await room.take_room(transaction, node_id, body.room, at_ms=body.at_ms, session_id=session_id)
+    return _Taken(live=live, refused=refused)
+
+
+def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int) -> Reading:
+    held = {
+        key: Held(entry=one.entry, node_id=one.node_id, ended=one.state is State.DELETED) for key, one in before.items()
+    }
+    secret_prefix = STORED_SCHEME + instance_prefix("{}")
+    return sections.read_report(body.instances, held, node_id=body.node_id, now_ms=now_ms, secret_prefix=secret_prefix)
+
+
+async def _hold_addresses(transaction: Transaction, live: Sequence[messages.InstanceSpec]) -> list[str]:
+    """Record the addresses of entries that came from the host. Return a sentence for each that another has.
+
+    A restored database may have given an address away again. It is recorded when the other instance has gone.
+    """
+    counts = await instances.count_addresses(transaction, [entry.instance_id for entry in live])
+    contested = []
+    for entry in live:
+        if counts.get(entry.instance_id, 0) < len(entries.plain_addresses(entry)):
+            taken = ", ".join(address.partition("/")[0] for address in await networks.adopt(transaction, entry))
+            if taken:
+                contested.append(f"instance {entry.instance_id} has {taken}, as another has: delete one of them")
+    return contested
+
+
+def _has_ended(item: Learned) -> bool:
+    return state_of(wanted=item.entry.state, reported=item.reported) is State.DELETED
+
+
+async def _publish(
+    context: ServiceContext, transaction: Transaction, node_id: str, host: Host, section: messages.InstancesSection
+) -> None:
+    locked = await stored_specs.lock(transaction, node_id=node_id)
+    if locked is None:
+        return
+    current = messages.NodeSpec() if locked.body is None else locked.body.full
+    spec = messages.NodeSpec()
+    spec.CopyFrom(current)
+    # On a node that hosts nothing and takes nothing, the section is the operators' again.
+    if host.enabled or section.instances or any(entry.changed_at_ms for entry in current.instances.instances):
+        spec.instances.CopyFrom(section)
+        spec.instances.SetInParent()
+    if spec != current or _has_another_spec(host, locked):
+        await specs.publish(
+            transaction,
+            locked,
+            spec,
+            node_id=node_id,
+            trust_domain=context.trust_domain,
+            signing=context.signing,
+            issued_by=specs.CONTROLLER,
+            why="instances changed",
+        )
+
+
+def _has_another_spec(host: Host, locked: stored_specs.LockedSpec) -> bool:
+    """Return whether the host holds a spec that a restored database has forgotten, and so would get no other.
+
+    Until it does, it sees no reason to report the entries that the rows lack.
+    """
+    if overtaken_by(locked.generations) is not None:
+        return True
+    return (
+        host.statement is not None
+        and locked.body is not None
+        and host.statement.applied_generation == locked.body.generation
+        and host.statement.spec_sha256 != locked.body.spec_sha256
+    )
+
+
+async def _set_condition(queries: Queries, node_id: str, *, reason: str, message: str) -> None:
+    condition = conditions.NewCondition(
+        node_id=node_id,
+        type=OUT_OF_STEP,
+        source="controller",
+        status=conditions.TRUE if reason else conditions.FALSE,
+        reason=reason,
+        message=message,
+    )
+    await conditions.set_all(queries, [condition])

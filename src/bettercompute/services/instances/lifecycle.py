@@ -1,0 +1,321 @@
+"""Create, change and delete instances. A request only writes the entry; the controller takes it to the host.
+
+Every function runs in the caller's transaction and may be repeated in another. See docs/instance-states.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final
+
+from bettercompute.capacity import changes, entries, sections
+from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.placement import Demand, demand_of
+from bettercompute.capacity.sections import Learned
+from bettercompute.capacity.states import State
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.errors import Bug, Unavailable
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import images, networks, rows
+from bettercompute.services.secrets import instances as instance_secrets
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import controller_runs, instances
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instances import Instance
+
+__all__ = [
+    "Asker",
+    "Placing",
+    "change",
+    "create",
+    "demand",
+    "rebuild",
+    "rescue",
+    "set_password",
+    "update",
+]
+
+_SIMPLE: Final[Mapping[str, Callable[[messages.InstanceSpec, State], None]]] = {
+    "start": changes.start,
+    "stop": changes.stop,
+    "restart": changes.restart,
+    "delete": changes.delete,
+}
+# A start, a stop or a deletion is never refused for the size of the spec, though a number in it may get longer.
+_GROWTH_BYTES_FREE: Final = 8
+
+_Edit = Callable[[messages.InstanceSpec, Instance], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Asker:
+    """Who asks, and what serves the request."""
+
+    context: ServiceContext
+    name: str
+    is_customer: bool = False
+    secrets: SecretStore | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Placing:
+    """Where a new instance may go."""
+
+    network: str = networks.DEFAULT
+    dedicated: bool = False
+    huge_pages: bool = False
+    runtime: str = ""
+    node_id: str | None = None
+    selector: tuple[Requirement, ...] = ()
+    scope: tuple[Requirement, ...] = ()
+    """The labels to which the caller's token is limited."""
+
+
+async def demand(queries: Queries, settings: Settings, placing: Placing) -> Demand:
+    """Return what a new instance with these settings needs, for a preview. Raises `Refused` as a create would."""
+    return await _demand(queries, _draft("preview", settings, volume_id=str), placing)
+
+
+async def create(
+    asker: Asker,
+    transaction: Transaction,
+    *,
+    name: str,
+    image: str,
+    owner: str = "",
+    ssh_keys: Sequence[str] = (),
+    user_data: bytes = b"",
+    settings: Settings,
+    placing: Placing,
+) -> Instance:
+    """Find room for an instance and store it. Without a size, its disk is 10 GiB or as large as its image needs."""
+    entries.check_name(name)
+    entries.check_owner(owner)
+    entries.check_user_data(user_data)
+    ids = asker.context.world.ids
+    entry = _draft(name, settings, volume_id=partial(_volume_id, asker))
+    entry.instance_id, entry.allocation_id, entry.owner = ids.uuid7(), ids.uuid7(), owner
+    entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
+    source = await images.usable(transaction, image, owner=owner)
+    entry.image.CopyFrom(source.message)
+    if settings.disk_bytes is None:
+        entry.root_disk_bytes = entries.checked_disk(max(entry.root_disk_bytes, source.disk_bytes or 0))
+    entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=image, image_bytes=source.disk_bytes)
+    needed = await _demand(transaction, entry, placing)
+
+    entry.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
+    for other, state in (await instances.named(transaction, name, owner=owner)).items():
+        if state is not State.DELETING:
+            whose = f" of {owner}" if owner else ""
+            raise refuse(Reason.CONFLICT, f"an instance{whose} is already named {name} ({other}): choose another name")
+    placed = await room.place(transaction, needed, allocation_id=entry.allocation_id)
+    entry.runtime = placed.runtime
+    _set_placement(entry, placed)
+    entry.networks.append(await networks.lease(transaction, placing.network, instance_id=entry.instance_id))
+    if user_data:
+        entry.user_data_ref = await _put_secret(asker, transaction, entry, "user-data", user_data)
+    details = {
+        "image": image,
+        "vcpus": entry.vcpus,
+        "memory_bytes": entry.memory_bytes,
+        "disk_bytes": entry.root_disk_bytes,
+        "addresses": entries.plain_addresses(entry),
+    }
+    return await _store(asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details)
+
+
+async def change(asker: Asker, transaction: Transaction, instance: Instance, verb: str) -> Instance:
+    """Carry out `start`, `stop`, `restart` or `delete`."""
+
+    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+        _SIMPLE[verb](entry, held.state)
+
+    return await _change(asker, transaction, instance, edit, verb=verb)
+
+
+async def rebuild(
+    asker: Asker,
+    transaction: Transaction,
+    instance: Instance,
+    *,
+    image: str | None = None,
+    ssh_keys: Sequence[str] | None = None,
+    user_data: bytes | None = None,
+) -> Instance:
+    """Make the root disk again. None keeps the instance's image, keys or user data."""
+    entries.check_user_data(user_data or b"")
+    source = None if image is None else await images.usable(transaction, image, owner=instance.entry.owner)
+
+    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+        changes.rebuild(entry, held.state, image=None if source is None else source.message, ssh_keys=ssh_keys)
+        if source is not None:
+            entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=source.name, image_bytes=source.disk_bytes)
+        if user_data is not None:
+            entry.user_data_ref = await _put_secret(asker, transaction, entry, "user-data", user_data)
+
+    details = {"image": image or instance.entry.image.name, "new_ssh_keys": ssh_keys is not None}
+    return await _change(asker, transaction, instance, edit, verb="rebuild", details=details)
+
+
+async def set_password(asker: Asker, transaction: Transaction, instance: Instance, *, shadow_hash: str) -> Instance:
+    """Give root another password, and boot the guest so that cloud-init sets it."""
+
+    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+        changes.restart(entry, held.state)
+        entry.password_ref = await _put_secret(asker, transaction, entry, "password", shadow_hash.encode())
+
+    return await _change(asker, transaction, instance, edit, verb="password")
+
+
+async def rescue(
+    asker: Asker, transaction: Transaction, instance: Instance, *, image: str | None, shadow_hash: str = ""
+) -> Instance:
+    """Boot a rescue image with this password for root. Without an image, return to the instance's own system."""
+    source = None if image is None else await images.usable(transaction, image, owner=instance.entry.owner)
+
+    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+        if source is None:
+            changes.end_rescue(entry, held.state)
+        else:
+            changes.rescue(entry, held.state, image=source.message)
+            entry.password_ref = await _put_secret(asker, transaction, entry, "password", shadow_hash.encode())
+
+    details = {"off": True} if image is None else {"image": image}
+    return await _change(asker, transaction, instance, edit, verb="rescue", details=details)
+
+
+async def update(asker: Asker, transaction: Transaction, instance: Instance, settings: Settings) -> Instance:
+    """Set sizes, volumes, rules, limits, protection and suspension."""
+
+    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+        changes.apply(entry, held.state, settings, volume_id=partial(_volume_id, asker))
+        needed = demand_of(entry)
+        if needed != demand_of(held.entry):
+            placed = await room.resize(
+                transaction, allocation_id=entry.allocation_id, node_id=held.node_id, demand=needed
+            )
+            _set_placement(entry, placed)
+
+    asked = {name: getattr(settings, name) for name in Settings.__dataclass_fields__}
+    values = {name: value for name, value in asked.items() if value or (value is not None and "volumes" not in name)}
+    return await _change(asker, transaction, instance, edit, verb="set", details={"values": values})
+
+
+async def _change(
+    asker: Asker,
+    transaction: Transaction,
+    instance: Instance,
+    edit: _Edit,
+    *,
+    verb: str,
+    details: Mapping[str, Any] | None = None,
+) -> Instance:
+    """Edit the entry under its host's lock. If nothing differs, nothing is written."""
+    await room.lock_host(transaction, instance.node_id, mark=False)
+    held = await _read(transaction, instance.instance_id)
+    if asker.is_customer and held.entry.suspended:
+        raise refuse(Reason.ACCESS_DENIED, f"instance {held.entry.name} is suspended: ask your provider why")
+    entry = messages.InstanceSpec()
+    entry.CopyFrom(held.entry)
+    entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
+    unchanged = entry.SerializeToString(deterministic=True)
+    await edit(entry, held)
+    if entry.SerializeToString(deterministic=True) == unchanged:
+        return held
+    if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
+        keep = [ref for ref in (entry.user_data_ref, entry.password_ref) if ref]
+        await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=keep)
+    await room.mark(transaction, [held.node_id])
+    return await _store(asker, transaction, entry, node_id=held.node_id, before=held, verb=verb, details=details or {})
+
+
+async def _store(
+    asker: Asker,
+    transaction: Transaction,
+    entry: messages.InstanceSpec,
+    *,
+    node_id: str,
+    before: Instance | None,
+    verb: str,
+    details: Mapping[str, Any],
+) -> Instance:
+    await rows.write(
+        asker.context,
+        transaction,
+        [Learned(entry=entry)],
+        node_id=node_id,
+        before={} if before is None else {entry.instance_id: before},
+        created_by=asker.name,
+    )
+    grows = before is None or entry.ByteSize() > before.entry.ByteSize() + _GROWTH_BYTES_FREE
+    if grows and await instances.weight_of_host(transaction, node_id) > sections.HOST_BYTES_MAX:
+        raise refuse(
+            Reason.NO_ROOM,
+            f"the spec of node {node_id} holds no more instances, keys or rules: use fewer keys or rules, or let new "
+            f"instances go elsewhere with `better-compute capacity disable {node_id}`",
+        )
+    await asker.context.record(
+        transaction,
+        actor=asker.name,
+        action=f"instance.{verb}",
+        target=f"instance/{entry.name}",
+        details={"instance_id": entry.instance_id, "owner": entry.owner, **details},
+        node_ids=[node_id],
+    )
+    return await _read(transaction, entry.instance_id)
+
+
+def _draft(name: str, settings: Settings, *, volume_id: Callable[[], str]) -> messages.InstanceSpec:
+    """Return the entry of a new instance, as far as its settings make it."""
+    entry = messages.InstanceSpec(name=name)
+    sized = replace(
+        settings,
+        vcpus=1 if settings.vcpus is None else settings.vcpus,
+        memory_bytes=entries.DEFAULT_MEMORY_BYTES if settings.memory_bytes is None else settings.memory_bytes,
+        disk_bytes=entries.DEFAULT_DISK_BYTES if settings.disk_bytes is None else settings.disk_bytes,
+    )
+    changes.apply(entry, State.STOPPED, sized, volume_id=volume_id)
+    changes.start(entry, State.STOPPED)
+    return entry
+
+
+async def _demand(queries: Queries, entry: messages.InstanceSpec, placing: Placing) -> Demand:
+    wishes = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}
+    return replace(demand_of(entry), **wishes | {"network": await networks.requirements(queries, placing.network)})
+
+
+def _set_placement(entry: messages.InstanceSpec, placed: room.Placed) -> None:
+    entry.ClearField("placement")
+    if placed.placement is not None:
+        entry.placement.CopyFrom(placed.placement)
+
+
+def _volume_id(asker: Asker) -> str:
+    # Random, because a restored database would count up to the id of a volume that it has forgotten.
+    return f"vol-{asker.context.world.ids.random_bytes(4).hex()}"
+
+
+async def _put_secret(
+    asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, what: str, value: bytes
+) -> str:
+    """Store a value and return its reference, which is empty for an empty value."""
+    if not value:
+        return ""
+    if asker.secrets is None:
+        raise Unavailable("this api process stores no secrets, which user data and passwords are: use another")
+    # Hosts keep a value by its reference. A time does not repeat after a restore, as a counter would.
+    return await instance_secrets.put(
+        transaction, asker.secrets, instance_id=entry.instance_id, what=f"{what}.{entry.changed_at_ms}", value=value
+    )
+
+
+async def _read(queries: Queries, instance_id: str) -> Instance:
+    instance = await instances.get(queries, instance_id)
+    if instance is None:
+        raise Bug(f"instance {instance_id} has gone during a change")
+    return instance

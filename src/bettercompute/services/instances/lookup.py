@@ -1,0 +1,58 @@
+"""Find an instance by its id, its name, or the beginning of its id. One outside the caller's scope does not exist."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from bettercompute.capacity.states import State
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import instances, nodes
+from bettercompute.store.database import Queries
+from bettercompute.store.instances import EVERYTHING, Instance, Scope
+from bettercompute.text.quoting import shown
+
+__all__ = ["find"]
+
+_ID_CHARS: Final = 36
+_PREFIX: Final = re.compile(r"[0-9a-f]{8}[0-9a-f-]{0,28}")
+_CANDIDATES_MAX: Final = 10
+
+
+async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instance:
+    """Return the one instance that a text means, or refuse. A deleted one is found only by id."""
+    wanted = text.strip().lower()
+    is_prefix = _PREFIX.fullmatch(wanted) is not None
+    found: list[Instance] = []
+    if is_prefix and len(wanted) == _ID_CHARS:
+        found = await _visible(queries, [wanted], scope)
+    if not found:
+        named = await _visible(queries, list(await instances.named(queries, wanted, owner=scope.owner)), scope)
+        # A name is free again as soon as its instance is being deleted, which may take as long as its host is away.
+        found = [one for one in named if one.state is not State.DELETING] or named
+    if not found and is_prefix:
+        found = await instances.list_page(
+            queries, scope, beginning=wanted, with_deleted=True, page_size=_CANDIDATES_MAX + 1
+        )
+    if not found:
+        raise refuse(
+            Reason.NOT_FOUND,
+            f"there is no instance {shown(text)}: `better-compute instances list` shows them, with --all the ids of "
+            "deleted ones too",
+        )
+    if len(found) > 1:
+        lines = [
+            f"{one.instance_id}  {one.entry.name}  {one.state}  {one.entry.owner}".rstrip()
+            for one in found[:_CANDIDATES_MAX]
+        ]
+        more = "\nand more" if len(found) > _CANDIDATES_MAX else ""
+        raise refuse(Reason.BAD_REQUEST, f"{wanted} matches several instances; use an id:\n" + "\n".join(lines) + more)
+    return found[0]
+
+
+async def _visible(queries: Queries, instance_ids: list[str], scope: Scope) -> list[Instance]:
+    found = [one for one in await instances.get_many(queries, instance_ids) if scope.owner in {None, one.entry.owner}]
+    if not (found and scope.labels):
+        return found
+    outside = await nodes.outside(queries, scope.labels, node_ids=[one.node_id for one in found])
+    return [one for one in found if one.node_id not in outside]
