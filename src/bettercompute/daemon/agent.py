@@ -94,7 +94,7 @@ class Agent:
         if self.node is not None:
             self.node.spec.daemon.set_up_log()
             self.node.spec.desired.reconcile_soon()
-            self.node.configure_drivers()
+            self.node.reconfigure()
             self.node.dial_now()
         self._parts.notifier.ready()
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bettercompute.daemon.access import LOCAL_TCP, OPS, AccessSettings, parse_tcp_rule
+from bettercompute.daemon.instances.settings import FILES, LIBVIRT_KVM, NO_RUNTIME, InstancesSettings
 from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
 from bettercompute.daemon.inventory.facts import DEFAULT_PROGRAM_TIMEOUT_MS, MAX_PROGRAM_TIMEOUT_MS, FactSettings
 from bettercompute.daemon.log_sources import SIZE_DEFAULT_BYTES, SIZE_LIMIT_BYTES, LogsSettings
@@ -50,6 +51,9 @@ SOCKET_BYTES_MAX = 107
 RELEASE_KEYS_MAX = 4
 TRIAL_MIN_S = 1
 TRIAL_MAX_S = 600
+
+_INTERFACE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}")
+_KEEP_DELETED_S_MAX = 365 * 86_400
 
 T = TypeVar("T")
 
@@ -111,6 +115,7 @@ class DaemonConfig:
     """The socket of each driver, by the driver's name."""
     cloud_metadata_url: str = ""
     """Empty: the metadata service of the cloud."""
+    instances: InstancesSettings = field(default_factory=InstancesSettings)
 
 
 def load(path: Path) -> DaemonConfig:
@@ -208,8 +213,9 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
         metadata_listen=reader.address("imds.listen", default=""),
         tpm_device=reader.path("tpm.device") or DaemonConfig().tpm_device,
         tpm_certificate=reader.path("tpm.certificate"),
-        drivers=reader.drivers(),
+        drivers=(drivers := reader.drivers()),
         cloud_metadata_url=reader.http_url("cloud.metadata_url"),
+        instances=_instances(reader, drivers),
     )
     reader.refuse_unknown()
     if bool(config.reboot.command) != (config.reboot.boot_id_file is not None):
@@ -218,6 +224,24 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             "reboot.command and reboot.boot_id_file must be set together: a new boot id confirms the reboot",
         )
     return config
+
+
+def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSettings:
+    defaults = InstancesSettings()
+    return InstancesSettings(
+        runtime=reader.runtime("instances.runtime", (LIBVIRT_KVM, FILES, NO_RUNTIME, *drivers)),
+        accelerator=reader.choice("instances.accelerator", ("kvm", "tcg"), default=defaults.accelerator),
+        folder=reader.path("instances.folder") or defaults.folder,
+        uplink=reader.interface("instances.uplink"),
+        closed_networks=reader.texts(
+            "instances.closed_networks",
+            'a list of networks, as in ["10.0.0.0/8"]',
+            lambda text: _is_network(text) and "%" not in text,
+        ),
+        keep_deleted_s=reader.integer(
+            "instances.keep_deleted_s", 0, _KEEP_DELETED_S_MAX, default=defaults.keep_deleted_s
+        ),
+    )
 
 
 def _flatten(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -275,6 +299,14 @@ class _Reader:
         if isinstance(value, str):
             self._values[key] = value.strip().lower()
         return self._take(key, default, f"must be one of {', '.join(choices)}", lambda text: text in choices)
+
+    def runtime(self, key: str, names: tuple[str, ...]) -> str:
+        requirement = f"must be empty or one of {', '.join(names)}; a driver needs its table [drivers.NAME]"
+        return self._take(key, "", requirement, lambda text: text == "" or text in names)
+
+    def interface(self, key: str) -> str:
+        requirement = "must be empty or the name of a network interface, as in eth0"
+        return self._take(key, "", requirement, lambda text: text == "" or _INTERFACE.fullmatch(text) is not None)
 
     def boolean(self, key: str, *, default: bool) -> bool:
         value = self._values.get(key)

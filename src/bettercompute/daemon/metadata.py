@@ -22,6 +22,8 @@ from urllib.parse import parse_qs
 import h11
 import structlog
 
+from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.optional import Offer
 from bettercompute.daemon.session.workload_tokens import WorkloadToken
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
@@ -139,6 +141,28 @@ class MetadataService:
         if result.error:
             return _no_token(result.error)
         return _Response(HTTPStatus.OK, {"token": result.token, "expires_at": result.expires_at_ms // 1000})
+
+
+class MetadataPart:
+    """The service as an optional part of the node. It keeps its first address until bcd restarts."""
+
+    def __init__(self, service: MetadataService) -> None:
+        self._service = service
+        self._listens = False
+
+    async def start(self, config: DaemonConfig) -> None:
+        """Listen, unless it does."""
+        if not self._listens and config.metadata_listen:
+            await self._service.start(config.metadata_listen)
+            self._listens = True
+
+    async def close(self) -> None:
+        """Stop listening."""
+        await self._service.close()
+
+    def advertised(self) -> Offer:
+        """Return nothing: the control plane need not know."""
+        return Offer()
 
 
 def _bind(host: str, port: int) -> socket.socket:

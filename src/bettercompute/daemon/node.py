@@ -4,7 +4,7 @@ The order of `start` matters. First it ends the programs that an earlier process
 the commands of that process, and only then is a gateway dialed. `close` ends programs before the stream, and the caller
 closes the journal last. See docs/architecture.md, "Layers".
 
-`units/` and `drivers/` are imported only on nodes that use them.
+`units/` and the optional parts (drivers, the metadata service and instances) are imported only on nodes that use them.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerF
 from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity
 from bettercompute.daemon.identity.tpm_key import TpmKey
+from bettercompute.daemon.instances.settings import runtime_of
 from bettercompute.daemon.inventory.capabilities import capabilities, drivers
 from bettercompute.daemon.inventory.facts import FactSettings
 from bettercompute.daemon.inventory.held import InventoryCache
@@ -38,8 +39,10 @@ from bettercompute.daemon.inventory.pressure import PressureMeter
 from bettercompute.daemon.journal import owner
 from bettercompute.daemon.journal.journal import Journal
 from bettercompute.daemon.journal.records import DropProcess, NoteProcess, PutDocument, Write
+from bettercompute.daemon.optional import OptionalPart, OptionalParts, PartKind
 from bettercompute.daemon.releases import Releases
 from bettercompute.daemon.renewal.rotator import IdentityParts, IdentityRotator
+from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.session.attest import NodeAttestor
 from bettercompute.daemon.session.dial import Dial, DialSettings, GatewayLink
 from bettercompute.daemon.session.driver import Driver
@@ -55,10 +58,12 @@ from bettercompute.daemon.spec.reconciler import SpecOwner
 from bettercompute.daemon.status.conditions import Conditions, StatusReporter
 from bettercompute.daemon.status.server import DaemonStatus, StatusServer
 from bettercompute.daemon.status.systemd import SystemdNotifier
+from bettercompute.daemon.tasks import wait_for_event
 from bettercompute.daemon.tunnels.requests import HostRequests
 from bettercompute.daemon.tunnels.tunnels import TunnelParts, Tunnels
 from bettercompute.daemon.tunnels.used_tickets import USED_TICKETS_DOCUMENT, UsedTickets
 from bettercompute.delivery.commands import CommandState
+from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import DOWNGRADE, INSTALLED_PREFIX, SPEC_ALLOW
 from bettercompute.protocol.kinds import KINDS, encode_result
@@ -72,7 +77,8 @@ from bettercompute.world import World
 
 if TYPE_CHECKING:
     from bettercompute.daemon.drivers.registry import DriverRegistry
-    from bettercompute.daemon.metadata import MetadataService
+    from bettercompute.daemon.instances.hosting import Hosting
+    from bettercompute.daemon.instances.part import InstancesPart
     from bettercompute.daemon.units.runner import UnitRunner
 
 log = structlog.get_logger("bcd")
@@ -110,6 +116,8 @@ class NodeParts:
     dial: Dial | None = None
     releases: Releases | None = None
     """None: this daemon cannot replace its own program."""
+    instance_host: Hosting | None = None
+    """None: this machine, as `[instances]` says."""
 
 
 class NodeRuntime:
@@ -161,8 +169,14 @@ class NodeRuntime:
         self.executor: Executor
         self.secrets: SecretClient
         self.tokens: WorkloadTokenClient
-        self._metadata: MetadataService | None = None
         self._drivers: DriverRegistry | None = None
+        self._instances: InstancesPart | None = None
+        self._optional = OptionalParts(
+            PartKind(configured=lambda config: bool(config.drivers), make=self._make_drivers, early=True),
+            PartKind(configured=lambda config: bool(config.metadata_listen), make=self._make_metadata),
+            PartKind(configured=lambda config: self._hosting(config) is not None, make=self._make_instances),
+        )
+        self._reconfigured = asyncio.Event()
         self.tunnels: Tunnels
         self._stream: SessionStream | None = None
         self._status_server = StatusServer(self._state_dir, self.status)
@@ -178,7 +192,7 @@ class NodeRuntime:
         ended_processes = await self._end_leftover_programs(space)
         name = self.identity.present.node.spiffe_id
         await owner.ensure_owner(self._journal, name=name, new_journal_id=self._parts.world.ids.uuid7)
-        self.configure_drivers()
+        await self._optional.start(self._parts.config.value, early_only=True)
         first_collection = asyncio.create_task(self.inventory.collect(), name="first inventory")
         await asyncio.wait({first_collection}, timeout=FIRST_COLLECTION_S)
         releases = self._parts.releases
@@ -217,8 +231,7 @@ class NodeRuntime:
         self.spec.on_change = relayed.report_desired
         self.inventory.on_change = lambda _: self.driver.submit(InventoryCollected(self.inventory.hashes))
         await self._status_server.start()
-        if self._parts.config.value.metadata_listen:
-            self._metadata = await self._serve_metadata()
+        await self._optional.start(self._parts.config.value)
         self._record_start(ended_processes=ended_processes)
         rotation = self.identity.keep(driver=self.driver, stream=stream, link=self.link)
         self._tasks = [
@@ -230,6 +243,7 @@ class NodeRuntime:
             asyncio.create_task(self.spec.desired.run(), name="desired state"),
             asyncio.create_task(reporter.watch_pressure(), name="pressure"),
             asyncio.create_task(rotation, name="identity"),
+            asyncio.create_task(self._follow_config(), name="configuration"),
         ]
         if releases is not None and upgrade is not None and not upgrade.failure:
             self._tasks.append(asyncio.create_task(self._end_upgrade(releases, upgrade.command_id), name="upgrade"))
@@ -249,31 +263,23 @@ class NodeRuntime:
                 task.cancel()
             await asyncio.gather(*self._tasks, *self._pending_writes, return_exceptions=True)
             await self.spec.close()
-        if self._drivers is not None:
-            await self._drivers.close()
+        await self._optional.close()
         if self._stream is not None:
             await self._stream.close()
         await self._status_server.close()
-        if self._metadata is not None:
-            await self._metadata.close()
 
     def dial_now(self) -> None:
         """End the wait for the next dial, because an operator asked or the configuration changed."""
         if self._stream is not None:
             self._stream.dial_now()
 
-    def configure_drivers(self) -> None:
-        """Connect to the drivers of the current configuration."""
-        sockets = self._parts.config.value.drivers
-        if self._drivers is None and sockets:
-            # Imported late: few hosts have drivers, and an idle daemon must stay small.
-            from bettercompute.daemon.drivers.registry import DriverRegistry
+    def reconfigure(self) -> None:
+        """Let the optional parts follow the current configuration."""
+        self._reconfigured.set()
 
-            self._drivers = DriverRegistry(
-                world=self._parts.world, conditions=self.conditions, announce=self._announce_drivers
-            )
-        if self._drivers is not None:
-            self._drivers.configure(sockets)
+    def configure_drivers(self) -> None:
+        """Connect to the drivers of the current configuration. It is the same as `reconfigure`."""
+        self.reconfigure()
 
     def status(self) -> DaemonStatus:
         """Return what `bcd status` shows."""
@@ -315,6 +321,8 @@ class NodeRuntime:
             spec=lambda: self.spec.desired.held,
             inventory=lambda: self.inventory.hashes,
             now_ms=self._server_time_ms,
+            session_id=lambda: self.driver.state.session_id,
+            add=lambda body: None if self._instances is None else self._instances.add_to_statement(body),
         )
 
     def _make_executor(self, attestor: NodeAttestor, *, space: str) -> Executor:
@@ -415,23 +423,87 @@ class NodeRuntime:
             sections=lambda: self.spec.desired.states,
             now_ms=self._parts.world.clock.now_ms,
             report=self.driver.submit,
+            add=lambda report: None if self._instances is None else self._instances.add_to_report(report),
         )
         self._journal.on_health = reporter.journal_health
         reporter.journal_health(self._journal.health)
         reporter.report_soon()
         return reporter
 
-    # Steps of `start`.
+    # Optional parts. They are imported late, because an idle daemon must stay small.
 
-    async def _serve_metadata(self) -> MetadataService:
-        # Imported late: few hosts have instances, and an idle daemon must stay small.
-        from bettercompute.daemon.metadata import MetadataService
+    def _make_drivers(self) -> OptionalPart:
+        from bettercompute.daemon.drivers.registry import DriverRegistry
 
-        service = MetadataService(
-            instance_at=lambda address: instance_at(self.spec.instances(), address), token=self.tokens.fetch
+        self._drivers = DriverRegistry(
+            world=self._parts.world, conditions=self.conditions, announce=self._announce_drivers
         )
-        await service.start(self._parts.config.value.metadata_listen)
-        return service
+        return self._drivers
+
+    def _make_metadata(self) -> OptionalPart:
+        from bettercompute.daemon.metadata import MetadataPart, MetadataService
+
+        return MetadataPart(
+            MetadataService(
+                instance_at=lambda address: instance_at(self.spec.instances(), address), token=self.tokens.fetch
+            )
+        )
+
+    def _make_instances(self) -> OptionalPart:
+        from bettercompute.daemon.instances.part import InstancesPart
+
+        part = self._instances = InstancesPart(
+            self._hosting,
+            entries=lambda: self.spec.desired.instances,
+            refusal=self.spec.instances_refusal,
+            fetch_secret=lambda ref, allocation_id: self.secrets.fetch_for_instance(ref, allocation_id=allocation_id),
+            report_soon=self.conditions.changed,
+            conditions=self.conditions,
+            clock=self._parts.world.clock,
+            boot_id=self._boot_id,
+        )
+
+        def problem() -> SectionFailed | None:
+            if not part.hosts:
+                return SectionFailed("no-runtime", "this node has no runtime: set `[instances] runtime`")
+            unsigned = SectionFailed("unsigned", "instances require a signed spec: set `pki.command_signing`")
+            return None if self.spec.desired.signed else unsigned
+
+        self.spec.host_instances(part.spec_changed, problem)
+        return part
+
+    def _hosting(self, config: DaemonConfig) -> Hosting | None:
+        if self._parts.instance_host is not None:
+            return self._parts.instance_host
+        if (runtime := runtime_of(config.instances, self._parts.root())) is None:
+            return None
+        from bettercompute.daemon.instances.hosting import LocalHosting, Means
+
+        def keeps_trash() -> bool:
+            approvers = authority_of(self.identity.present).approvers
+            return bool(approvers.keys) and messages.DESTRUCTIVE_TIER_DISK in approvers.tiers
+
+        means = Means(
+            world=self._parts.world,
+            boot_id=self._boot_id,
+            root=self._parts.root,
+            config=lambda: self._parts.config.value,
+            driver=lambda name: None if self._drivers is None else self._drivers.links.get(name),
+            keeps_trash=keeps_trash,
+        )
+        return LocalHosting(runtime, config, means)
+
+    async def _follow_config(self) -> None:
+        while True:
+            await wait_for_event(self._reconfigured, timeout_s=None)
+            try:
+                await self._optional.start(self._parts.config.value)
+            except Refused as refusal:
+                log.warning("a part of the new configuration was rejected", why=refusal.message)
+            self._announce_drivers()
+            self.spec.desired.reconcile_soon()
+
+    # Steps of `start`.
 
     async def _end_leftover_programs(self, space: str) -> int:
         """End the programs that a killed daemon left running, and return their number."""
@@ -493,13 +565,15 @@ class NodeRuntime:
         """Return what the node announces in Hello, the first message of its next session."""
         sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
         names = [*capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)), SPEC_ALLOW]
+        offer = self._optional.advertised()
+        names += offer.capabilities
         if (releases := self._parts.releases) is not None:
             names.append(DOWNGRADE)
             if releases.started.version != __version__:
                 names.append(INSTALLED_PREFIX + releases.started.version)
         return Advertised(
             capabilities=tuple(sorted(names)),
-            drivers=(*drivers(sections), *(() if self._drivers is None else self._drivers.manifests)),
+            drivers=(*drivers(sections), *offer.drivers),
             inventory_hashes=self.inventory.hashes,
             observed_generation=spec.observed_generation,
             applied_generation=spec.applied_generation,

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
+from bettercompute.daemon.instances.settings import RUNTIME_KIND
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol import messages
 from bettercompute.protocol.drivers import DEFAULT_KIND, PROTOCOL_VERSION, SERVICE, check_description, parse_json
@@ -43,13 +44,14 @@ class DriverConnection:
 
     @property
     def manifest(self) -> messages.DriverManifest:
-        """The driver's entry in Hello, the first message of a session."""
+        """The driver's entry in Hello, the first message of a session. A runtime's methods are no commands."""
+        methods = [] if self.description.kind == RUNTIME_KIND else list(self.description.methods)
         return messages.DriverManifest(
             name=self.description.name,
             version=self.description.version,
             kind=self.description.kind or DEFAULT_KIND,
-            command_kinds=sorted(method.name for method in self.description.methods),
-            destructive_kinds=sorted(method.name for method in self.description.methods if method.destructive),
+            command_kinds=sorted(method.name for method in methods),
+            destructive_kinds=sorted(method.name for method in methods if method.destructive),
             plugin=True,
         )
 
@@ -81,6 +83,20 @@ class DriverConnection:
         )
         with _translate_errors(name, "; the method may have run, and is not repeated"):
             response = await (self._stream if method.streams else self._unary)(request.SerializeToString(), context)
+        return self._output_of(response)
+
+    async def call(self, method: str, *, input_json: str, invocation_id: str, timeout_s: float) -> str:
+        """Run a method for bcd itself, and return its output."""
+        request = messages.driver.InvokeRequest(
+            invocation_id=invocation_id, method=method, input_json=input_json, timeout_ms=int(timeout_s * 1000)
+        )
+        with _translate_errors(self.description.name):
+            data = await self.transport.unary(f"{SERVICE}/Invoke", request.SerializeToString(), timeout_s=timeout_s)
+            response = decode_message(messages.driver.InvokeResponse, data)
+        return self._output_of(response)
+
+    def _output_of(self, response: messages.driver.InvokeResponse) -> str:
+        name = self.description.name
         if _REASON.fullmatch(response.reason):
             raise _driver_error(response.reason, name, response.message or response.reason)
         if response.reason:

@@ -10,6 +10,7 @@ from typing import Final
 
 from bettercompute.daemon.drivers.connection import DriverConnection, connect
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
+from bettercompute.daemon.instances.settings import RUNTIME_KIND
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.text.quoting import shown
@@ -71,8 +72,26 @@ class DriverLink:
             raise HandlerCancelled
         return invocation.result()
 
+    async def call_runtime(self, method: str, *, input_json: str, timeout_s: float) -> str:
+        """Run a method of a driver of kind `runtime` for the host's worker, and return its output."""
+        connection = await self._ensure_connection()
+        if connection.description.kind != RUNTIME_KIND:
+            raise HandlerFailed(
+                "no-driver", f"driver {self._name} is not of kind runtime: correct `[instances] runtime`"
+            )
+        if all(offered.name != method for offered in connection.description.methods):
+            raise HandlerFailed("no-method", f"driver {self._name} has no method `{method}`")
+        invocation_id = self._world.ids.uuid7()
+        return await connection.call(method, input_json=input_json, invocation_id=invocation_id, timeout_s=timeout_s)
+
     async def _invoke(self, payload: messages.DriverInvokePayload, context: HandlerContext) -> str:
         connection = await self._ensure_connection()
+        if connection.description.kind == RUNTIME_KIND:
+            # A command could start or end any customer's guest, past its owner and the records.
+            raise HandlerFailed(
+                "runtime-driver",
+                f"driver {self._name} is a runtime, which only bcd calls: use `better-compute instances`",
+            )
         methods = {method.name: method for method in connection.description.methods}
         method = methods.get(payload.method)
         if method is None:

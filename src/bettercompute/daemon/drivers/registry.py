@@ -7,7 +7,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.drivers.link import DriverLink
+from bettercompute.daemon.optional import Offer
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.protocol import messages
 from bettercompute.world import World
@@ -46,6 +48,14 @@ class DriverRegistry:
             link = self.links[name] = DriverLink(name, sockets[name], world=self._world, on_change=self._report)
             self._watchers[name] = asyncio.create_task(link.watch(), name=f"driver {name}")
         self._report()
+
+    async def start(self, config: DaemonConfig) -> None:
+        """Watch the drivers of this configuration."""
+        self.configure(config.drivers)
+
+    def advertised(self) -> Offer:
+        """Return the manifests for Hello."""
+        return Offer(drivers=self.manifests)
 
     async def close(self) -> None:
         """Close all connections."""

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import socket
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from bettercompute.daemon.instances.runtime import Disk, Tap
+from bettercompute.daemon.instances.rules import Record
+from bettercompute.daemon.instances.runtime import Disk, Runtime, Tap
 from bettercompute.protocol import messages
 
-__all__ = ["Disks", "Network", "Seed", "Traffic"]
+__all__ = ["Disks", "Network", "Ports", "Records", "Seed", "Traffic"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,3 +88,47 @@ class Network(Protocol):
     async def forwarding_blocked(self) -> str:
         """Return a sentence with the cure if another firewall drops what guests send, or else an empty text."""
         ...
+
+    async def watch(self) -> None:
+        """Put back what others remove, such as all rules, and follow the uplink, until cancelled."""
+        ...
+
+
+class Records(Protocol):
+    """What the worker keeps on disk. A write is atomic and durable. The methods raise `OSError`."""
+
+    async def allocation_ids(self) -> list[str]:
+        """Return the allocations that have not been discarded."""
+        ...
+
+    async def read(self, allocation_id: str) -> Record | None:
+        """Return the record, also of a deleted allocation. None: there is none, or it is damaged."""
+        ...
+
+    async def write(self, record: Record) -> None:
+        """Store a record. That of a deleted allocation outlives `Disks.discard`."""
+        ...
+
+    async def secret(self, allocation_id: str, ref: str) -> bytes | None:
+        """Return the value that was kept for a reference."""
+        ...
+
+    async def keep_secrets(self, allocation_id: str, values: Mapping[str, bytes]) -> None:
+        """Keep these values by their references, and no others, until `Disks.discard`."""
+        ...
+
+    async def forget_deleted(self, *, before_ms: int) -> None:
+        """Remove the records of allocations that were deleted before this time."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ports:
+    """All through which the worker touches its host."""
+
+    runtime: Runtime
+    disks: Disks
+    network: Network
+    records: Records
+    connect: Callable[[messages.InstanceSpec, int], Awaitable[socket.socket]]
+    """Returns a non-blocking socket that is connected to a port of the guest. It also raises `OSError`."""

@@ -33,8 +33,12 @@ class NodeAttestor:
         spec: Callable[[], SpecHeld],
         inventory: Callable[[], Mapping[str, bytes]],
         now_ms: Callable[[], int],
+        session_id: Callable[[], str] = str,
+        add: Callable[[messages.AttestedReportBody], None] = lambda _: None,
     ) -> None:
-        """`now_ms` returns the confirmed server time, if available."""
+        """`now_ms` returns the confirmed server time, if available. `add` fills in the instances and the room."""
+        self._session_id = session_id
+        self._add = add
         self._boot_id = boot_id
         self._identity = identity
         self._spec = spec
@@ -52,9 +56,9 @@ class NodeAttestor:
         return signatures.sign(identity.key, signing_input, chain_der=identity.chain_der[:LEAF])
 
     def report(self) -> messages.AttestedReport:
-        """Return the signed statement: node, boot, version, desired state and inventory."""
+        """Return the signed statement: node, boot, version, desired state, inventory and instances."""
         identity, spec = self._identity(), self._spec()
-        body = messages.AttestedReportBody(
+        statement = messages.AttestedReportBody(
             node_id=identity.record.node_id,
             boot_id=self._boot_id,
             at_ms=self._now_ms(),
@@ -64,7 +68,10 @@ class NodeAttestor:
             inventory=[
                 messages.SectionHash(name=name, sha256=digest) for name, digest in sorted(self._inventory().items())
             ],
-        ).SerializeToString(deterministic=True)
+            session_id=self._session_id(),
+        )
+        self._add(statement)
+        body = statement.SerializeToString(deterministic=True)
         return messages.AttestedReport(
             body=body,
             signature=signatures.sign(identity.key, attested_report_input(body), chain_der=identity.chain_der[:LEAF]),

@@ -93,7 +93,10 @@ class StatusReporter:
         sections: Callable[[], Iterable[messages.SectionState]],
         now_ms: Callable[[], int],
         report: Callable[[StatusChanged | JournalRoom], None],
+        add: Callable[[messages.StatusReport], None] = lambda _: None,
     ) -> None:
+        """`add` fills in what optional parts of the node report."""
+        self._add = add
         self._conditions = conditions
         self._meter = meter
         self._pressure = meter.read()
@@ -132,6 +135,7 @@ class StatusReporter:
             pressure=self._pressure,
             at_ms=self._now_ms(),
         )
+        self._add(report)
         self._submit(StatusChanged(report))
 
 

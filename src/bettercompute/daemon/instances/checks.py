@@ -1,0 +1,114 @@
+"""Check an entry before any of its values becomes a path, an argument or a rule. A signature does not make it sane."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Callable, Iterator
+
+from bettercompute.protocol import limits, messages
+
+__all__ = ["is_id", "is_obeyed", "problem_of"]
+
+_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
+_VOLUME_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
+_UNICAST_MAC = re.compile(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
+_CPUS = re.compile(r"([0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*)?")
+_URL = re.compile(r"[a-z][a-z0-9+.-]*:[^\s]+")
+_STATES = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED, messages.INSTANCE_STATE_DELETED)
+_VCPUS_MAX = 4_096
+_BYTES_MAX = 1 << 60
+_PORT_MAX = 65_535
+_SHA256_BYTES = 32
+
+
+def is_id(text: str) -> bool:
+    """Return whether a text is a UUID in lower case, and so a safe name for a file, a domain or a rule."""
+    return _ID.fullmatch(text) is not None
+
+
+def is_obeyed(entry: messages.InstanceSpec) -> bool:
+    """Return whether an entry asks for a guest. Others only name an address for the metadata service."""
+    return bool(entry.runtime) and entry.changed_at_ms > 0
+
+
+def problem_of(entry: messages.InstanceSpec) -> str:
+    """Return a sentence about the first value that this host cannot use, or an empty text."""
+    field = next((field for field, valid in _checks(entry) if not valid), None)
+    if field is None:
+        return ""
+    return f"the host cannot use `{field}` of this instance: change it, or upgrade bcd to the control plane's version"
+
+
+def _checks(entry: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
+    yield "instance_id", is_id(entry.instance_id)
+    yield "allocation_id", is_id(entry.allocation_id)
+    yield "state", entry.state in _STATES
+    yield "name", _NAME.fullmatch(entry.name) is not None
+    yield "owner", _is_line(entry.owner, limits.MAX_NAME_CHARS)
+    yield "vcpus", 0 < entry.vcpus <= _VCPUS_MAX
+    yield "memory_bytes", 0 < entry.memory_bytes <= _BYTES_MAX
+    yield "root_disk_bytes", 0 < entry.root_disk_bytes <= _BYTES_MAX
+    yield "image", _is_image(entry.image)
+    yield "rescue_image", not entry.HasField("rescue_image") or _is_image(entry.rescue_image)
+    yield "user_data_ref", _is_line(entry.user_data_ref, limits.MAX_NAME_CHARS)
+    yield "password_ref", _is_line(entry.password_ref, limits.MAX_NAME_CHARS)
+    keys = entry.ssh_authorized_keys
+    fit = all(_is_line(key, limits.MAX_SENTENCE_CHARS) for key in keys)
+    yield "ssh_authorized_keys", fit and len(keys) <= limits.MAX_SSH_KEYS
+    yield "device_ids", not entry.device_ids
+    yield "placement", _CPUS.fullmatch(entry.placement.cpus) is not None
+    volume_ids = {volume.volume_id for volume in entry.volumes}
+    yield "volumes", len(volume_ids) == len(entry.volumes) <= limits.MAX_VOLUMES and all(map(_is_volume, entry.volumes))
+    yield "networks", len(entry.networks) <= 1 and all(map(_is_network, entry.networks))
+    for rules in (entry.network_policy.ingress, entry.network_policy.egress):
+        yield "network_policy", len(rules) <= limits.MAX_NETWORK_RULES and all(map(_is_rule, rules))
+
+
+def _is_line(text: str, chars_max: int) -> bool:
+    return len(text) <= chars_max and text.isprintable()
+
+
+def _is_image(image: messages.InstanceImage) -> bool:
+    return (
+        _URL.fullmatch(image.url) is not None
+        and _is_line(image.url, limits.MAX_REFERENCE_CHARS)
+        and _is_line(image.name, limits.MAX_NAME_CHARS)
+        and len(image.sha256) == _SHA256_BYTES
+        and image.format in {"qcow2", "raw"}
+        and image.firmware in {"", "bios", "uefi"}
+    )
+
+
+def _is_volume(volume: messages.InstanceVolume) -> bool:
+    has_size = volume.deleted or 0 < volume.size_bytes <= _BYTES_MAX
+    return has_size and _VOLUME_ID.fullmatch(volume.volume_id) is not None
+
+
+def _is_network(network: messages.InstanceNetwork) -> bool:
+    return (
+        _is_line(network.name, limits.MAX_NAME_CHARS)
+        and (not network.mac_address or _UNICAST_MAC.fullmatch(network.mac_address) is not None)
+        and len(network.addresses) <= limits.MAX_ADDRESSES
+        and len(network.nameservers) <= limits.MAX_NAMESERVERS
+        and all(_parses(ipaddress.ip_interface, text) for text in network.addresses)
+        and all(_parses(ipaddress.ip_address, text) for text in network.nameservers)
+    )
+
+
+def _is_rule(rule: messages.NetworkRule) -> bool:
+    return (
+        rule.protocol in {"", "tcp", "udp", "icmp"}
+        and rule.port_min <= (rule.port_max or rule.port_min) <= _PORT_MAX
+        and len(rule.cidrs) <= limits.MAX_ADDRESSES
+        and all(_parses(ipaddress.ip_interface, text) for text in rule.cidrs)
+    )
+
+
+def _parses(parse: Callable[[str], object], text: str) -> bool:
+    try:
+        parse(text)
+    except ValueError:
+        return False
+    return "%" not in text  # Python takes any text as the zone of an IPv6 address

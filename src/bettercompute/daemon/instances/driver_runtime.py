@@ -1,0 +1,127 @@
+"""A runtime that a driver serves. See docs/drivers.md, "A runtime"."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import socket
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Literal
+
+from bettercompute.daemon.drivers.link import DriverLink
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.instances.runtime import Guest, GuestState, InstanceFailed, Plan, RuntimeDown
+from bettercompute.protocol.limits import MAX_BIGINT
+
+__all__ = ["DriverRuntime"]
+
+_CALL_TIMEOUT_S: Final = 60.0
+# The protocol has no way for a driver to speak first.
+_POLL_S: Final = 2.0
+_DOWN: Final = frozenset({"no-driver", "driver-lost", "socket-owner"})
+# So large a reading is a mistake, and sums of such would not fit a report.
+_CPU_MS_MAX: Final = MAX_BIGINT >> 16
+
+
+class DriverRuntime:
+    """Calls the methods of a driver of kind `runtime`, with JSON."""
+
+    def __init__(self, name: str, link: Callable[[], DriverLink | None]) -> None:
+        self._name = name
+        self._link = link
+
+    async def start(self, plan: Plan) -> None:
+        """Start the guest, unless it runs."""
+        await self._call("start", plan=_json_of(plan))
+
+    async def stop(self, allocation_id: str, *, force: bool) -> None:
+        """Press the power button, or with `force` cut the power."""
+        await self._call("stop", allocation_id=allocation_id, force=force)
+
+    async def limit(self, plan: Plan) -> None:
+        """Apply the disk limits. Without the method they apply at the next start."""
+        await self._call("limit", optional=True, plan=_json_of(plan))
+
+    async def look(self) -> Mapping[str, Guest]:
+        """Return the guests. An answer that cannot be read says nothing about them."""
+        try:
+            return {key: _guest(guest) for key, guest in (await self._call("look"))["guests"].items()}
+        except InstanceFailed as failure:
+            raise RuntimeDown(failure.message) from None
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            form = '{"guests": {ALLOCATION: {"state": "running", "cpu_ms": 0}}}'
+            raise RuntimeDown(f"driver {self._name}: `look` must answer {form}: {error!r}") from None
+
+    async def watch(self, changed: Callable[[], None]) -> None:
+        """Ask for a look regularly, until cancelled."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            changed()
+
+    async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
+        """Connect to the Unix socket that the driver names."""
+        path = await self._text("console", "socket", allocation_id=allocation_id, name=name)
+        connection = socket.socket(socket.AF_UNIX)
+        try:
+            connection.setblocking(False)
+            connection.connect(path)
+        except (OSError, ValueError) as error:
+            connection.close()
+            raise InstanceFailed("not-running", f"the {name} console of the guest does not answer: {error}") from None
+        return connection
+
+    async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
+        """Return the end of the serial log."""
+        text = await self._text("log", "base64", allocation_id=allocation_id, last_bytes=last_bytes)
+        try:
+            return base64.b64decode(text)[-last_bytes:]
+        except ValueError:
+            raise InstanceFailed("bad-answer", f"driver {self._name}: the answer of `log` is not base64") from None
+
+    async def _text(self, method: str, key: str, **arguments: object) -> str:
+        output = await self._call(method, optional=False, **arguments)
+        if not isinstance(output, dict) or not isinstance(text := output.get(key), str):
+            raise InstanceFailed("bad-answer", f"driver {self._name}: `{method}` must answer a text `{key}`")
+        return text
+
+    async def _call(self, method: str, *, optional: bool = False, **arguments: object) -> Any:
+        if (link := self._link()) is None:
+            raise RuntimeDown(f"driver {self._name} is not configured: name its socket under [drivers.{self._name}]")
+        try:
+            output = await link.call_runtime(method, input_json=json.dumps(arguments), timeout_s=_CALL_TIMEOUT_S)
+        except HandlerFailed as failure:
+            if failure.reason in _DOWN:
+                raise RuntimeDown(failure.message) from None
+            if optional and failure.reason == "no-method":
+                return None
+            raise InstanceFailed(failure.reason, failure.message) from None
+        return json.loads(output)
+
+
+def _guest(guest: Mapping[str, Any]) -> Guest:
+    cpu_ms = guest.get("cpu_ms", 0)
+    if not 0 <= cpu_ms <= _CPU_MS_MAX:
+        raise ValueError(f"cpu_ms is {cpu_ms}")
+    return Guest(state=GuestState(guest["state"]), cpu_ms=int(cpu_ms))
+
+
+def _json_of(plan: Plan) -> dict[str, object]:
+    """Return what a runtime needs, with numbers as numbers: protobuf's JSON writes large ones as texts."""
+    entry = plan.entry
+    booted = entry.rescue_image if entry.HasField("rescue_image") else entry.image
+    return {
+        "allocation_id": entry.allocation_id,
+        "instance_id": entry.instance_id,
+        "name": entry.name,
+        "vcpus": entry.vcpus,
+        "memory_bytes": entry.memory_bytes,
+        "firmware": booted.firmware or "bios",
+        "disks": [
+            {"path": str(disk.path), "format": disk.format, "serial": disk.serial, "read_only": disk.read_only}
+            for disk in plan.disks
+        ],
+        "tap": None if plan.tap is None else {"name": plan.tap.name, "mac_address": plan.tap.mac_address},
+        "disk_iops": entry.limits.disk_iops,
+        "disk_bytes_per_second": entry.limits.disk_bytes_per_second,
+    }

@@ -1,0 +1,232 @@
+"""The runtime `files`: guests, disks and a network that are only pretended, for demonstrations and tests.
+
+A guest is a small file, so it outlives bcd as a real one does, and ends with the boot of its host. Nothing is
+downloaded, and nothing needs root.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Literal
+
+from bettercompute.daemon.instances.hosting import pretended_room
+from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
+from bettercompute.daemon.instances.records import FileRecords
+from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, Tap
+from bettercompute.protocol import messages
+from bettercompute.world import Clock
+
+__all__ = ["FilesRuntime", "pretended_ports"]
+
+_NOTICE: Final = b"This guest is only pretended by the runtime `files`: it runs nothing, and echoes your keys.\r\n"
+_LOG_BYTES_MAX: Final = 64 << 10
+# What a pretended guest uses: a share of one processor, and bytes in each millisecond.
+_CPU_DIVISOR: Final = 20
+_RECEIVED_PER_MS: Final = 2
+_SENT_PER_MS: Final = 1
+
+
+def pretended_ports(folder: Path, *, clock: Clock, boot_id: str) -> Ports:
+    """Return a pretended host that keeps everything below a folder."""
+    runtime = FilesRuntime(folder, clock=clock, boot_id=boot_id)
+    return Ports(
+        runtime=runtime, disks=_Disks(folder), network=_Network(runtime), records=FileRecords(folder), connect=_connect
+    )
+
+
+class FilesRuntime:
+    """Keeps each guest in `ALLOCATION/guest.json`. The files are tiny, so only a look at all takes a thread."""
+
+    def __init__(self, folder: Path, *, clock: Clock, boot_id: str) -> None:
+        self.running_ms: dict[str, int] = {}
+        """How long each guest had run at the last look."""
+        self._folder = folder
+        self._clock = clock
+        self._boot_id = boot_id
+        self._changed: Callable[[], None] = lambda: None
+        self._consoles: dict[tuple[str, str], asyncio.Task[None]] = {}
+
+    async def start(self, plan: Plan) -> None:
+        """Start the guest, unless it runs."""
+        allocation_id = plan.entry.allocation_id
+        if not self._runs(allocation_id):
+            self.running_ms.pop(allocation_id, None)
+            self._write(allocation_id, GuestState.RUNNING)
+            log = self._read_log(allocation_id) + f"{plan.entry.name} has booted.\r\n".encode() + _NOTICE
+            _replace(self._folder / allocation_id / "serial.log", log[-_LOG_BYTES_MAX:])
+
+    async def stop(self, allocation_id: str, *, force: bool) -> None:
+        """End the guest: it obeys the power button at once."""
+        if force:
+            (self._folder / allocation_id / "guest.json").unlink(missing_ok=True)
+        elif self._runs(allocation_id):
+            self._write(allocation_id, GuestState.SHUT_DOWN)
+        self._end_consoles(allocation_id, "serial", "vnc")
+
+    async def limit(self, plan: Plan) -> None:
+        """Do nothing: the guest does not use its disks."""
+
+    async def look(self) -> Mapping[str, Guest]:
+        """Return the guests of this boot."""
+
+        def read_all() -> dict[str, tuple[GuestState, int]]:
+            names = [path.name for path in self._folder.glob("*")]
+            return {name: guest for name in names if (guest := self._read(name)) is not None}
+
+        guests = await asyncio.to_thread(read_all)
+        self.running_ms = {key: for_ms for key, (state, for_ms) in guests.items() if state is GuestState.RUNNING}
+        return {key: Guest(state=state, cpu_ms=for_ms // _CPU_DIVISOR) for key, (state, for_ms) in guests.items()}
+
+    async def watch(self, changed: Callable[[], None]) -> None:
+        """Call `changed` when a guest starts or ends, until cancelled."""
+        self._changed = changed
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for allocation_id, name in list(self._consoles):
+                self._end_consoles(allocation_id, name)
+
+    async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
+        """Return a serial line that says what it is and echoes keys, or a screen that refuses viewers."""
+        if not self._runs(allocation_id):
+            raise InstanceFailed("not-running", "the guest does not run: start it")
+        self._end_consoles(allocation_id, name)
+        theirs, ours = socket.socketpair()
+        theirs.setblocking(False)
+        ours.setblocking(False)
+        serve = _echo if name == "serial" else _refuse_viewer
+        task = self._consoles[allocation_id, name] = asyncio.create_task(serve(ours), name="pretended console")
+        task.add_done_callback(lambda _: ours.close())
+        return theirs
+
+    async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
+        """Return the lines of the guest's boots."""
+        return self._read_log(allocation_id)[-last_bytes:]
+
+    def _end_consoles(self, allocation_id: str, *names: str) -> None:
+        for name in names:
+            if (task := self._consoles.pop((allocation_id, name), None)) is not None:
+                task.cancel()
+
+    def _runs(self, allocation_id: str) -> bool:
+        return (guest := self._read(allocation_id)) is not None and guest[0] is GuestState.RUNNING
+
+    def _read(self, allocation_id: str) -> tuple[GuestState, int] | None:
+        """Return the guest's state, and for how many milliseconds it has had it."""
+        try:
+            guest = json.loads((self._folder / allocation_id / "guest.json").read_bytes())
+            if guest["boot_id"] == self._boot_id:
+                return GuestState(guest["state"]), max(0, self._clock.monotonic_ms() - guest["since_ms"])
+        except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+            pass
+        return None
+
+    def _write(self, allocation_id: str, state: GuestState) -> None:
+        guest = {"state": state, "boot_id": self._boot_id, "since_ms": self._clock.monotonic_ms()}
+        _replace(self._folder / allocation_id / "guest.json", json.dumps(guest).encode())
+        self._changed()
+
+    def _read_log(self, allocation_id: str) -> bytes:
+        try:
+            return (self._folder / allocation_id / "serial.log").read_bytes()
+        except FileNotFoundError:
+            return b""
+
+
+class _Disks:
+    """The root disk is a file that holds the number of its rebuild."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    async def rebuilds_of(self, allocation_id: str) -> int | None:
+        try:
+            return int((self._folder / allocation_id / "root.disk").read_bytes())
+        except (FileNotFoundError, ValueError):
+            return None
+
+    async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002
+        disks, rebuilds = self.attached(entry), await self.rebuilds_of(entry.allocation_id)
+        if rebuilds is None or rebuilds < entry.rebuilds:
+            _replace(disks[0].path, b"%d\n" % entry.rebuilds)
+        return disks
+
+    def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
+        return (Disk(path=self._folder / entry.allocation_id / "root.disk", format="raw", serial="root"),)
+
+    async def discard(self, allocation_id: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            shutil.rmtree(self._folder / allocation_id)
+
+    async def tidy(self) -> None:
+        pass
+
+    async def storage(self) -> messages.VolumeStorage:
+        return pretended_room()[1]
+
+
+class _Network:
+    """Its counters grow with the time for which a guest has run."""
+
+    def __init__(self, runtime: FilesRuntime) -> None:
+        self._runtime = runtime
+
+    async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
+        pass
+
+    async def attach(self, entry: messages.InstanceSpec) -> Tap:
+        return Tap(name="pretended", mac_address=entry.networks[0].mac_address)
+
+    async def detach(self, entry: messages.InstanceSpec) -> None:
+        self._runtime.running_ms.pop(entry.allocation_id, None)
+
+    async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
+        return {
+            key: Traffic(received_bytes=for_ms * _RECEIVED_PER_MS, sent_bytes=for_ms * _SENT_PER_MS)
+            for key in allocation_ids
+            if (for_ms := self._runtime.running_ms.get(key)) is not None
+        }
+
+    async def watch(self) -> None:
+        await asyncio.Event().wait()
+
+    async def nameservers(self) -> tuple[str, ...]:
+        return ()
+
+    async def forwarding_blocked(self) -> str:
+        return ""
+
+
+async def _connect(entry: messages.InstanceSpec, port: int) -> socket.socket:
+    message = f"{entry.name} is only pretended by the runtime `files` and has no port {port}: use `instances console`"
+    raise InstanceFailed("no-guest", message)
+
+
+async def _refuse_viewer(line: socket.socket) -> None:
+    """Offer no type of security, and give the reason (RFC 6143, section 7.1.2)."""
+    loop, why = asyncio.get_running_loop(), b"This guest is only pretended, and has no screen."
+    with contextlib.suppress(ConnectionError):
+        await loop.sock_sendall(line, b"RFB 003.008\n")
+        await loop.sock_recv(line, 4096)
+        await loop.sock_sendall(line, b"\0" + len(why).to_bytes(4) + why)
+
+
+async def _echo(line: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(ConnectionError):
+        await loop.sock_sendall(line, _NOTICE)
+        while keys := await loop.sock_recv(line, 4096):
+            await loop.sock_sendall(line, keys.replace(b"\r", b"\r\n").replace(b"\x7f", b"\b \b"))
+
+
+def _replace(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_suffix(".new")
+    temporary.write_bytes(data)
+    temporary.replace(path)

@@ -1,0 +1,182 @@
+"""Which runtime a node has, and how much room. Nothing here runs a program, writes a file or imports the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
+
+from bettercompute.daemon.instances.checks import is_id
+from bettercompute.daemon.instances.settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
+from bettercompute.daemon.inventory import memory
+from bettercompute.daemon.inventory.findings import Findings
+from bettercompute.daemon.inventory.host import HostRoot
+from bettercompute.protocol import capabilities, messages
+
+if TYPE_CHECKING:
+    from bettercompute.daemon.config import DaemonConfig
+    from bettercompute.daemon.drivers.link import DriverLink
+    from bettercompute.daemon.instances.ports import Ports
+    from bettercompute.daemon.instances.runtime import Runtime
+    from bettercompute.world import World
+
+__all__ = ["CAPABILITIES", "Hosting", "LocalHosting", "Means", "pretended_room"]
+
+CAPABILITIES: Final = (
+    capabilities.TUNNEL_INSTANCE_DIAL,
+    capabilities.INSTANCE_NETWORK_POLICY,
+    capabilities.INSTANCE_SSH_HOST_ONLY,
+    capabilities.INSTANCE_PLACEMENT,
+    capabilities.INSTANCE_VOLUMES,
+)
+_GIB: Final = 1 << 30
+
+
+class Hosting(Protocol):
+    """A host for instances, before and after its worker runs."""
+
+    @property
+    def runtime_name(self) -> str:
+        """The runtime, as entries name it."""
+        ...
+
+    def manifests(self) -> list[messages.DriverManifest]:
+        """Return the runtime's entry in Hello, unless a driver lists it."""
+        ...
+
+    def capabilities(self) -> list[str]:
+        """Return what the host enforces."""
+        ...
+
+    async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
+        """Return the host's room and the space for disks. Raises `OSError`."""
+        ...
+
+    async def has_instances(self) -> bool:
+        """Return whether an earlier process has left instances. Raises `OSError`."""
+        ...
+
+    def open(self) -> Ports:
+        """Return the ports for a worker."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Means:
+    """What a `LocalHosting` needs of its node."""
+
+    world: World
+    boot_id: str
+    root: Callable[[], HostRoot]
+    config: Callable[[], DaemonConfig]
+    driver: Callable[[str], DriverLink | None]
+    keeps_trash: Callable[[], bool]
+
+
+class LocalHosting:
+    """This machine, with libvirt, a driver or the runtime `files`."""
+
+    def __init__(self, runtime: str, config: DaemonConfig, means: Means) -> None:
+        self._pretends = runtime == FILES
+        self.runtime_name = LIBVIRT_KVM if self._pretends else runtime
+        self._by_driver = not self._pretends and runtime in config.drivers
+        self._folder = config.state_dir / "instances" if self._pretends else config.instances.folder
+        self._config = config
+        self._means = means
+
+    def manifests(self) -> list[messages.DriverManifest]:
+        """Return the runtime's entry in Hello, unless a driver lists it."""
+        if self._by_driver:
+            return []
+        # The version becomes a label, by which emulated and pretended hosts are told from real ones.
+        version = FILES if self._pretends else self._config.instances.accelerator
+        return [messages.DriverManifest(name=self.runtime_name, version=version, kind=RUNTIME_KIND)]
+
+    def capabilities(self) -> list[str]:
+        """Return what the host enforces. A driver is not told of processors to pin."""
+        left_out = {capabilities.TUNNEL_INSTANCE_DIAL} if self._config.websocket.url else set()
+        if self._by_driver:
+            left_out.add(capabilities.INSTANCE_PLACEMENT)
+        return [name for name in CAPABILITIES if name not in left_out]
+
+    async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
+        """Return the host's room and the space for disks."""
+        if self._pretends:
+            return pretended_room()
+        return await asyncio.to_thread(self._measure)
+
+    async def has_instances(self) -> bool:
+        """Return whether an earlier process has left instances."""
+        try:
+            names = await asyncio.to_thread(os.listdir, self._folder)
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return False
+        return "deleted" in names or any(map(is_id, names))  # the trash must be emptied after the last one, too
+
+    def open(self) -> Ports:
+        """Return the ports for a worker."""
+        # Imported late: a host without instances must stay small.
+        means = self._means
+        if self._pretends:
+            from bettercompute.daemon.instances.files import pretended_ports
+
+            return pretended_ports(self._folder, clock=means.world.clock, boot_id=means.boot_id)
+        from bettercompute.daemon.instances import dial
+        from bettercompute.daemon.instances.disks import FileDisks
+        from bettercompute.daemon.instances.network import HostNetwork
+        from bettercompute.daemon.instances.network.cards import tap_name
+        from bettercompute.daemon.instances.ports import Ports
+        from bettercompute.daemon.instances.records import FileRecords
+
+        settings = self._config.instances
+        return Ports(
+            runtime=self._runtime(),
+            disks=FileDisks(
+                settings, downloads=lambda: means.config().logs, keeps_trash=means.keeps_trash, clock=means.world.clock
+            ),
+            network=HostNetwork(settings, metadata_listen=self._config.metadata_listen),
+            records=FileRecords(self._folder),
+            connect=lambda entry, port: dial.connect(entry, port, tap=tap_name(entry.allocation_id)),
+        )
+
+    def _runtime(self) -> Runtime:
+        if self._by_driver:
+            from bettercompute.daemon.instances.driver_runtime import DriverRuntime
+
+            return DriverRuntime(self.runtime_name, lambda: self._means.driver(self.runtime_name))
+        from bettercompute.daemon.instances.libvirt_kvm import LibvirtKvm
+
+        return LibvirtKvm(self._config.instances)
+
+    def _measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
+        root = self._means.root()
+        found = memory.collect(root)
+        space = os.statvfs(next(path for path in (self._folder, *self._folder.parents) if path.exists()))
+        room = messages.HostRoom(
+            runtimes=[self.runtime_name],
+            memory_bytes=min(found.total_bytes, found.cgroup_limit_bytes or found.total_bytes),
+            disk_bytes=space.f_blocks * space.f_frsize,
+        )
+        online = Findings(root).optional("sys/devices/system/cpu/online")
+        for node in found.numa_nodes or [messages.NumaNode(cpus=online, huge_pages=found.huge_pages)]:
+            if node.cpus:
+                room.processors.add(numa_node=node.number, cpus=node.cpus)
+            for pages in filter(lambda pages: pages.reserved, node.huge_pages):
+                room.huge_pages.add(size_bytes=pages.size_bytes, count=pages.reserved, numa_node=node.number)
+        room.processors.sort(key=lambda processors: processors.numa_node)
+        return room, messages.VolumeStorage(
+            total_bytes=room.disk_bytes, available_bytes=space.f_bavail * space.f_frsize
+        )
+
+
+def pretended_room() -> tuple[messages.HostRoom, messages.VolumeStorage]:
+    """Return the room of a pretended host: 16 processors, 64 GiB and 1 TiB."""
+    room = messages.HostRoom(
+        runtimes=[LIBVIRT_KVM],
+        processors=[messages.NumaProcessors(numa_node=0, cpus="0-15")],
+        memory_bytes=64 * _GIB,
+        disk_bytes=1024 * _GIB,
+    )
+    return room, messages.VolumeStorage(total_bytes=room.disk_bytes, available_bytes=room.disk_bytes)

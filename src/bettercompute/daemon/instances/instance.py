@@ -1,0 +1,394 @@
+"""Carry out the steps of one instance, one at a time. `rules` chooses them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeVar
+
+import structlog
+
+from bettercompute.daemon.instances import rules
+from bettercompute.daemon.instances.checks import problem_of
+from bettercompute.daemon.instances.places import Places
+from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
+from bettercompute.daemon.instances.rules import Failure, Phase, Record, Situation, Step
+from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, RuntimeDown, Tap
+from bettercompute.daemon.instances.usage import Meter
+from bettercompute.daemon.tasks import run_with_background, wait_for_event
+from bettercompute.protocol import messages
+from bettercompute.text.quoting import printable
+from bettercompute.world import Clock
+
+__all__ = ["Instance", "Surroundings", "sentence_of"]
+
+_log = structlog.get_logger("bcd.instances")
+
+_MESSAGE_CHARS_MAX: Final = 1_000
+_WITHOUT_RUNTIME: Final = frozenset({Step.ADMIT, Step.ACCEPT, Step.REST, Step.DISCARD})
+_RUNTIME_RETRY_S: Final = 1.0
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings:
+    """What the instances of a host share."""
+
+    ports: Ports
+    runtime_name: str
+    clock: Clock
+    boot_id: str
+    places: Places
+    fetch_secret: Callable[[str, str], Awaitable[bytes]]
+    """Takes a reference and an allocation id."""
+    apply_rules: Callable[[], Awaitable[None]]
+    rules_soon: Callable[[], None]
+    look_soon: Callable[[], None]
+    report_soon: Callable[[], None]
+
+
+class _Overtaken(Exception):
+    """A newer entry has made the step under way useless."""
+
+
+class Instance:
+    """One allocation on this host."""
+
+    def __init__(self, entry: messages.InstanceSpec, around: Surroundings, *, record: Record | None = None) -> None:
+        self.situation = Situation(entry=entry)
+        self.touches = 0
+        """Rises before and after each change to the guest, so a look counts only if this was even and is unchanged."""
+        self.idle = True
+        """False while a step is under way, and after one was interrupted."""
+        self._id = entry.allocation_id
+        self._around = around
+        self._ports = around.ports
+        self._meter = Meter()
+        self._disks: tuple[Disk, ...] = ()
+        self._last_failure: Failure | None = None
+        self._save_due = False
+        self._wake = asyncio.Event()
+        if record is not None:
+            self._restore(record)
+
+    def want(self, entry: messages.InstanceSpec) -> None:
+        """Take a newer entry."""
+        self.situation.entry = entry
+        self.situation.failure = self._last_failure = None
+        self._wake.set()
+
+    def see(self, guest: Guest | None, traffic: Traffic | None) -> None:
+        """Take the result of a look."""
+        situation, state = self.situation, None if guest is None else guest.state
+        if situation.record is None:
+            return
+        self._count(running=state is GuestState.RUNNING, traffic=traffic)
+        if guest is not None and state is GuestState.RUNNING:
+            self._meter, situation.cleared = self._meter.with_cpu(guest.cpu_ms), False
+        if not situation.looked or situation.guest is not state:
+            situation.looked, situation.guest = True, state
+            self._wake.set()
+
+    def save_soon(self) -> None:
+        """Store the usage if it has grown."""
+        if self.situation.record is not None and self.situation.record.meter != self._meter:
+            self._save_due = True
+            self._wake.set()
+
+    async def save(self) -> None:
+        """Store the usage if it has grown. No step may be under way."""
+        self._save_due = False
+        if self.situation.record is None or self.situation.record.meter == self._meter:
+            return
+        try:
+            async with self._around.places.quick:
+                await self._store()
+        except OSError as error:
+            _log.warning("the usage of an instance could not be stored", allocation_id=self._id, why=str(error))
+        self._around.report_soon()
+
+    async def run(self) -> None:
+        """Follow the newest entry, until cancelled."""
+        situation = self.situation
+        while True:
+            before = rules.status_of(situation)
+            step, wait_ms = rules.next_step(situation, now_ms=self._around.clock.monotonic_ms())
+            if step is not None and not wait_ms:
+                self.idle = False
+                await self._attempt(step)
+                self.idle = True
+            elif step is None and situation.looked and situation.failure is not None:
+                situation.failure = None  # the step that failed is not needed any more
+            elif self._save_due:
+                await self.save()
+            else:
+                if not (situation.looked or situation.gone):
+                    self._around.look_soon()
+                await wait_for_event(self._wake, timeout_s=None if step is None else wait_ms / 1000)
+            if rules.status_of(situation) != before:
+                self._around.report_soon()
+
+    async def _attempt(self, step: Step) -> None:
+        situation, changed_at_ms = self.situation, self.situation.entry.changed_at_ms
+        try:
+            await self._perform(step)
+        except _Overtaken:
+            return
+        except RuntimeDown:
+            situation.looked = False
+            self._around.look_soon()
+            await asyncio.sleep(_RUNTIME_RETRY_S)  # a runtime may answer looks and still be down for this step
+        except Exception as error:  # noqa: BLE001 - one instance must not end the others; `sentence_of` logs a bug
+            if situation.entry.changed_at_ms == changed_at_ms:
+                self._fail(step, *sentence_of(error))
+        else:
+            if situation.failure is not None and situation.failure.step is step:
+                situation.failure = None
+
+    def _fail(self, step: Step, reason: str, message: str) -> None:
+        now_ms = self._around.clock.monotonic_ms()
+        failure = rules.failure_after(self._last_failure, step, reason=reason, message=message, now_ms=now_ms)
+        self.situation.failure = self._last_failure = failure
+        retry_s = (failure.retry_at_ms - now_ms) // 1000
+        _log.warning("an instance has failed", allocation_id=self._id, reason=reason, why=message, retry_s=retry_s)
+
+    async def _perform(self, step: Step) -> None:
+        if step not in _WITHOUT_RUNTIME and (wanted := self._record.entry.runtime) != self._around.runtime_name:
+            # Its guest may still run there, so it is neither started here nor taken for ended.
+            cure = "set `[instances] runtime` on the host back, and restart bcd"
+            raise InstanceFailed("no-runtime", f"the host runs {self._around.runtime_name}, not {wanted}: {cure}")
+        perform = {
+            Step.ADMIT: self._admit,
+            Step.ACCEPT: self._accept,
+            Step.PREPARE: self._prepare,
+            Step.START: self._start,
+            Step.ADJUST: self._adjust,
+            Step.PRESS: self._press,
+            Step.NOTE_OFF: self._note_off,
+            Step.NOTE_CRASH: self._note_crash,
+            Step.CLEAR: self._clear,
+            Step.REST: self._rest,
+            Step.DISCARD: self._discard,
+        }[step]
+        await perform()
+
+    # The steps.
+
+    async def _admit(self) -> None:
+        if (stored := await self._ports.records.read(self._id)) is not None:
+            self._restore(stored)
+            return
+        entry = self.situation.entry
+        if entry.state != messages.INSTANCE_STATE_DELETED:
+            # Nothing is written for a lost instance: its disks may only be waiting for their file system.
+            await self._require_disk(made=entry.made)
+        elif problem_of(entry):
+            entry = messages.InstanceSpec(
+                instance_id=entry.instance_id,
+                allocation_id=self._id,
+                runtime=entry.runtime,
+                state=entry.state,
+                changed_at_ms=entry.changed_at_ms,
+            )
+        around = self._around
+        await self._write(Record(entry=entry, boot_id=around.boot_id, since_ms=around.clock.now_ms(), made=entry.made))
+
+    async def _accept(self) -> None:
+        await self._write(rules.accept(self._record, self.situation.entry))
+        self.situation.prepared = False
+        # A guest that is about to end is looked at once more, for the last of its usage.
+        self.situation.looked &= self._record.phase is not Phase.STOPPING
+        self._around.rules_soon()
+
+    async def _prepare(self) -> None:
+        self._disks = await self._unless_overtaken(self._make_disks())
+        if not self._record.made:
+            await self._store(made=True)
+        self.situation.prepared = True
+
+    async def _make_disks(self) -> tuple[Disk, ...]:
+        entry, places = self._entry_for_disks(), self._around.places
+        rebuilds = await self._require_disk(made=self._record.made or self.situation.entry.made)
+        seed = replace(await self._seed(), nameservers=await self._nameservers())
+        place: contextlib.AbstractAsyncContextManager[None] = places.quick
+        if rebuilds is None or rebuilds < entry.rebuilds:
+            place = places.copying(entry.image.sha256)
+        elif entry.HasField("rescue_image"):
+            place = places.copying(entry.rescue_image.sha256)
+        async with place:
+            return await self._ports.disks.prepare(entry, seed)
+
+    async def _start(self) -> None:
+        async with self._touching():
+            if self.situation.entry.changed_at_ms > self._record.entry.changed_at_ms:
+                return  # overtaken while it waited for a place
+            self.situation.prepared = self.situation.cleared = False
+            await self._store(phase=Phase.STARTING)
+            tap = await self._attach()
+            await self._ports.runtime.start(Plan(entry=self._record.entry, disks=self._disks, tap=tap))
+            self._count(running=True, traffic=None)
+            await self._store(phase=Phase.UP, done_ms=self._record.entry.changed_at_ms)
+        _log.info("a guest was started", allocation_id=self._id, name=self._record.entry.name)
+
+    async def _adjust(self) -> None:
+        record = self._record
+        async with self._around.places.quick:
+            tap = await self._attach()
+            if record.done_ms != record.entry.changed_at_ms:
+                disks = self._ports.disks.attached(self._entry_for_disks())
+                await self._ports.runtime.limit(Plan(entry=record.entry, disks=disks, tap=tap))
+            if record.phase is not Phase.UP or record.done_ms != record.entry.changed_at_ms:
+                await self._store(phase=Phase.UP, done_ms=record.entry.changed_at_ms, made=True, turned_off=False)
+
+    async def _press(self) -> None:
+        situation = self.situation
+        if situation.first_press_ms is None and not self._record.rests:
+            await self._unless_overtaken(self._seed())  # a guest is not stopped for a start that cannot follow
+        if self._record.phase is not Phase.STOPPING:
+            await self._store(phase=Phase.STOPPING)
+        async with self._touching():
+            # The time counts even if the button fails, so that the power is cut in the end.
+            situation.last_press_ms = self._around.clock.monotonic_ms()
+            if situation.first_press_ms is None:
+                situation.first_press_ms = situation.last_press_ms
+            await self._ports.runtime.stop(self._id, force=False)
+
+    async def _note_off(self) -> None:
+        await self._store(phase=Phase.STOPPING, turned_off=True)
+        _log.info("a guest has turned itself off", allocation_id=self._id)
+
+    async def _note_crash(self) -> None:
+        changed_at_ms = self._record.entry.changed_at_ms
+        await self._store(phase=Phase.STOPPING)
+        if self.situation.entry.changed_at_ms == changed_at_ms:
+            self._fail(Step.START, "crashed", "the guest has crashed and is started again: see `console --log`")
+
+    async def _clear(self) -> None:
+        situation, network = self.situation, self._ports.network
+        async with self._touching():
+            await self._ports.runtime.stop(self._id, force=True)
+            self._count(running=False, traffic=(await network.traffic([self._id])).get(self._id))
+            situation.attached = False
+            await network.detach(self._record.entry)
+            self._meter = self._meter.without_readings()
+            await self._store(phase=Phase.DOWN)
+        situation.cleared, situation.first_press_ms = True, None
+
+    async def _rest(self) -> None:
+        record = self._record
+        await self._require_disk(made=record.made or self.situation.entry.made)
+        if record.done_ms != record.entry.changed_at_ms:
+            await self._store(done_ms=record.entry.changed_at_ms)
+        self.situation.rested = True
+
+    async def _discard(self) -> None:
+        async with self._around.places.quick:
+            await self._ports.disks.discard(self._id)
+        self.situation.gone = True
+        self._around.rules_soon()
+        _log.info("an instance was deleted", allocation_id=self._id, name=self._record.entry.name)
+
+    # Parts of steps.
+
+    @property
+    def _record(self) -> Record:
+        assert self.situation.record is not None, "the first step makes it"
+        return self.situation.record
+
+    def _restore(self, stored: Record) -> None:
+        record = self.situation.record = rules.after_boot(stored, self._around.boot_id)
+        self._meter = record.meter
+        if record.entry.changed_at_ms > self.situation.entry.changed_at_ms:
+            self.situation.entry = record.entry
+
+    async def _store(self, **values: Any) -> None:
+        if values.get("phase", self._record.phase) is not self._record.phase:
+            values["since_ms"] = self._around.clock.now_ms()
+        await self._write(replace(self._record, **values))
+
+    async def _write(self, record: Record) -> None:
+        record = replace(record, meter=self._meter)
+        await self._ports.records.write(record)
+        self.situation.record = record
+
+    def _count(self, *, running: bool, traffic: Traffic | None) -> None:
+        self._meter = self._meter.with_time(running=running, now_ms=self._around.clock.monotonic_ms())
+        if traffic is not None:
+            self._meter = self._meter.with_traffic(received_bytes=traffic.received_bytes, sent_bytes=traffic.sent_bytes)
+
+    @contextlib.asynccontextmanager
+    async def _touching(self) -> AsyncIterator[None]:
+        async with self._around.places.quick:
+            self.touches += 1
+            try:
+                yield
+            finally:
+                self.touches += 1
+                self.situation.looked = False
+
+    async def _unless_overtaken(self, work: Coroutine[None, None, _T]) -> _T:
+        """Cancel slow work for a newer entry. Calls of the runtime never are: it could finish them behind our back."""
+
+        async def watch() -> None:
+            while not rules.overtakes(self.situation.entry, self._record):
+                newer = self.situation.entry.changed_at_ms > self._record.entry.changed_at_ms
+                if newer and self.situation.guest is GuestState.RUNNING:
+                    break  # its rules must not wait
+                await wait_for_event(self._wake, timeout_s=None)
+            raise _Overtaken
+
+        return await run_with_background(work, watch())
+
+    async def _require_disk(self, *, made: bool) -> int | None:
+        rebuilds = await self._ports.disks.rebuilds_of(self._id)
+        if made and rebuilds is None:
+            cure = "mount the file system that holds it, or delete the instance"
+            raise InstanceFailed(rules.LOST, f"the host has no disk of this instance, and makes no new one: {cure}")
+        return rebuilds
+
+    def _entry_for_disks(self) -> messages.InstanceSpec:
+        return rules.changed(self._record.entry, rebuilds=self._record.entry.rebuilds + self._record.forgotten_rebuilds)
+
+    async def _seed(self) -> Seed:
+        """Return user data and password. Each is fetched once and kept, so that a boot needs no control plane."""
+        entry, records, values = self._record.entry, self._ports.records, dict[str, bytes]()
+        for ref in filter(None, (entry.user_data_ref, entry.password_ref)):
+            value = await records.secret(self._id, ref)
+            if value is None:
+                async with self._around.places.secrets:
+                    value = await self._around.fetch_secret(ref, self._id)
+            values[ref] = value
+        await records.keep_secrets(self._id, values)
+        return Seed(
+            user_data=values.get(entry.user_data_ref, b""),
+            password_hash=values.get(entry.password_ref, b"").decode(errors="replace"),
+        )
+
+    async def _nameservers(self) -> tuple[str, ...]:
+        own = [address for network in self._record.entry.networks for address in network.nameservers]
+        return tuple(own) or await self._ports.network.nameservers()
+
+    async def _attach(self) -> Tap | None:
+        await self._around.apply_rules()
+        tap = await self._ports.network.attach(self._record.entry) if self._record.entry.networks else None
+        self.situation.attached = True
+        return tap
+
+
+def sentence_of(error: Exception) -> tuple[str, str]:
+    """Return the reason and the sentence for an error of a port, fit for a report."""
+    if isinstance(error, InstanceFailed):
+        reason, message = error.reason, error.message
+    elif isinstance(error, RuntimeDown):
+        reason, message = "runtime-down", str(error)
+    elif isinstance(error, OSError):
+        full = error.errno in {errno.ENOSPC, errno.EDQUOT}
+        reason, message = ("no-disk", f"{error}: free some space on the host") if full else ("host-error", str(error))
+    else:
+        _log.error("unexpected error while working on instances", exc_info=error)
+        reason, message = "bug", f"{type(error).__name__}: {error}"
+    return reason, printable(message[:_MESSAGE_CHARS_MAX])

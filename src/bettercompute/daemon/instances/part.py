@@ -1,0 +1,229 @@
+"""Instances as a part of the daemon: it reports the host's room, and starts the worker with the first instance."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, Literal
+
+import structlog
+
+from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.instances.checks import is_obeyed
+from bettercompute.daemon.instances.hosting import Hosting
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.daemon.optional import Offer
+from bettercompute.daemon.sections import SectionFailed
+from bettercompute.daemon.status.conditions import Conditions
+from bettercompute.daemon.tasks import cancel_all, wait_for_event
+from bettercompute.protocol import messages
+from bettercompute.world import Clock
+
+if TYPE_CHECKING:
+    from bettercompute.daemon.instances.ports import Ports
+    from bettercompute.daemon.instances.worker import Worker
+
+__all__ = ["InstancesPart"]
+
+_log = structlog.get_logger("bcd.instances")
+
+_MEASURE_S: Final = 60.0
+# A report waits so long for further changes, and the next one so long after it.
+_GATHER_S: Final = 0.03
+_REPORT_GAP_S: Final = 0.2
+
+
+class InstancesPart:
+    """Passes the entries of the signed spec to the worker, and its statuses to the node's reports."""
+
+    def __init__(
+        self,
+        hosting_of: Callable[[DaemonConfig], Hosting | None],
+        *,
+        entries: Callable[[], messages.InstancesSection],
+        refusal: Callable[[], SectionFailed | None],
+        fetch_secret: Callable[[str, str], Awaitable[bytes]],
+        report_soon: Callable[[], None],
+        conditions: Conditions,
+        clock: Clock,
+        boot_id: str,
+    ) -> None:
+        """`entries` returns those of a signed spec, and `refusal` why the host must not obey them."""
+        self._hosting_of = hosting_of
+        self._entries = entries
+        self._refusal = refusal
+        self._fetch_secret = fetch_secret
+        self._report_soon = report_soon
+        self._conditions = conditions
+        self._clock = clock
+        self._boot_id = boot_id
+        self._config: DaemonConfig | None = None
+        self._hosting: Hosting | None = None
+        self._room: messages.HostRoom | None = None
+        self._storage = messages.VolumeStorage()
+        self._refused = False
+        self._worker: Worker | None = None
+        self._working: asyncio.Task[None] | None = None
+        self._report_due = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def hosts(self) -> bool:
+        """Whether the node has a runtime."""
+        return self._hosting is not None
+
+    async def start(self, config: DaemonConfig) -> None:
+        """Follow this configuration. Other settings restart the worker, which no guest notices."""
+        before, self._config = self._config, config
+        if before is not None and self._worker is not None:
+            kept = replace(config.instances, runtime=before.instances.runtime, folder=before.instances.folder)
+            if kept != config.instances:
+                _log.warning("on a host with instances, `runtime` and `folder` change only with a restart")
+            self._config = config = replace(config, instances=kept)
+        if before is None or self._worker is None or before.instances != config.instances:
+            await self._end_worker()
+            self._hosting, self._room = self._hosting_of(config), None
+            self._report_due.set()
+            await self._measure()
+        self._tasks = self._tasks or [
+            asyncio.create_task(self._measure_regularly(), name="room"),
+            asyncio.create_task(self._report_changes(), name="instance reports"),
+        ]
+        self.spec_changed()
+
+    async def close(self) -> None:
+        """End the worker. The guests run on."""
+        self._hosting = None
+        await cancel_all(*self._tasks)
+        await self._end_worker()
+
+    def advertised(self) -> Offer:
+        """Return the runtime and what the host enforces."""
+        if self._hosting is None:
+            return Offer()
+        return Offer(capabilities=self._hosting.capabilities(), drivers=self._hosting.manifests())
+
+    def spec_changed(self) -> None:
+        """Pass the present entries on. A host that refuses them keeps what it has, and reports nothing."""
+        if self._refused != (refused := self._refusal() is not None):
+            self._refused = refused
+            self._report_due.set()
+        entries = [] if refused else self._entries().instances
+        if self._worker is None and self._room is not None and any(map(is_obeyed, entries)):
+            self._begin_worker()
+        if self._worker is not None:
+            self._worker.take(entries)
+
+    def add_to_report(self, report: messages.StatusReport) -> None:
+        """Fill in the instances and the space for disks."""
+        if (statuses := self._statuses()) is not None:
+            report.instances.extend(statuses)
+            for status in report.instances:
+                status.ClearField("spec")
+            report.volume_storage.CopyFrom(self._storage)
+
+    def add_to_statement(self, body: messages.AttestedReportBody) -> None:
+        """Fill in the instances and the room, which the node signs."""
+        if self._room is not None and (statuses := self._statuses()) is not None:
+            body.instances.extend(statuses)
+            body.room.CopyFrom(self._room)
+
+    # For tunnels. They raise `InstanceFailed` or `RuntimeDown`.
+
+    def entry_of(self, instance_id: str) -> messages.InstanceSpec | None:
+        """Return the entry of an instance in the signed spec, if the host obeys it and it is not deleted."""
+        if self._worker is None or self._refusal() is not None:
+            return None
+        entries = (entry for entry in self._entries().instances if entry.instance_id == instance_id)
+        return next(filter(self._worker.hosts, entries), None)
+
+    async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
+        """Return a connected, non-blocking socket."""
+        return await self._ports().runtime.open_console(allocation_id, name)
+
+    async def read_log(self, allocation_id: str, last_bytes: int) -> bytes:
+        """Return the end of what the guest has written to its serial line."""
+        return await self._ports().runtime.read_log(allocation_id, last_bytes=last_bytes)
+
+    async def connect(self, entry: messages.InstanceSpec, port: int) -> socket.socket:
+        """Return a non-blocking socket that is connected to a port of the guest. Also raises `OSError`."""
+        return await self._ports().connect(entry, port)
+
+    def _ports(self) -> Ports:
+        if self._worker is None:
+            raise InstanceFailed("not-running", "this host has no instances")
+        return self._worker.ports
+
+    def _statuses(self) -> list[messages.InstanceStatus] | None:
+        if self._room is None or self._refusal() is not None:
+            return None
+        return [] if self._worker is None else self._worker.statuses()
+
+    def _begin_worker(self) -> None:
+        # Imported late: a host without instances must stay small.
+        from bettercompute.daemon.instances.worker import Worker
+
+        if self._hosting is None:
+            return
+        self._worker = Worker(
+            self._hosting.open(),
+            runtime_name=self._hosting.runtime_name,
+            clock=self._clock,
+            boot_id=self._boot_id,
+            conditions=self._conditions,
+            fetch_secret=self._secret,
+            changed=self._report_due.set,
+        )
+        self._working = asyncio.create_task(self._worker.run(), name="instances")
+
+    async def _end_worker(self) -> None:
+        if self._worker is not None and self._working is not None:
+            self._room = None  # nothing is reported, and no other worker begins
+            await cancel_all(self._working)
+            await self._worker.save_usage()
+        self._worker = self._working = None
+
+    async def _secret(self, ref: str, allocation_id: str) -> bytes:
+        try:
+            return await self._fetch_secret(ref, allocation_id)
+        except HandlerFailed as failure:
+            raise InstanceFailed(failure.reason, failure.message) from None
+
+    async def _measure(self) -> None:
+        if (hosting := self._hosting) is None:
+            return
+        try:
+            room, storage = await hosting.measure()
+            if self._worker is not None:
+                storage = await self._worker.ports.disks.storage()
+            needs_worker = self._worker is None and await hosting.has_instances()
+        except (OSError, InstanceFailed) as error:
+            _log.warning("the room for instances cannot be measured: check `[instances] folder`", why=str(error))
+            return
+        if hosting is not self._hosting:
+            return
+        if needs_worker and self._worker is None:
+            self._begin_worker()
+        if room != self._room:
+            self._report_due.set()
+        self._room, self._storage = room, storage
+        self.spec_changed()
+
+    async def _measure_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(_MEASURE_S)
+            if self._working is not None and self._working.done():
+                _log.error("the worker for instances has failed and starts again", exc_info=self._working.exception())
+                await self._end_worker()
+            await self._measure()
+
+    async def _report_changes(self) -> None:
+        while True:
+            await wait_for_event(self._report_due, timeout_s=None)
+            await asyncio.sleep(_GATHER_S)
+            self._report_due.clear()
+            self._report_soon()
+            await asyncio.sleep(_REPORT_GAP_S)

@@ -1,0 +1,37 @@
+"""Limit how much a host does at once, so that slow work leaves room for quick work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+from weakref import WeakValueDictionary
+
+__all__ = ["Places"]
+
+_PLACES: Final = 4
+
+
+class Places:
+    """Four instances are worked on at once. Waiting for a guest or for the end of a pause takes no place."""
+
+    def __init__(self) -> None:
+        self.quick = asyncio.Semaphore(_PLACES)
+        self.secrets = asyncio.Semaphore(_PLACES)
+        """Apart from the others, because a control plane that is away must not keep guests from starting."""
+        self._slow = asyncio.Semaphore(_PLACES - 1)
+        self._downloads = WeakValueDictionary[bytes, asyncio.Lock]()
+        self._copied = b""
+
+    @contextlib.asynccontextmanager
+    async def copying(self, image_sha256: bytes) -> AsyncIterator[None]:
+        """Take a place to copy an image. One place stays free of copies, and waiting for a download takes none."""
+        async with self._downloads.setdefault(image_sha256, asyncio.Lock()):
+            if image_sha256 != self._copied:
+                async with self._slow, self.quick:
+                    yield
+                self._copied = image_sha256
+                return
+        async with self._slow, self.quick:
+            yield

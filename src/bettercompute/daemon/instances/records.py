@@ -1,0 +1,138 @@
+"""The worker's records and the secrets of instances, as files. They do not depend on the journal.
+
+`FOLDER/ALLOCATION/record.json` belongs to a living allocation, and `FOLDER/deleted/ALLOCATION.json` to a deleted one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import dataclasses
+import hashlib
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, TypeVar
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from bettercompute.daemon.instances.checks import is_id
+from bettercompute.daemon.instances.rules import Phase, Record
+from bettercompute.daemon.instances.usage import Meter
+from bettercompute.pki.durable_files import LocalFiles, replace_file
+from bettercompute.protocol import messages
+
+__all__ = ["FileRecords"]
+
+_log = structlog.get_logger("bcd.instances")
+
+_RECORD: Final = "record.json"
+_SECRET_PREFIX: Final = "secret-"  # noqa: S105 - the start of a file name
+# The emulator runs as another user, and must reach its disks by their names.
+_FOLDER_MODE: Final = 0o711
+
+_T = TypeVar("_T")
+
+
+class FileRecords:
+    """Keeps records below a folder, which it makes with the first write."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._deleted = folder / "deleted"
+        self._files = LocalFiles()
+
+    async def allocation_ids(self) -> list[str]:
+        """Return the allocations that have a folder."""
+        return [name for name in await asyncio.to_thread(self._files.names, self._folder) if is_id(name)]
+
+    async def read(self, allocation_id: str) -> Record | None:
+        """Return the record, also of a deleted allocation. None: there is none, or it is damaged."""
+        for path in (self._deleted / f"{allocation_id}.json", self._folder / allocation_id / _RECORD):
+            if (data := await asyncio.to_thread(self._files.read, path)) is None:
+                continue
+            try:
+                record = _decode(data)
+            except (ValueError, TypeError, KeyError, DecodeError) as error:
+                _log.warning("the record of an instance is damaged: its spec counts", file=str(path), why=repr(error))
+            else:
+                return record if record.entry.allocation_id == allocation_id else None
+        return None
+
+    async def write(self, record: Record) -> None:
+        """Store a record."""
+        allocation_id = record.entry.allocation_id
+        path = self._deleted / f"{allocation_id}.json" if record.deleted else self._folder / allocation_id / _RECORD
+        await _to_the_end(lambda: self._replace(path, _encode(record)))
+
+    async def secret(self, allocation_id: str, ref: str) -> bytes | None:
+        """Return the value that was kept for a reference."""
+        return await asyncio.to_thread(self._files.read, self._folder / allocation_id / _secret_name(ref))
+
+    async def keep_secrets(self, allocation_id: str, values: Mapping[str, bytes]) -> None:
+        """Keep these values by their references, and no others."""
+        folder, by_name = self._folder / allocation_id, {_secret_name(ref): value for ref, value in values.items()}
+
+        def keep() -> None:
+            present = {name for name in self._files.names(folder) if name.startswith(_SECRET_PREFIX)}
+            for name in by_name.keys() - present:
+                self._replace(folder / name, by_name[name])
+            for name in present - by_name.keys():
+                self._files.remove(folder / name)
+
+        await _to_the_end(keep)
+
+    async def forget_deleted(self, *, before_ms: int) -> None:
+        """Remove the records of allocations that were deleted before this time and have left nothing behind."""
+
+        def forget() -> None:
+            for path in self._deleted.glob("*.json"):
+                if path.stat().st_mtime * 1000 < before_ms and not (self._folder / path.stem).exists():
+                    path.unlink()
+
+        await asyncio.to_thread(forget)
+
+    def _replace(self, path: Path, data: bytes) -> None:
+        for folder in reversed([folder for folder in path.parents if not folder.is_dir()]):
+            folder.mkdir(exist_ok=True)
+            folder.chmod(_FOLDER_MODE)  # the unit's umask is 0077
+            self._files.sync_folder(folder.parent)
+        if path.parent.stat().st_mode & _FOLDER_MODE != _FOLDER_MODE:
+            path.parent.chmod(_FOLDER_MODE)  # bcd was killed between the two calls above
+        replace_file(self._files, path, data)
+
+
+async def _to_the_end(write: Callable[[], _T]) -> _T:
+    """Write in a thread. If cancelled, wait for the thread, or its write could replace a later one."""
+    future = asyncio.get_running_loop().run_in_executor(None, write)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        await asyncio.gather(future, return_exceptions=True)
+        raise
+
+
+def _secret_name(ref: str) -> str:
+    return _SECRET_PREFIX + hashlib.sha256(ref.encode()).hexdigest()[:32]
+
+
+def _encode(record: Record) -> bytes:
+    values = {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
+    # As bytes, the entry keeps the fields of a newer control plane.
+    values |= {"entry": base64.b64encode(record.entry.SerializeToString()).decode()}
+    return json.dumps(values | {"meter": dataclasses.asdict(record.meter)}).encode() + b"\n"
+
+
+def _decode(data: bytes) -> Record:
+    values = json.loads(data)
+    values["entry"] = messages.InstanceSpec.FromString(base64.b64decode(values["entry"], validate=True))
+    values["phase"] = Phase(values["phase"])
+    values["meter"] = _of_known_fields(Meter, values["meter"])
+    return _of_known_fields(Record, values)
+
+
+def _of_known_fields(kind: Callable[..., _T], values: Mapping[str, object]) -> _T:
+    """Build a dataclass without the fields that a later release has added, so that a downgrade keeps its guests."""
+    names = {field.name for field in dataclasses.fields(kind)}  # type: ignore[arg-type]  # both callers pass one
+    return kind(**{name: values[name] for name in names if name in values})

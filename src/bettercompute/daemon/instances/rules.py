@@ -1,0 +1,308 @@
+"""What a host does next for one instance, and what it reports about it. These are pure functions.
+
+A step may be repeated, and the record says what is about to happen before it happens. So bcd may be killed at any
+point: it finds the same next step again. See docs/daemon.md, "Instances".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, StrEnum, auto
+from typing import Final
+
+from bettercompute.daemon.instances.checks import problem_of
+from bettercompute.daemon.instances.runtime import GuestState
+from bettercompute.daemon.instances.usage import Meter
+from bettercompute.protocol import limits, messages
+
+__all__ = [
+    "LOST",
+    "Failure",
+    "Phase",
+    "Record",
+    "Situation",
+    "Step",
+    "accept",
+    "after_boot",
+    "changed",
+    "failure_after",
+    "fit",
+    "next_step",
+    "overtakes",
+    "status_of",
+]
+
+LOST: Final = "lost"
+
+_RUNNING: Final = messages.INSTANCE_STATE_RUNNING
+_DELETED: Final = messages.INSTANCE_STATE_DELETED
+_SHUTDOWN_MS: Final = 60_000
+# A guest that is still booting does not hear the power button.
+_PRESS_AGAIN_MS: Final = 10_000
+_PAUSE_MS_MIN: Final = 1_000
+_PAUSE_MS_MAX: Final = 300_000
+# A bad image stays bad, and each attempt downloads all of it.
+_BAD_IMAGE_FACTOR: Final = 60
+# After so long without a failure, the pause starts at its minimum again.
+_HEALTHY_MS: Final = 600_000
+# The rest of the signed body is the room and a few hashes.
+_STATUSES_BYTES_MAX: Final = limits.MAX_COMMAND_BODY_BYTES - (64 << 10)
+_FIELD_BYTES: Final = 8
+
+
+class Phase(StrEnum):
+    """How far the host has got with a guest."""
+
+    DOWN = "down"
+    """It has no process and no tap."""
+    STARTING = "starting"
+    UP = "up"
+    STOPPING = "stopping"
+    """It must end before it may run again, whatever later entries say."""
+
+
+class Step(Enum):
+    """One thing that the host does for an instance."""
+
+    ADMIT = auto()
+    """Read or write the first record."""
+    ACCEPT = auto()
+    """Record a newer entry."""
+    PREPARE = auto()
+    """Fetch the secrets and make the disks."""
+    START = auto()
+    ADJUST = auto()
+    """Give the running guest its rules, routes and limits."""
+    PRESS = auto()
+    """Press the power button."""
+    NOTE_OFF = auto()
+    """Record that the guest has turned itself off, before the runtime forgets it."""
+    NOTE_CRASH = auto()
+    CLEAR = auto()
+    """Cut the power, and remove the guest and its tap."""
+    REST = auto()
+    """Check that the disk of a stopped instance is still there."""
+    DISCARD = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """What a host keeps on disk about an allocation."""
+
+    entry: messages.InstanceSpec
+    """The newest entry that it has accepted."""
+    boot_id: str
+    """The boot of the host to which `phase`, `turned_off` and the meter's readings belong."""
+    phase: Phase = Phase.DOWN
+    since_ms: int = 0
+    turned_off: bool = False
+    made: bool = False
+    done_ms: int = 0
+    """`changed_at_ms` of the last entry that was carried out."""
+    forgotten_rebuilds: int = 0
+    """By how much `rebuilds` has fallen, as after a restore of the database. The disk's own count never falls."""
+    meter: Meter = field(default_factory=Meter)
+
+    @property
+    def deleted(self) -> bool:
+        """Whether the allocation has ended. No later entry undoes that."""
+        return self.entry.state == _DELETED
+
+    @property
+    def rests(self) -> bool:
+        """Whether the guest is meant not to run."""
+        return self.turned_off or self.entry.state != _RUNNING
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """Why a step has failed, and when it is tried again."""
+
+    step: Step
+    reason: str
+    message: str
+    count: int
+    retry_at_ms: int
+    """On the monotonic clock."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Situation:
+    """All that decides the next step. Only the record outlives the process."""
+
+    entry: messages.InstanceSpec
+    """The newest entry that the host knows."""
+    record: Record | None = None
+    looked: bool = False
+    """Whether `guest` is from a look that began after the last thing that was done to the guest."""
+    guest: GuestState | None = None
+    cleared: bool = False
+    prepared: bool = False
+    attached: bool = False
+    rested: bool = False
+    gone: bool = False
+    first_press_ms: int | None = None
+    last_press_ms: int = 0
+    failure: Failure | None = None
+
+
+def changed(entry: messages.InstanceSpec, **values: int) -> messages.InstanceSpec:
+    """Return a copy of an entry with other values. A copy also does not keep the memory of its whole spec alive."""
+    copy = messages.InstanceSpec.FromString(entry.SerializeToString())
+    for name, value in values.items():
+        setattr(copy, name, value)
+    return copy
+
+
+def accept(record: Record, entry: messages.InstanceSpec) -> Record:
+    """Return the record with a newer entry. A rise of `boots` or `rebuilds` is noted in the same write, so once."""
+    before = record.entry
+    if entry.state == _DELETED and problem_of(entry):
+        # A delete needs only its ids, and the tap is removed by the values with which it was made.
+        entry = changed(before, state=_DELETED, changed_at_ms=entry.changed_at_ms)
+    ends = entry.state != _RUNNING or entry.boots > before.boots or entry.rebuilds > before.rebuilds
+    return replace(
+        record,
+        entry=entry,
+        phase=Phase.STOPPING if ends and record.phase is not Phase.DOWN else record.phase,
+        turned_off=record.turned_off and not ends,
+        forgotten_rebuilds=record.forgotten_rebuilds + max(0, before.rebuilds - entry.rebuilds),
+    )
+
+
+def after_boot(record: Record, boot_id: str) -> Record:
+    """Return the record for this boot. The shutdown of a host looks as if its guests had turned themselves off."""
+    if record.boot_id == boot_id:
+        return record
+    return replace(record, boot_id=boot_id, phase=Phase.DOWN, turned_off=False, meter=record.meter.without_readings())
+
+
+def overtakes(entry: messages.InstanceSpec, record: Record) -> bool:
+    """Return whether an entry makes the disks useless that are being made for a record."""
+    before = record.entry
+    if entry.state == _DELETED or (entry.state != before.state and not record.made):
+        return True
+    return (entry.rebuilds, entry.image, entry.rescue_image) != (before.rebuilds, before.image, before.rescue_image)
+
+
+def next_step(situation: Situation, *, now_ms: int) -> tuple[Step | None, int]:
+    """Return the next step and how many milliseconds from now it is due. None: there is nothing to do."""
+    step, due_ms = _step_of(situation), now_ms
+    if step is Step.PRESS and situation.first_press_ms is not None:
+        press_ms, cut_ms = situation.last_press_ms + _PRESS_AGAIN_MS, situation.first_press_ms + _SHUTDOWN_MS
+        step, due_ms = (Step.PRESS, press_ms) if max(now_ms, press_ms) < cut_ms else (Step.CLEAR, cut_ms)
+    failure = situation.failure
+    # What a failed start has left behind is cleared at once; only the next attempt waits.
+    if failure is not None and (step is failure.step or (step is Step.PREPARE and failure.step is Step.START)):
+        due_ms = max(due_ms, failure.retry_at_ms)
+    return step, max(0, due_ms - now_ms)
+
+
+def _step_of(situation: Situation) -> Step | None:
+    record = situation.record
+    if record is None:
+        return Step.ADMIT
+    if record.deleted:
+        return _step_of_deleted(situation, record)
+    if situation.entry.changed_at_ms > record.entry.changed_at_ms:
+        return Step.ACCEPT
+    if not situation.looked:
+        return None
+    if situation.guest is GuestState.RUNNING:
+        return _step_of_running(situation, record)
+    return _step_of_down(situation, record) if record.phase is Phase.DOWN else _step_of_ended(situation, record)
+
+
+def _step_of_deleted(situation: Situation, record: Record) -> Step | None:
+    if situation.gone:
+        return None
+    if record.phase is Phase.DOWN and not (record.made or situation.entry.made):
+        return Step.DISCARD  # it never ran, so this works while the runtime is down
+    if not situation.looked:
+        return None
+    remains = situation.guest is GuestState.RUNNING or (situation.guest is not None and not situation.cleared)
+    return Step.CLEAR if remains or record.phase is not Phase.DOWN else Step.DISCARD
+
+
+def _step_of_running(situation: Situation, record: Record) -> Step | None:
+    if record.phase is Phase.STOPPING or record.entry.state != _RUNNING:
+        return Step.PRESS
+    adjusted = record.phase is Phase.UP and situation.attached and record.done_ms == record.entry.changed_at_ms
+    return None if adjusted else Step.ADJUST
+
+
+def _step_of_ended(situation: Situation, record: Record) -> Step:
+    if record.phase is Phase.STOPPING:
+        return Step.CLEAR
+    if situation.guest is GuestState.SHUT_DOWN:
+        return Step.NOTE_OFF
+    # Without proof that it turned itself off, a guest that should run is started again.
+    return Step.NOTE_CRASH if record.phase is Phase.UP else Step.CLEAR
+
+
+def _step_of_down(situation: Situation, record: Record) -> Step | None:
+    if situation.guest is not None and not situation.cleared:
+        return Step.CLEAR  # an old reason for its end must not pass for that of the next guest
+    if not record.rests:
+        return Step.START if situation.prepared else Step.PREPARE
+    if record.done_ms == record.entry.changed_at_ms:
+        return None if situation.rested else Step.REST
+    return Step.PREPARE if record.made and not situation.prepared else Step.REST
+
+
+def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: str, now_ms: int) -> Failure:
+    """Return a failure whose pause is twice that of the earlier one: from 1 s to 5 minutes."""
+    count = 1 if earlier is None or now_ms - earlier.retry_at_ms > _HEALTHY_MS else earlier.count + 1
+    pause_ms = min(_PAUSE_MS_MIN << min(count - 1, 16), _PAUSE_MS_MAX)
+    if reason.startswith("image-"):
+        pause_ms *= _BAD_IMAGE_FACTOR
+    return Failure(step=step, reason=reason, message=message, count=count, retry_at_ms=now_ms + pause_ms)
+
+
+def status_of(situation: Situation, *, runtime_down: str = "") -> messages.InstanceStatus:
+    """Return the status about the newest entry. Its usage is the stored one, so no restart makes it fall."""
+    entry, record = situation.entry, situation.record
+    status = messages.InstanceStatus(
+        instance_id=entry.instance_id, allocation_id=entry.allocation_id, changed_at_ms=entry.changed_at_ms
+    )
+    status.state, status.reason, status.message = _state_of(situation)
+    if status.state == messages.INSTANCE_STATE_CHANGING and runtime_down:
+        status.reason, status.message = "runtime-down", runtime_down
+    if record is not None:
+        status.made, status.since_ms = record.made, record.since_ms
+        status.usage.CopyFrom(record.meter.usage())
+        if not record.deleted:
+            status.addresses.extend(text.partition("/")[0] for net in record.entry.networks for text in net.addresses)
+    return status
+
+
+def _state_of(situation: Situation) -> tuple[messages.InstanceState, str, str]:
+    entry, record, failure = situation.entry, situation.record, situation.failure
+    if situation.gone:
+        if entry.state == _DELETED:
+            return _DELETED, "", ""
+        return _DELETED, LOST, "the host has deleted this instance before, and does not make it again: delete it"
+    if failure is not None:
+        return _DELETED if failure.reason == LOST else messages.INSTANCE_STATE_FAILED, failure.reason, failure.message
+    if record is not None and not record.deleted and record.done_ms == entry.changed_at_ms:
+        if record.phase is Phase.UP:
+            return _RUNNING, "", ""
+        if record.phase is Phase.DOWN and record.rests:
+            return messages.INSTANCE_STATE_STOPPED, "", "the guest has turned itself off" if record.turned_off else ""
+    return messages.INSTANCE_STATE_CHANGING, "", ""
+
+
+def fit(statuses: Sequence[messages.InstanceStatus]) -> None:
+    """Take out of statuses what a signed report has no room for: first sentences, then entries.
+
+    The control plane names in its next spec what it has learnt, and that makes room for the other entries.
+    """
+    excess_bytes = sum(status.ByteSize() + _FIELD_BYTES for status in statuses) - _STATUSES_BYTES_MAX
+    for name in ("message", "addresses", "spec"):
+        for status in reversed(statuses):
+            if excess_bytes <= 0:
+                return
+            excess_bytes -= status.ByteSize()
+            status.ClearField(name)
+            excess_bytes += status.ByteSize()

@@ -1,0 +1,68 @@
+"""Add up what an instance uses, from counters that start at zero with each guest, tap and boot of the host."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from bettercompute.protocol import messages
+
+__all__ = ["Meter"]
+
+# A guest that was seen running so recently has run until now: the runtime reports its end at once. After a longer gap
+# nobody knows when it ended, and the customer gets the benefit of the doubt.
+_WATCHED_MS = 35_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Meter:
+    """The sums, and the readings that they include. Both are stored together, so nothing is counted twice."""
+
+    running_ms: int = 0
+    cpu_ms: int = 0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    seen_running_at_ms: int | None = None
+    """On the monotonic clock of the host's present boot."""
+    cpu_reading: int = 0
+    received_reading: int = 0
+    sent_reading: int = 0
+
+    def with_time(self, *, running: bool, now_ms: int) -> Meter:
+        """Add the time since the guest was last seen running."""
+        elapsed_ms = 0 if self.seen_running_at_ms is None else max(0, now_ms - self.seen_running_at_ms)
+        counted_ms = elapsed_ms if running or elapsed_ms <= _WATCHED_MS else 0
+        return replace(self, running_ms=self.running_ms + counted_ms, seen_running_at_ms=now_ms if running else None)
+
+    def with_cpu(self, reading_ms: int) -> Meter:
+        """Add a reading of the guest's processor time. Zero means that the runtime could not tell."""
+        if not reading_ms:
+            return self
+        return replace(self, cpu_ms=self.cpu_ms + _rise(self.cpu_reading, reading_ms), cpu_reading=reading_ms)
+
+    def with_traffic(self, *, received_bytes: int, sent_bytes: int) -> Meter:
+        """Add the readings of the guest's tap."""
+        return replace(
+            self,
+            received_bytes=self.received_bytes + _rise(self.received_reading, received_bytes),
+            sent_bytes=self.sent_bytes + _rise(self.sent_reading, sent_bytes),
+            received_reading=received_bytes,
+            sent_reading=sent_bytes,
+        )
+
+    def without_readings(self) -> Meter:
+        """Keep only the sums, because guest and tap are gone."""
+        return replace(self, seen_running_at_ms=None, cpu_reading=0, received_reading=0, sent_reading=0)
+
+    def usage(self) -> messages.InstanceUsage:
+        """Return the sums."""
+        return messages.InstanceUsage(
+            running_ms=self.running_ms,
+            cpu_ms=self.cpu_ms,
+            received_bytes=self.received_bytes,
+            sent_bytes=self.sent_bytes,
+        )
+
+
+def _rise(before: int, now: int) -> int:
+    """Return how far a counter has risen. One that is lower has started again at zero."""
+    return now - before if now >= before else now

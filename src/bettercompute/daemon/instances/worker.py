@@ -1,0 +1,289 @@
+"""The worker of a host: it takes entries, looks at all guests at once, and keeps the network's rules.
+
+It touches the host only through its ports, so it also runs on virtual time. See docs/daemon.md, "Instances".
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Final
+
+import structlog
+
+from bettercompute.daemon.instances import rules
+from bettercompute.daemon.instances.checks import is_id, is_obeyed, problem_of
+from bettercompute.daemon.instances.instance import Instance, Surroundings, sentence_of
+from bettercompute.daemon.instances.places import Places
+from bettercompute.daemon.instances.ports import Ports, Traffic
+from bettercompute.daemon.instances.rules import Phase
+from bettercompute.daemon.status.conditions import Conditions
+from bettercompute.daemon.tasks import cancel_all, run_all, wait_for_event
+from bettercompute.protocol import messages
+from bettercompute.world import Clock
+
+__all__ = ["FORWARDING_BLOCKED", "RUNTIME_DOWN", "Worker"]
+
+_log = structlog.get_logger("bcd.instances")
+
+RUNTIME_DOWN: Final = "RuntimeDown"
+FORWARDING_BLOCKED: Final = "ForwardingBlocked"
+
+# Between two looks without a hint of the runtime, and the least between any two.
+_LOOK_S: Final = 30.0
+_LOOK_GAP_S: Final = 0.02
+_RETRY_S: Final = 5.0
+_FIREWALL_S: Final = 60.0
+_USAGE_S: Final = 300.0
+_REMEMBER_DELETED_MS: Final = 90 * 86_400_000
+_SAVE_AT_CLOSE_S: Final = 5.0
+
+
+class Worker:
+    """Hosts the instances of one node. `changed` is called when `statuses` has news."""
+
+    def __init__(
+        self,
+        ports: Ports,
+        *,
+        runtime_name: str,
+        clock: Clock,
+        boot_id: str,
+        conditions: Conditions,
+        fetch_secret: Callable[[str, str], Awaitable[bytes]],
+        changed: Callable[[], None],
+    ) -> None:
+        """`fetch_secret` takes a reference and an allocation id, and raises `InstanceFailed`."""
+        self.ports = ports
+        self._conditions = conditions
+        self._changed = changed
+        self._look_due, self._rules_due, self._firewall_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._around = Surroundings(
+            ports=ports,
+            runtime_name=runtime_name,
+            clock=clock,
+            boot_id=boot_id,
+            places=Places(),
+            fetch_secret=fetch_secret,
+            apply_rules=self._apply_rules,
+            rules_soon=self._rules_due.set,
+            look_soon=self._look_due.set,
+            report_soon=changed,
+        )
+        self._instances: dict[str, Instance] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._entries: list[messages.InstanceSpec] = []
+        self._named: dict[str, int] = {}
+        """`changed_at_ms` of each allocation in the spec."""
+        self._refused: dict[str, messages.InstanceStatus] = {}
+        self._loaded = self._looked = self._has_rules = False
+        self._runtime_down = ""
+        self._rules_lock = asyncio.Lock()
+        self._applied: list[tuple[str, int]] | None = None
+
+    def take(self, entries: Iterable[messages.InstanceSpec]) -> None:
+        """Take the entries of a signed spec. An older entry changes nothing, and neither does a missing one."""
+        self._entries = [
+            entry for entry in entries if is_obeyed(entry) and is_id(entry.instance_id) and is_id(entry.allocation_id)
+        ]
+        if not self._loaded:
+            return
+        before = (self._named, self._refused)
+        self._named, self._refused = {}, {}
+        for entry in sorted(self._entries, key=lambda entry: entry.changed_at_ms):
+            self._named[entry.allocation_id] = entry.changed_at_ms
+            self._take_entry(entry)
+        for allocation_id in sorted(self._instances.keys() - self._named.keys()):
+            if self._instances[allocation_id].situation.gone:
+                del self._instances[allocation_id]
+                self._tasks.pop(allocation_id).cancel()
+        if before != (self._named, self._refused):
+            self._changed()
+
+    def statuses(self) -> list[messages.InstanceStatus] | None:
+        """Return all instances, as the signed report has them. None: the guests have not been looked at yet."""
+        if not self._looked:
+            return None
+        found = {}
+        for allocation_id, instance in self._instances.items():
+            situation, named_ms = instance.situation, self._named.get(allocation_id, 0)
+            if situation.gone and not named_ms:
+                continue
+            status = found[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
+            if named_ms < situation.entry.changed_at_ms:
+                status.spec.CopyFrom(situation.entry)
+                status.spec.made |= status.made
+        for allocation_id, refusal in self._refused.items():
+            found.setdefault(allocation_id, messages.InstanceStatus()).MergeFrom(refusal)
+        statuses = [status for _, status in sorted(found.items())]
+        rules.fit(statuses)
+        return statuses
+
+    def hosts(self, entry: messages.InstanceSpec) -> bool:
+        """Return whether this entry is of a living allocation here, and has passed its checks."""
+        instance = self._instances.get(entry.allocation_id)
+        if instance is None or instance.situation.record is None or instance.situation.record.deleted:
+            return False
+        living = entry.state != messages.INSTANCE_STATE_DELETED
+        return living and is_obeyed(entry) and entry.allocation_id not in self._refused
+
+    async def run(self) -> None:
+        """Work until cancelled. The guests run on."""
+        try:
+            await self._load()
+            await run_all(
+                self._look_regularly(),
+                self._watch(),
+                self._keep_rules(),
+                self.ports.network.watch(),
+                self._watch_firewall(),
+                self._keep_books(),
+            )
+        finally:
+            await cancel_all(*self._tasks.values())
+            for name in (RUNTIME_DOWN, FORWARDING_BLOCKED):
+                self._conditions.set(name, holds=False)
+
+    async def save_usage(self) -> None:
+        """Store the usage after `run` has ended, because the host may be shutting down."""
+        try:
+            async with asyncio.timeout(_SAVE_AT_CLOSE_S):
+                # The record of an interrupted step may be behind its file.
+                await run_all(asyncio.sleep(0), *(one.save() for one in self._instances.values() if one.idle))
+        except TimeoutError:
+            _log.warning("the usage of some instances could not be stored in time")
+
+    def _take_entry(self, entry: messages.InstanceSpec) -> None:
+        instance = self._instances.get(entry.allocation_id)
+        held = None if instance is None else instance.situation.entry
+        if instance is not None and held is not None and entry.changed_at_ms <= held.changed_at_ms:
+            if entry.made and not held.made and entry.changed_at_ms == held.changed_at_ms:
+                instance.situation.entry = rules.changed(held, made=True)
+            return
+        problem = "" if entry.state == messages.INSTANCE_STATE_DELETED else problem_of(entry)
+        if held is not None and (held.instance_id, held.runtime) != (entry.instance_id, entry.runtime):
+            problem = "the host has this allocation for another instance or runtime: delete the instance"
+        if problem:
+            self._refused[entry.allocation_id] = messages.InstanceStatus(
+                instance_id=entry.instance_id,
+                allocation_id=entry.allocation_id,
+                changed_at_ms=entry.changed_at_ms,
+                state=messages.INSTANCE_STATE_FAILED,
+                reason="bad-entry",
+                message=problem,
+            )
+        elif instance is None:
+            self._add(Instance(rules.changed(entry), self._around))
+        else:
+            instance.want(rules.changed(entry))
+
+    def _add(self, instance: Instance) -> None:
+        allocation_id = instance.situation.entry.allocation_id
+        self._instances[allocation_id] = instance
+        self._tasks[allocation_id] = asyncio.create_task(instance.run(), name=f"instance {allocation_id}")
+
+    async def _load(self) -> None:
+        records = self.ports.records
+        while True:
+            try:
+                stored = [await records.read(allocation_id) for allocation_id in await records.allocation_ids()]
+                break
+            except OSError as error:
+                message = f"the records of instances cannot be read: {error}; check `[instances] folder`"
+                self._conditions.set(RUNTIME_DOWN, holds=True, reason="host-error", message=message)
+                await asyncio.sleep(_RETRY_S)
+        for record in filter(None, stored):
+            self._add(Instance(record.entry, self._around, record=record))
+        self._loaded = True
+        self.take(self._entries)
+
+    async def _look_regularly(self) -> None:
+        while True:
+            self._look_due.clear()
+            down = await self._look()
+            self._conditions.set(RUNTIME_DOWN, holds=bool(down), reason="runtime-down", message=down)
+            # A look that fails counts too: the records say which room is in use.
+            if not self._looked or down != self._runtime_down:
+                self._looked, self._runtime_down = True, down
+                self._changed()
+            await asyncio.sleep(_RETRY_S if down else _LOOK_GAP_S)
+            if not down:
+                await wait_for_event(self._look_due, timeout_s=_LOOK_S)
+
+    async def _look(self) -> str:
+        """Tell each instance about its guest. Return why the runtime does not answer, or an empty text."""
+        untouched = {key: (one, one.touches) for key, one in self._instances.items() if one.touches % 2 == 0}
+        try:
+            guests = await self.ports.runtime.look()
+        except Exception as error:  # noqa: BLE001 - it is reported, and tried again
+            return sentence_of(error)[1] or "the runtime does not answer"
+        traffic: Mapping[str, Traffic] = {}
+        try:
+            traffic = await self.ports.network.traffic([key for key in untouched if key in guests])
+        except Exception as error:  # noqa: BLE001 - the next reading includes this one
+            _log.warning("the traffic of instances could not be read", why=sentence_of(error)[1])
+        for allocation_id, (instance, touches) in untouched.items():
+            if instance.touches == touches:
+                instance.see(guests.get(allocation_id), traffic.get(allocation_id))
+        return ""
+
+    async def _watch(self) -> None:
+        while True:
+            try:
+                await self.ports.runtime.watch(self._look_due.set)
+            except Exception as error:  # noqa: BLE001 - the look reports it
+                _log.debug("the runtime gives no hints", why=sentence_of(error)[1])
+            self._look_due.set()
+            await asyncio.sleep(_RETRY_S)
+
+    async def _keep_rules(self) -> None:
+        while True:
+            self._rules_due.clear()
+            try:
+                await self._apply_rules()
+            except Exception as error:  # noqa: BLE001 - the instances that need the rules report it
+                _log.warning("the rules of instances could not be applied", why=sentence_of(error)[1])
+                await wait_for_event(self._rules_due, timeout_s=_RETRY_S)
+            else:
+                await self._rules_due.wait()
+
+    async def _watch_firewall(self) -> None:
+        while True:
+            await wait_for_event(self._firewall_due, timeout_s=_FIREWALL_S)
+            try:
+                blocked = await self.ports.network.forwarding_blocked() if self._has_rules else ""
+            except Exception as error:  # noqa: BLE001 - it is tried again
+                _log.warning("the host's firewall could not be read", why=sentence_of(error)[1])
+            else:
+                self._conditions.set(FORWARDING_BLOCKED, holds=bool(blocked), reason="firewall", message=blocked)
+
+    async def _apply_rules(self) -> None:
+        async with self._rules_lock:
+            # A deleted instance keeps its rules for as long as it has a tap.
+            records = [
+                record
+                for _, instance in sorted(self._instances.items())
+                if (record := instance.situation.record) and not (record.deleted and record.phase is Phase.DOWN)
+            ]
+            versions = [(record.entry.allocation_id, record.entry.changed_at_ms) for record in records]
+            if versions != self._applied:
+                self._applied = None
+                stopped = messages.INSTANCE_STATE_STOPPED
+                await self.ports.network.apply(
+                    [rules.changed(one.entry, state=stopped) if one.deleted else one.entry for one in records]
+                )
+                self._applied = versions
+                if self._has_rules != bool(records):
+                    self._has_rules = bool(records)
+                    self._firewall_due.set()
+
+    async def _keep_books(self) -> None:
+        while True:
+            await asyncio.sleep(_USAGE_S)
+            for instance in self._instances.values():
+                instance.save_soon()
+            try:
+                await self.ports.records.forget_deleted(before_ms=self._around.clock.now_ms() - _REMEMBER_DELETED_MS)
+                await self.ports.disks.tidy()
+            except Exception as error:  # noqa: BLE001 - it is tried again
+                _log.warning("the folder of instances could not be tidied", why=sentence_of(error)[1])

@@ -1,0 +1,306 @@
+"""A host for instances that lives in memory: for tests of the worker, the simulator and the FakeDaemon.
+
+It outlives the daemon that uses it, as a machine does. Each call of a port can fail or take time, and the host
+remembers what was done to it. It uses no threads and no files, so it runs on virtual time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from bettercompute.daemon.instances.hosting import CAPABILITIES, pretended_room
+from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
+from bettercompute.daemon.instances.rules import Record
+from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, RuntimeDown, Tap
+from bettercompute.daemon.instances.settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
+from bettercompute.protocol import messages
+from bettercompute.world import Clock
+
+__all__ = ["MemoryDisk", "MemoryGuest", "MemoryHost"]
+
+
+@dataclass(slots=True, kw_only=True)
+class MemoryGuest:
+    """A guest. It uses a tenth of a processor."""
+
+    plan: Plan
+    started_ms: int
+    state: GuestState = GuestState.RUNNING
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemoryDisk:
+    """A root disk."""
+
+    allocation_id: str
+    rebuilds: int
+    image_sha256: bytes
+
+
+class MemoryHost:
+    """A `Hosting`, and all of its ports."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.runtime_name = LIBVIRT_KVM
+        self.room, self._storage = pretended_room()
+        self.claims = list(CAPABILITIES)
+        # What the host has, by allocation id.
+        self.guests: dict[str, MemoryGuest] = {}
+        self.disks: dict[str, MemoryDisk] = {}
+        self.seeds: dict[str, Seed] = {}
+        self.taps: dict[str, int] = {}
+        """When each was made. It counts two bytes to the guest and one from it in each millisecond."""
+        self.rules: dict[str, messages.InstanceSpec] = {}
+        self.records: dict[str, Record] = {}
+        self.secrets: dict[str, dict[str, bytes]] = {}
+        # What was done to it.
+        self.starts = Counter[str]()
+        self.made: list[MemoryDisk] = []
+        self.discarded: list[MemoryDisk] = []
+        """By a delete or a rebuild."""
+        # What goes wrong.
+        self.runtime_down = False
+        self.deaf: set[str] = set()
+        """These guests ignore the power button."""
+        self.blocked = ""
+        self.failures: dict[str, Exception] = {}
+        """A method of a port raises this, by the method's name."""
+        self.delays_s: dict[str, float] = {}
+        """A method takes so long before it has its effect, by its name."""
+        self.on_call: Callable[[str, str], Awaitable[None]] | None = None
+        """Awaited before each method, with its name and the allocation id. It may wait or raise."""
+        self._clock = clock
+        self._folders: set[str] = set()
+        self._written_ms: dict[str, int] = {}
+        self._changed: Callable[[], None] = lambda: None
+
+    # What happens to a host.
+
+    def reboot(self) -> None:
+        """End all guests, taps and rules. The next daemon must have another boot id."""
+        for guest in self.guests.values():
+            guest.state = GuestState.OFF
+        self.taps.clear()
+        self.rules.clear()
+
+    def crash(self, allocation_id: str) -> None:
+        """Let a guest crash, if it runs."""
+        self._end(allocation_id, GuestState.CRASHED)
+
+    def turn_off(self, allocation_id: str) -> None:
+        """Let a guest turn itself off, if it runs."""
+        self._end(allocation_id, GuestState.SHUT_DOWN)
+
+    def running(self) -> set[str]:
+        """Return the allocations whose guests run."""
+        return {key for key, guest in self.guests.items() if guest.state is GuestState.RUNNING}
+
+    # Hosting.
+
+    def manifests(self) -> list[messages.DriverManifest]:
+        """Return the entry in Hello of a pretended runtime."""
+        return [messages.DriverManifest(name=self.runtime_name, version=FILES, kind=RUNTIME_KIND)]
+
+    def capabilities(self) -> list[str]:
+        """Return `claims`."""
+        return self.claims
+
+    async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
+        """Return a copy of `room`, and the space for disks."""
+        return messages.HostRoom.FromString(self.room.SerializeToString()), self._storage
+
+    async def has_instances(self) -> bool:
+        """Return whether it has records."""
+        return bool(self.records)
+
+    def open(self) -> Ports:
+        """Return itself as each port."""
+        return Ports(runtime=self, disks=self, network=self, records=self, connect=self._connect)
+
+    # Runtime.
+
+    async def start(self, plan: Plan) -> None:
+        """Start the guest, unless it runs."""
+        allocation_id = plan.entry.allocation_id
+        await self._runtime_call("start", allocation_id)
+        if allocation_id not in self.running():
+            self.guests[allocation_id] = MemoryGuest(plan=plan, started_ms=self._clock.monotonic_ms())
+            self.starts[allocation_id] += 1
+            self._changed()
+
+    async def stop(self, allocation_id: str, *, force: bool) -> None:
+        """End the guest at once, unless it is deaf to the power button."""
+        await self._runtime_call("stop", allocation_id)
+        if force:
+            self.guests.pop(allocation_id, None)
+        elif allocation_id not in self.deaf:
+            self.turn_off(allocation_id)
+
+    async def limit(self, plan: Plan) -> None:
+        """Replace the guest's plan."""
+        await self._runtime_call("limit", plan.entry.allocation_id)
+        if (guest := self.guests.get(plan.entry.allocation_id)) is not None:
+            guest.plan = plan
+
+    async def look(self) -> Mapping[str, Guest]:
+        """Return the guests as they were when the call began."""
+        now_ms = self._clock.monotonic_ms()
+        guests = {
+            key: Guest(state=guest.state, cpu_ms=max(0, now_ms - guest.started_ms) // 10)
+            for key, guest in self.guests.items()
+        }
+        await self._runtime_call("look")
+        return guests
+
+    async def watch(self, changed: Callable[[], None] | None = None) -> None:
+        """Call `changed` when a guest starts or ends, until cancelled. As the network, only wait."""
+        self._changed = changed or self._changed
+        await asyncio.Event().wait()
+
+    async def open_console(self, allocation_id: str, name: Literal["serial", "vnc"]) -> socket.socket:
+        """Refuse: a socket is no part of memory."""
+        raise InstanceFailed("no-guest", f"the guest {allocation_id} is only pretended and has no {name} console")
+
+    async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
+        """Return a line for each boot."""
+        return (b"booted\n" * self.starts[allocation_id])[-last_bytes:]
+
+    # Disks.
+
+    async def rebuilds_of(self, allocation_id: str) -> int | None:
+        """Return the rebuild of the root disk, if there is one."""
+        await self._call("rebuilds_of", allocation_id)
+        return disk.rebuilds if (disk := self.disks.get(allocation_id)) else None
+
+    async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
+        """Make the root disk if it is missing or of an earlier rebuild. That counts as a further call, `copy`."""
+        key = entry.allocation_id
+        await self._call("prepare", key)
+        if key not in self.disks or self.disks[key].rebuilds < entry.rebuilds:
+            await self._call("copy", key)
+            self._trash(key)
+            self.disks[key] = MemoryDisk(allocation_id=key, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256)
+            self.made.append(self.disks[key])
+        self.seeds[key] = seed
+        return self.attached(entry)
+
+    def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
+        """Return the root disk."""
+        return (Disk(path=Path(entry.allocation_id), format="qcow2", serial="root"),)
+
+    async def discard(self, allocation_id: str) -> None:
+        """Remove all of an allocation but its record."""
+        await self._call("discard", allocation_id)
+        self._trash(allocation_id)
+        self._folders.discard(allocation_id)
+        self.seeds.pop(allocation_id, None)
+        self.secrets.pop(allocation_id, None)
+
+    async def tidy(self) -> None:
+        """Do nothing: `discarded` stays for checks."""
+        await self._call("tidy")
+
+    async def storage(self) -> messages.VolumeStorage:
+        """Return the pretended space."""
+        return self._storage
+
+    # Network.
+
+    async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
+        """Replace `rules`."""
+        await self._call("apply")
+        self.rules = {entry.allocation_id: entry for entry in entries}
+
+    async def attach(self, entry: messages.InstanceSpec) -> Tap:
+        """Make the tap."""
+        await self._call("attach", entry.allocation_id)
+        if entry.allocation_id not in self.rules:
+            raise InstanceFailed("invalid-network", "the host has no rules for the instance")
+        self.taps.setdefault(entry.allocation_id, self._clock.monotonic_ms())
+        return Tap(name="pretended", mac_address=entry.networks[0].mac_address)
+
+    async def detach(self, entry: messages.InstanceSpec) -> None:
+        """Remove the tap."""
+        await self._call("detach", entry.allocation_id)
+        self.taps.pop(entry.allocation_id, None)
+
+    async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
+        """Return the counters of the taps."""
+        await self._call("traffic")
+        now_ms = self._clock.monotonic_ms()
+        ages_ms = {key: max(0, now_ms - self.taps[key]) for key in allocation_ids if key in self.taps}
+        return {key: Traffic(received_bytes=2 * age_ms, sent_bytes=age_ms) for key, age_ms in ages_ms.items()}
+
+    async def nameservers(self) -> tuple[str, ...]:
+        """Return an address that is reserved for examples."""
+        return ("192.0.2.53",)
+
+    async def forwarding_blocked(self) -> str:
+        """Return `blocked`."""
+        return self.blocked
+
+    # Records.
+
+    async def allocation_ids(self) -> list[str]:
+        """Return the allocations that have not been discarded."""
+        await self._call("allocation_ids")
+        return sorted(self._folders)
+
+    async def read(self, allocation_id: str) -> Record | None:
+        """Return the record."""
+        await self._call("read", allocation_id)
+        return self.records.get(allocation_id)
+
+    async def write(self, record: Record) -> None:
+        """Store a record."""
+        key = record.entry.allocation_id
+        await self._call("write", key)
+        self.records[key], self._written_ms[key] = record, self._clock.now_ms()
+        if not record.deleted:
+            self._folders.add(key)
+
+    async def secret(self, allocation_id: str, ref: str) -> bytes | None:
+        """Return the value that was kept."""
+        return self.secrets.get(allocation_id, {}).get(ref)
+
+    async def keep_secrets(self, allocation_id: str, values: Mapping[str, bytes]) -> None:
+        """Keep these values and no others."""
+        await self._call("keep_secrets", allocation_id)
+        self.secrets[allocation_id] = dict(values)
+
+    async def forget_deleted(self, *, before_ms: int) -> None:
+        """Remove the records of allocations that were discarded before this time."""
+        for key in self.records.keys() - self._folders:
+            if self._written_ms[key] < before_ms:
+                del self.records[key]
+
+    async def _connect(self, entry: messages.InstanceSpec, port: int) -> socket.socket:
+        raise InstanceFailed("no-guest", f"the guest {entry.name} is only pretended and has no port {port}")
+
+    def _end(self, allocation_id: str, state: GuestState) -> None:
+        if allocation_id in self.running():
+            self.guests[allocation_id].state = state
+            self._changed()
+
+    def _trash(self, allocation_id: str) -> None:
+        assert allocation_id not in self.running(), "the worker takes the disk from a guest that runs"
+        if (disk := self.disks.pop(allocation_id, None)) is not None:
+            self.discarded.append(disk)
+
+    async def _runtime_call(self, method: str, allocation_id: str = "") -> None:
+        await self._call(method, allocation_id)
+        if self.runtime_down:
+            raise RuntimeDown("the runtime is down")
+
+    async def _call(self, method: str, allocation_id: str = "") -> None:
+        await asyncio.sleep(self.delays_s.get(method, 0))
+        if self.on_call is not None:
+            await self.on_call(method, allocation_id)
+        if (failure := self.failures.get(method)) is not None:
+            raise failure.with_traceback(None)
