@@ -356,6 +356,13 @@ class NodeRuntime:
         )
 
     def _make_tunnels(self, space: str) -> Tunnels:
+        requests = HostRequests(
+            access=self.spec.tunnel_access,
+            settings=lambda: self._parts.config.value.access,
+            approvers=lambda: bool(self.driver.state.authority.approvers.keys),
+            starter=ProgramStarter(space=space, write=self._journal.write),
+            instances=lambda: self._instances,
+        )
         return Tunnels(
             TunnelParts(
                 world=self._parts.world,
@@ -365,12 +372,8 @@ class NodeRuntime:
                 session=lambda: self.driver.state,
                 identity=lambda: self.identity.present,
                 access=self.spec.tunnel_access,
-                open_request=HostRequests(
-                    access=self.spec.tunnel_access,
-                    settings=lambda: self._parts.config.value.access,
-                    approvers=lambda: bool(self.driver.state.authority.approvers.keys),
-                    starter=ProgramStarter(space=space, write=self._journal.write),
-                ),
+                open_request=requests,
+                owner_of=requests.owner_of,
                 refused=lambda reason: self.driver.submit(RelayRefused(Relayed.TICKET, reason)),
             )
         )

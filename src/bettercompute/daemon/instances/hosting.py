@@ -125,8 +125,7 @@ class LocalHosting:
             return pretended_ports(self._folder, clock=means.world.clock, boot_id=means.boot_id)
         from bettercompute.daemon.instances import dial
         from bettercompute.daemon.instances.disks import FileDisks
-        from bettercompute.daemon.instances.network import HostNetwork
-        from bettercompute.daemon.instances.network.cards import tap_name
+        from bettercompute.daemon.instances.network import HostNetwork, tap_name
         from bettercompute.daemon.instances.ports import Ports
         from bettercompute.daemon.instances.records import FileRecords
 
