@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from bettercompute.errors import Refused
+from bettercompute.server.dev_instances import hosting_of
 from tests.e2e.conftest import BCD, READY_S, Stack, dev_stack, until
 
 
@@ -71,3 +73,17 @@ def test_a_closed_terminal_ends_the_stack_in_order() -> None:
         running.process.send_signal(signal.SIGHUP)
         assert running.process.wait(READY_S) == 0
         assert not Path(running.ready["state_dir"]).exists()
+
+
+@pytest.mark.long
+def test_a_folder_keeps_its_instances_and_its_runtime(tmp_path: Path) -> None:
+    options = ("--dir", str(tmp_path / "dev"), "--nodes", "2", "--runtime", "files", "--instances", "2")
+    with dev_stack(*options) as first:
+        first.run("instances", "delete", "demo-2", "--wait", "2m")
+        first.run("capacity", "disable", "node-2")
+    with dev_stack(*options) as second:
+        assert [host["reason"] for host in second.client.get("/v1/capacity")["items"]] == ["", "disabled"]
+        assert [instance["name"] for instance in second.client.pages("/v1/instances")] == ["demo-1"]
+        second.run("instances", "restart", "demo-1", "--wait", "2m")
+    with pytest.raises(Refused, match="give --runtime files, or another --dir"):
+        hosting_of(tmp_path / "dev", runtime="libvirt-kvm", accelerator=None)

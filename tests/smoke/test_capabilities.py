@@ -15,7 +15,7 @@ NODE = "node-1"
 
 @pytest.fixture(scope="module")
 def stack():
-    with dev_stack("--nodes", "1") as running:
+    with dev_stack("--nodes", "1", "--runtime", "files") as running:
         until(lambda: running.client.get(f"/v1/nodes/{NODE}")["state"] == "connected", what="the node")
         yield running
 
@@ -68,6 +68,12 @@ def test_desired_state_is_applied(stack):
 def test_a_rollout_succeeds(stack):
     stack.run("rollouts", "spec", "--section", "daemon", '{"log_level": "error"}', "--node", NODE)
     assert "succeeded" in stack.run("rollouts", "list").stdout
+
+
+def test_an_instance_is_created_and_deleted(stack):
+    made = stack.run("instances", "create", "a", "--image", "demo", "--wait", "2m")
+    assert made.stdout.startswith(f"a: running on {NODE}")
+    assert stack.run("instances", "delete", "a", "--wait", "2m").stdout == "a: deleted\n"
 
 
 def test_a_viewer_reads_and_changes_nothing(stack):

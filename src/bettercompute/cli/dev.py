@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,6 +13,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.hardware import describe_bytes, describe_cpu, describe_disk
+from bettercompute.cli.instances import dev as guests
 from bettercompute.cli.options import Json
 from bettercompute.cli.run import wait_for_batch
 from bettercompute.cli.signals import interrupt_by_signals, stop_event
@@ -19,6 +21,7 @@ from bettercompute.errors import Unavailable
 
 if TYPE_CHECKING:
     from bettercompute.server.config import ServerConfig
+    from bettercompute.server.dev_instances import Hosting
 
 CONNECT_S = 60.0
 POLL_S = 0.2
@@ -37,16 +40,49 @@ def dev(
             help="Take the sections secrets, identity, tpm, cloud, console, tunnels and worker from this file."
         ),
     ] = None,
+    runtime: Annotated[
+        str | None,
+        typer.Option(
+            metavar="files|libvirt-kvm",
+            help="Let the nodes, at least one, host instances. files pretends them; libvirt-kvm needs root.",
+        ),
+    ] = None,
+    accelerator: Annotated[
+        str | None, typer.Option(metavar="kvm|tcg", help="tcg emulates the processor, for a machine without KVM.")
+    ] = None,
+    instances: Annotated[int, typer.Option(help="Begin with this many pretended instances.", min=0, max=50)] = 0,
 ) -> None:
     """Run database, control plane and nodes on this machine until Ctrl-C."""
-    output.run(lambda: _dev(folder, config=config, nodes=nodes, once=once, json=json))
+    guests.check_options(runtime=runtime, accelerator=accelerator, nodes=nodes, instances=instances)
+    options = _Options(
+        folder=folder,
+        nodes=max(nodes, 1) if runtime else nodes,
+        once=once,
+        json=json,
+        runtime=runtime,
+        accelerator=accelerator,
+        instances=instances,
+    )
+    output.run(lambda: _dev(options, config=config))
 
 
-def _dev(folder: Path | None, *, config: Path | None, nodes: int, once: bool, json: bool) -> None:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Options:
+    folder: Path | None
+    nodes: int
+    once: bool
+    json: bool
+    runtime: str | None
+    accelerator: str | None
+    instances: int
+
+
+def _dev(options: _Options, *, config: Path | None) -> None:
     import uvloop
 
     from bettercompute.server.config import load
     from bettercompute.server.dev import dev_database, dev_folder
+    from bettercompute.server.dev_instances import hosting_of
     from bettercompute.server.logs import configure
 
     user_config = load(config)
@@ -54,31 +90,38 @@ def _dev(folder: Path | None, *, config: Path | None, nodes: int, once: bool, js
     # A signal must trigger cleanup even before the event loop has installed its handlers.
     interrupt_by_signals()
     began_at = time.monotonic()
-    with dev_folder(folder) as home:
-        _say("starting PostgreSQL", quiet=json)
+    with dev_folder(options.folder) as home:
+        hosting = hosting_of(home, runtime=options.runtime, accelerator=options.accelerator)
+        _say("starting PostgreSQL", quiet=options.json)
         with dev_database(home) as dsn:
-            uvloop.run(_run(home, dsn, user_config=user_config, nodes=nodes, once=once, json=json, began_at=began_at))
+            uvloop.run(_run(home, dsn, options, user_config=user_config, hosting=hosting, began_at=began_at))
 
 
 async def _run(
-    home: Path, dsn: str, *, user_config: ServerConfig, nodes: int, once: bool, json: bool, began_at: float
+    home: Path, dsn: str, options: _Options, *, user_config: ServerConfig, hosting: Hosting, began_at: float
 ) -> None:
     from bettercompute.server.dev import dev_stack
     from bettercompute.system import system_world
 
-    stop = stop_event()
+    stop, nodes, json, runtime = stop_event(), options.nodes, options.json, options.runtime
     _say(
         f"starting the control plane and joining {output.pluralize(nodes, 'node')}"
         if nodes
         else "starting the control plane",
         quiet=json,
     )
-    async with dev_stack(home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=user_config) as stack:
+    async with dev_stack(
+        home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=user_config, hosting=hosting
+    ) as stack:
         running = stack.running
         client = ApiClient(address=running.api_url or "", token=running.operator_token or "")
         failure = None
         try:
             connected = await _until_connected(client, [node.node_id for node in stack.nodes], stop)
+            if runtime and not stop.is_set():
+                await asyncio.to_thread(
+                    guests.prepare, client, connected, runtime=runtime, instances=options.instances, stopped=stop.is_set
+                )
             if json:
                 output.print_json(
                     {
@@ -102,14 +145,18 @@ async def _run(
                     )
                 if not json:
                     await asyncio.to_thread(_show, client, commands)
+                if runtime and not json:
+                    await asyncio.to_thread(guests.show, client, runtime=runtime)
             if not json:
-                _print_addresses(stack_facts=_facts(running, stack.folder, stack.dsn), began_at=began_at)
-            if not once:
+                _print_addresses(stack_facts=_facts(running, stack.folder, stack.dsn, hosting), began_at=began_at)
+            if not options.once:
                 _say("Ctrl-C stops everything", quiet=json)
                 await stop.wait()
         except Unavailable as error:
             failure = error.message
         _say("stopping", quiet=json)
+        if hosting.guests_folder is not None:
+            await asyncio.to_thread(guests.leave, client, hosting.guests_folder, keep=options.folder is not None)
     if failure is not None:
         output.fail(failure)
 
@@ -168,7 +215,7 @@ def _show(client: ApiClient, commands: list[dict[str, Any]]) -> None:
     output.print_table(columns, rows, empty="no nodes")
 
 
-def _facts(running: Any, folder: Path, dsn: str) -> dict[str, object]:
+def _facts(running: Any, folder: Path, dsn: str, hosting: Hosting) -> dict[str, object]:
     return {
         "console": _console_link(running),
         "api": running.api_url,
@@ -177,8 +224,10 @@ def _facts(running: Any, folder: Path, dsn: str) -> dict[str, object]:
         "gateway by WebSocket": running.websocket_url,
         "database": dsn,
         "state": folder,
+        "disks of guests": hosting.guests_folder,
         "to use it": f"export BETTER_COMPUTE_API={running.api_url} BETTER_COMPUTE_TOKEN={running.operator_token}",
         "then": "better-compute nodes list",
+        "or": guests.FIRST_COMMANDS.get(hosting.runtime),
     }
 
 

@@ -40,6 +40,7 @@ from bettercompute.server.config import (
     ServerConfig,
     WebSocketSection,
 )
+from bettercompute.server.dev_instances import Hosting
 from bettercompute.services import pki_setup
 from bettercompute.store import embedded, embedded_keeper, migrations
 from bettercompute.text.files import toml_string
@@ -153,11 +154,19 @@ def dev_database(folder: Path) -> Iterator[str]:
 
 @contextlib.asynccontextmanager
 async def dev_stack(
-    folder: Path, *, dsn: str, nodes: int, world: World, say: Say = lambda _: None, given: ServerConfig | None = None
+    folder: Path,
+    *,
+    dsn: str,
+    nodes: int,
+    world: World,
+    say: Say = lambda _: None,
+    given: ServerConfig | None = None,
+    hosting: Hosting | None = None,
 ) -> AsyncIterator[DevStack]:
     """Migrate the database, create missing keys, run all roles and join `nodes` nodes, until the block ends.
 
-    `say` is called with messages for the user. Only the CONFIGURABLE sections of `given` are used.
+    `say` is called with messages for the user. Only the CONFIGURABLE sections of `given` are used. Without
+    `hosting`, the nodes host no instances.
     """
     await migrations.migrate(dsn)
     keys = KeyFolder(folder / "pki")
@@ -189,7 +198,7 @@ async def dev_stack(
     serving_ca = keys.certificate(keyfiles.SERVING_CA)
     async with (
         control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world) as running,
-        _nodes(folder, running, count=nodes, say=say) as joined,
+        _nodes(folder, running, count=nodes, say=say, hosting=hosting or Hosting()) as joined,
     ):
         # Keep the saved ports even if one was busy this time, because machines that joined know only those.
         ports = {
@@ -209,8 +218,10 @@ async def dev_stack(
 
 
 @contextlib.asynccontextmanager
-async def _nodes(folder: Path, running: RunningServer, *, count: int, say: Say) -> AsyncIterator[list[DevNode]]:
-    nodes = [_write_node(folder, f"node-{number}", running) for number in range(1, count + 1)]
+async def _nodes(
+    folder: Path, running: RunningServer, *, count: int, say: Say, hosting: Hosting
+) -> AsyncIterator[list[DevNode]]:
+    nodes = [_write_node(folder, f"node-{number}", running, hosting) for number in range(1, count + 1)]
     supervisors: list[asyncio.Task[None]] = []
     try:
         await asyncio.gather(*(_join(node, running) for node in nodes))
@@ -253,7 +264,7 @@ def _make_release_key(folder: Path) -> None:
         durable_files.replace_file(LocalFiles(), public, keyfiles.public_key_to_pem(key.public_key()))
 
 
-def _write_node(folder: Path, node_id: str, running: RunningServer) -> DevNode:
+def _write_node(folder: Path, node_id: str, running: RunningServer, hosting: Hosting) -> DevNode:
     home = folder / "nodes" / node_id
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     config_path = home / "config.toml"
@@ -263,7 +274,7 @@ def _write_node(folder: Path, node_id: str, running: RunningServer) -> DevNode:
         f"state_dir = {toml_string(str(home / 'state'))}\nvolatile_state = true\n"
         f'gateway_url = ["{running.gateway_url}"]\n\n'
         f"[update]\nrelease_keys = [{toml_string(f'{folder / RELEASE_KEY}.pub')}]\ntrial_s = {RELEASE_TRIAL_S}\n\n"
-        '[reboot]\nallowed = false\n\n[access]\nuser = "root"\nroot = true\n',
+        '[reboot]\nallowed = false\n\n[access]\nuser = "root"\nroot = true\n\n' + hosting.config(home),
         encoding="utf-8",
     )
     return DevNode(node_id=node_id, config_path=config_path, log_path=home / "bcd.log")

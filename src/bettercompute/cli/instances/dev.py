@@ -1,0 +1,124 @@
+"""The instances of `better-compute dev --runtime`: check this machine, enable the nodes, and clean up after guests."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances import views
+from bettercompute.cli.instances.capacity import until_ready, why_not_ready
+from bettercompute.cli.instances.changes import polls, post
+from bettercompute.errors import Unavailable
+from bettercompute.text.quoting import shown
+
+__all__: list[str] = []
+
+PRETENDED: Final = "files"
+REAL: Final = "libvirt-kvm"
+FIRST_COMMANDS: Final = {
+    PRETENDED: "better-compute instances create web-1 --image demo --wait 30s",
+    REAL: "better-compute images add --help",
+}
+
+_READY_S: Final = 120.0
+# The runtime `files` downloads nothing, and no name below .invalid ever resolves.
+_DEMO_IMAGE: Final = {"name": "demo", "url": "https://pretended.invalid/demo", "sha256": "0" * 64, "format": "qcow2"}
+# A laptop cannot spare what a server keeps by default.
+_LAPTOP_TERMS: Final = {"keep_memory_bytes": 1 << 30, "keep_disk_bytes": 2 << 30}
+_PACKAGES: Final = {"virsh": "libvirt-daemon-system", "qemu-img": "qemu-utils", "nft": "nftables"}
+
+
+def check_options(*, runtime: str | None, accelerator: str | None, nodes: int, instances: int) -> None:
+    """Refuse options that do not go together, or that this machine cannot serve, before anything is started."""
+    if runtime not in (None, PRETENDED, REAL):
+        raise typer.BadParameter(f"--runtime is {PRETENDED} or {REAL}, not {shown(runtime)}")
+    if accelerator not in (None, "kvm", "tcg"):
+        raise typer.BadParameter(f"--accelerator is kvm or tcg, not {shown(accelerator)}")
+    if accelerator and not runtime:
+        raise typer.BadParameter(f"--accelerator is for guests: add --runtime {REAL}")
+    if instances and runtime != PRETENDED:
+        raise typer.BadParameter(f"--instances makes pretended ones: it needs --runtime {PRETENDED}")
+    if runtime != REAL:
+        return
+    if nodes > 1:
+        raise typer.BadParameter(f"--runtime {REAL} allows one node, because two would sell this machine twice")
+    if os.geteuid() != 0:
+        raise typer.BadParameter(f"--runtime {REAL} needs root: run it with sudo, or use --runtime {PRETENDED}")
+    if missing := [program for program in _PACKAGES if shutil.which(program) is None]:
+        packages = " ".join(_PACKAGES[program] for program in missing)
+        raise typer.BadParameter(f"--runtime {REAL} needs {', '.join(missing)}: on Debian, `apt install {packages}`")
+    if accelerator != "tcg" and not Path("/dev/kvm").exists():
+        raise typer.BadParameter(
+            "this machine has no /dev/kvm: turn on virtualization in its firmware, or emulate with --accelerator tcg"
+        )
+
+
+def prepare(
+    client: ApiClient, node_ids: Sequence[str], *, runtime: str, instances: int, stopped: Callable[[], bool]
+) -> None:
+    """Enable new nodes, and return when they take instances. A node that an operator has disabled stays so."""
+    if runtime == PRETENDED and all(image["name"] != "demo" for image in client.pages("/v1/images")):
+        post(client, "/v1/images", _DEMO_IMAGE)
+    hosts = [host for host in client.get("/v1/capacity")["items"] if host["node_id"] in node_ids]
+    if new := sorted(set(node_ids) - {host["node_id"] for host in hosts}):
+        answer = post(client, "/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_TERMS if runtime == REAL else {})})
+        hosts += answer["items"]
+    # Approval needs a running stack.
+    awaits_approval = {one["node_id"] for one in client.pages("/v1/commands", kind="spec.allow", state="pending")}
+    hosts = [host for host in hosts if host["enabled"] and host["node_id"] not in awaits_approval]
+    if awaits_approval:
+        output.note("some nodes wait for approvers: `better-compute approve` lists what to sign")
+    until_s = time.monotonic() + _READY_S
+    hosts = until_ready(client, hosts, until_s=until_s, stopped=stopped)
+    if stopped():
+        return
+    if waiting := [host for host in hosts if host["reason"]]:
+        raise Unavailable(f"not ready for instances within {_READY_S:.0f} s: {why_not_ready(waiting)}")
+    if instances and not any(client.pages("/v1/instances", all=True)):
+        for number in range(1, instances + 1):
+            post(client, "/v1/instances", {"name": f"demo-{number}", "image": "demo"})
+        for _ in polls(until_s=until_s):
+            if stopped() or not any(client.pages("/v1/instances", state="starting")):
+                break
+
+
+def show(client: ApiClient, *, runtime: str) -> None:
+    """Print the instances, and say whether they are real."""
+    if found := list(client.pages("/v1/instances")):
+        output.console.print("")
+        views.print_list(found, wide=False, empty="")
+    if runtime == PRETENDED:
+        output.console.print(f"Instances are pretended here: no guest runs. `dev --runtime {REAL}` boots real ones.")
+
+
+def leave(client: ApiClient, guests_folder: Path, *, keep: bool) -> None:
+    """Real guests outlive their node. Delete those of a temporary stack, which nothing could manage afterwards."""
+    left = list(client.pages("/v1/instances"))
+    if keep:
+        if any(instance["state"] != "stopped" for instance in left):
+            output.note(
+                "guests go on running; to end them, start this stack again and use `instances stop` or `delete`"
+            )
+        return
+    if left:
+        output.note(f"deleting {output.pluralize(len(left), 'instance')} of this temporary stack")
+    for instance in left:
+        path = path_of("instances", instance["instance_id"])
+        if instance["protected"]:
+            client.patch(path, {"protected": False})
+        client.delete(path)
+    for _ in polls(until_s=time.monotonic() + _READY_S):
+        if not any(client.pages("/v1/instances")):
+            shutil.rmtree(guests_folder, ignore_errors=True)
+            return
+    output.note(
+        f"warning: some guests were not deleted: `virsh list` shows them, and their disks are in {guests_folder}"
+    )

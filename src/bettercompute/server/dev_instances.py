@@ -1,0 +1,63 @@
+"""How the nodes of the development stack host instances, and where their disks are."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from bettercompute.pki import durable_files
+from bettercompute.pki.durable_files import LocalFiles
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.files import toml_string
+
+__all__ = ["Hosting", "hosting_of"]
+
+# QEMU runs as another user, who must not enter the stack's folder with its keys, and often cannot enter its parents.
+_GUESTS_PARENT: Final = Path("/var/lib")
+_FILE: Final = "instances.json"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hosting:
+    """The `[instances]` table of the stack's nodes."""
+
+    runtime: str = "none"
+    """Never empty: a node would find this machine's virsh by itself."""
+    accelerator: str = "kvm"
+    guests_folder: Path | None = None
+    """The disks of real guests. None: each node has a folder of its own."""
+
+    def config(self, home: Path) -> str:
+        """Return the tables for the configuration of the node in `home`."""
+        tables = (
+            f"[instances]\nruntime = {toml_string(self.runtime)}\naccelerator = {toml_string(self.accelerator)}\n"
+            f"folder = {toml_string(str(self.guests_folder or home / 'instances'))}\n"
+        )
+        if self.guests_folder is not None:
+            # So that `python3 -m http.server` on this machine can serve an image.
+            tables += '\n[logs]\nallow_http = true\nallow_networks = ["127.0.0.1/32", "::1/128"]\n'
+        return tables
+
+
+def hosting_of(folder: Path, *, runtime: str | None, accelerator: str | None) -> Hosting:
+    """Return how the stack in `folder` hosts instances, and remember it. Refuses a change of the runtime."""
+    if runtime is None:
+        return Hosting()
+    path = folder / _FILE
+    if not path.exists():
+        name = f"bcd-instances-dev-{hashlib.sha256(bytes(folder)).hexdigest()[:12]}"
+        guests = _GUESTS_PARENT / name if runtime == "libvirt-kvm" else None
+        content = {"runtime": runtime, "guests_folder": guests and str(guests)}
+        durable_files.replace_file(LocalFiles(), path, json.dumps(content).encode())
+    saved = json.loads(path.read_bytes())
+    if saved["runtime"] != runtime:
+        raise refuse(
+            Reason.CONFLICT,
+            f"the stack in {folder} has the runtime {saved['runtime']}, and another would not find its instances: give "
+            f"--runtime {saved['runtime']}, or another --dir",
+        )
+    guests = saved["guests_folder"] and Path(saved["guests_folder"])
+    return Hosting(runtime=runtime, accelerator=accelerator or "kvm", guests_folder=guests)
