@@ -49,8 +49,8 @@ $(VENV)/.terminal: packaging/fetch-terminal | $(VENV)/.runtime
 
 setup: $(VENV)/.dev $(VENV)/.terminal  ## the environment for development, from the hash locks
 
-demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane and three real nodes on this host; ONCE=1 ends after the first full round
-	$(BIN)/better-compute dev --nodes 3 $(if $(ONCE),--once)
+demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane, three real nodes and two pretended instances; ONCE=1 ends after the first full round
+	$(BIN)/better-compute dev --nodes 3 --runtime files --instances 2 $(if $(ONCE),--once)
 
 terminal: $(VENV)/.runtime  ## fetch xterm.js, the terminal of the web console, by its hash
 	$(BIN)/python packaging/fetch-terminal
