@@ -1,4 +1,4 @@
-"""`/v1/nodes/ID/tunnel`, a WebSocket into a node, and `/v1/tunnels`, the list of tunnels. See docs/tunnels.md."""
+"""The WebSockets `/v1/nodes/ID/tunnel` and `/v1/instances/ID/tunnel`, and the list of tunnels. See docs/tunnels.md."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import FilteredNodeId, ScopedNodeId, TunnelId
+from bettercompute.api.instances import VisibleInstance
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.problems import problem
 from bettercompute.api.schemas import rfc3339
@@ -23,8 +24,9 @@ from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.protocol.tunnel_requests import REQUEST_BYTES_MAX, TunnelRequest, parse_request
+from bettercompute.protocol.tunnel_requests import REQUEST_BYTES_MAX, ExecRequest, TunnelRequest, parse_request
 from bettercompute.services.access import check_login
+from bettercompute.services.instance_tunnels import check_entry
 from bettercompute.services.tunnels import TunnelService, ask_to_end
 from bettercompute.session.tunnels import DATA_BYTES_MAX, FAILED_EXIT_CODE, TunnelReason, refuse_tunnel
 from bettercompute.store import tunnels
@@ -55,9 +57,11 @@ async def _lister_with_login(
 CallerWithLogin = Annotated[Principal, Depends(_caller_with_login)]
 """A caller that may run programs on nodes. Only such callers may see what others ran."""
 
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
+
 
 class TunnelShape(BaseModel):
-    """A tunnel into a node, open or ended."""
+    """A tunnel into a node or an instance, open or ended."""
 
     tunnel_id: str
     node_id: str
@@ -66,7 +70,7 @@ class TunnelShape(BaseModel):
     opened_by: str
     why: str
     op: str
-    """The kind of tunnel: `exec`, `tcp` or `ssh`."""
+    """The kind of tunnel: `exec`, `tcp`, `ssh` or `console`."""
     root: bool
     request: dict[str, Any]
     """The remaining request fields. Environment variables appear by name only."""
@@ -83,6 +87,10 @@ class TunnelShape(BaseModel):
     recording: str
     """The path of the terminal's recording on the host of the API."""
     recording_problem: str
+    instance_id: str | None = None
+    """Null: it leads into the node."""
+    owner: str | None = None
+    """The customer of that instance."""
 
 
 @router.websocket("/nodes/{node_id}/tunnel")
@@ -90,13 +98,30 @@ async def open_tunnel(websocket: WebSocket, node_id: ScopedNodeId, context: Cont
     """Open a tunnel. A refusal is a problem document before the WebSocket upgrade, and a `closed` frame after it."""
     service = _service(context)
     await service.check_node(node_id)
+    await _serve(websocket, service, node_id=node_id, instance_id="", caller=caller)
+
+
+@router.websocket("/instances/{instance_id}/tunnel")
+async def open_instance_tunnel(
+    websocket: WebSocket, caller: _Operator, instance: VisibleInstance, context: Context
+) -> None:
+    """Open a tunnel into an instance. Refusals are as for a node, but those that concern the host come as `closed`."""
+    check_entry(instance.entry, caller)
+    await _serve(
+        websocket, _service(context), node_id=instance.node_id, instance_id=instance.instance_id, caller=caller
+    )
+
+
+async def _serve(
+    websocket: WebSocket, service: TunnelService, *, node_id: str, instance_id: str, caller: Principal
+) -> None:
     if PROTOCOL not in websocket.scope["subprotocols"]:
         raise refuse(Reason.BAD_REQUEST, f"this WebSocket speaks {PROTOCOL}: name it in sec-websocket-protocol")
     await websocket.accept(subprotocol=PROTOCOL)
     client = _Client(websocket)
     try:
         try:
-            request = await client.request()
+            request = await client.request(instance_id)
         except Refused as error:
             closed = messages.TunnelClosed(exit_code=FAILED_EXIT_CODE, reason=str(error.reason), message=error.message)
             await client.send(messages.TunnelFrame(closed=closed).SerializeToString())
@@ -111,9 +136,20 @@ async def open_tunnel(websocket: WebSocket, node_id: ScopedNodeId, context: Cont
 @router.get("/nodes/{node_id}/tunnel", status_code=426, response_class=Response)
 async def explain_tunnel(node_id: ScopedNodeId, _: CallerWithLogin) -> JSONResponse:
     """Open a tunnel into the node: a WebSocket with subprotocol `bc.tunnel.v1`. An ordinary GET is refused with 426."""
+    return _upgrade_required(f"/v1/nodes/{node_id}/tunnel")
+
+
+@router.get("/instances/{instance_id}/tunnel", status_code=426, response_class=Response)
+async def explain_instance_tunnel(caller: _Operator, instance: VisibleInstance) -> JSONResponse:
+    """Open a tunnel into the instance: a WebSocket like a node's. An ordinary GET is refused with 426."""
+    check_entry(instance.entry, caller)
+    return _upgrade_required(f"/v1/instances/{instance.instance_id}/tunnel")
+
+
+def _upgrade_required(path: str) -> JSONResponse:
     return problem(
         HTTPStatus.UPGRADE_REQUIRED,
-        f"/v1/nodes/{node_id}/tunnel is a WebSocket, and the request came without an upgrade: the proxy "
+        f"{path} is a WebSocket, and the request came without an upgrade: the proxy "
         "must pass the headers Upgrade and Connection, see docs/tunnels.md",
         reason="upgrade-required",
         headers={"upgrade": "websocket", "connection": "upgrade"},
@@ -159,8 +195,8 @@ class _Client:
     def __init__(self, websocket: WebSocket) -> None:
         self._websocket = websocket
 
-    async def request(self) -> TunnelRequest:
-        """Return the request, which is the first message."""
+    async def request(self, instance_id: str) -> TunnelRequest:
+        """Return the request, which is the first message. With `instance_id`, it leads into that instance."""
         try:
             async with asyncio.timeout(REQUEST_S):
                 message = await self._next()
@@ -174,6 +210,11 @@ class _Client:
             value = json.loads(text)
         except (ValueError, RecursionError):
             raise refuse(Reason.BAD_REQUEST, 'the request is not JSON, as in {"op": "exec"}') from None
+        if instance_id and isinstance(value, dict):
+            if value.get("op") == ExecRequest.op:
+                raise refuse(Reason.BAD_REQUEST, "no program can be run in an instance: use the op ssh, tcp or console")
+            if value.setdefault("instance", instance_id) != instance_id:
+                raise refuse(Reason.BAD_REQUEST, "the request names another instance than the path: leave it out")
         return parse_request(value)
 
     async def receive(self) -> bytes:

@@ -27,8 +27,9 @@ def main() -> None:
     if entry is not None and entry.light:
         module, _, name = entry.where.partition(":")
         command = getattr(import_module(module), name)
-    elif sys.argv[1:2] == ["instances"] and len(sys.argv) > 2:
-        command = import_module("bettercompute.cli.instance_tunnels").COMMANDS.get(sys.argv[2])
+    elif entry is not None and entry.more and sys.argv[2:3] and sys.argv[2] in entry.more.names:
+        module, _, name = entry.more.where.partition(":")
+        command = getattr(import_module(module), name)[sys.argv[2]]
     if command is not None:
         options = command.parse(sys.argv[1 + len(command.name.split()) :])
         if not options.help:

@@ -1,11 +1,14 @@
 """A secret reaches the node that was signed for, while its command runs, and nobody else."""
 
+import asyncio
 import dataclasses
 
 import pytest
 from cryptography.fernet import Fernet
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.session.secrets import SecretClient
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.pki import certificates, intent, jwe, signatures, trust
 from bettercompute.pki.keyfiles import KeyFolder
@@ -18,13 +21,14 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.installation import publish_trust
 from bettercompute.services.keys import load_service_keys
 from bettercompute.services.pki_setup import initialise
+from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.references import is_allowed, parse_reference
 from bettercompute.services.secrets.sealing import FILE, SecretKeyFile
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.services.specs import set_spec
+from bettercompute.services.specs import publish, set_spec
 from bettercompute.store import certificates as stored_certificates
-from bettercompute.store import nodes
+from bettercompute.store import nodes, secrets, specs
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.certificates import NewCertificate
@@ -320,3 +324,78 @@ async def test_a_unit_gets_the_secret_that_the_signed_spec_of_its_node_names_now
     assert await error(ref="env://NGC_KEY") == "access-denied"  # this broker allows no variable
     await database.query("UPDATE nodes SET spec_body = (SELECT spec_body FROM nodes WHERE node_id = 'n2')")
     assert await error() == "not-bound"  # the signature is of another body
+
+
+async def test_a_host_gets_the_secrets_of_the_instances_in_its_signed_spec_and_no_others(
+    context, store, broker, folder
+):
+    database = context.database
+    keys = {node_id: await certified(database, node_id) for node_id in ("n1", "n2")}
+    async with database.transaction() as transaction:
+        ours, older, foreign = [
+            await instance_secrets.put(transaction, store, instance_id=instance_id, what=what, value=what.encode())
+            for instance_id, what in (("a", "password.2"), ("a", "password.1"), ("ab", "user-data.1"))
+        ]
+        entries = [
+            {"instance_id": "a", "allocation_id": "x", "changed_at_ms": 1, "password_ref": ours},
+            {"instance_id": "c", "allocation_id": "adopted", "changed_at_ms": 1, "user_data_ref": foreign},
+            {"instance_id": "ab", "allocation_id": "by-hand", "user_data_ref": foreign},
+        ]
+        await publish(
+            transaction,
+            await specs.lock(transaction, node_id="n1"),
+            messages.NodeSpec(instances={"instances": entries}),
+            node_id="n1",
+            trust_domain=context.trust_domain,
+            signing=context.signing,
+            issued_by=specs.CONTROLLER,
+            why="",
+        )
+
+    async def fetched(ref, allocation_id, node_id="n1"):
+        async def answer(frame):
+            client.deliver(await broker.answer(frame.secret_request, node_id))
+
+        roots = trust.read_own((await stored_trust.current(database)).signed_bundle).content.command_roots
+        async with asyncio.TaskGroup() as group:
+            client = SecretClient(
+                world=WORLD,
+                command_roots=lambda: roots,
+                node_key=lambda: keys[node_id],
+                server_time_ms=WORLD.clock.now_ms,
+                send=lambda frame: group.create_task(answer(frame)),
+            )
+            try:
+                return await client.fetch_for_instance(ref, allocation_id=allocation_id)
+            except HandlerFailed as failure:
+                return failure.reason
+
+    assert await fetched(ours, "x") == b"password.2"
+    for request in ((ours, "x", "n2"), (ours, "adopted"), (older, "x"), (foreign, "adopted"), (foreign, "by-hand")):
+        assert await fetched(*request) == "secret-not-bound", request
+
+    with pytest.raises(Refused, match="not a secret reference"):
+        await running(context, ours)
+    with pytest.raises(Refused, match="reserved"):
+        await store.delete(context, name=ours.removeprefix("secret://"), deleted_by="admin")
+    assert await secrets.list_page(database, after="", page_size=10) == []
+    assert await secrets.count(database) == 0
+
+    new_key = Fernet.generate_key() + b"\n"
+    folder.write_file(FILE, new_key + folder.read_file(FILE))
+    assert await store.reseal(context, asked_by="admin") == 3
+    folder.write_file(FILE, new_key)
+    assert await fetched(ours, "x") == b"password.2"
+
+    async with database.transaction() as transaction:
+        await instance_secrets.delete(transaction, instance_id="a", keep=[ours, ""])
+    left = await database.query("SELECT 'secret://' || name AS ref FROM secrets ORDER BY name")
+    assert [row["ref"] for row in left] == [ours, foreign]
+
+
+async def test_a_process_without_the_installations_key_seals_no_secret_of_an_instance(context, store, tmp_path):
+    await store.put(context, name="ngc-key", value=b"s3cret", labels={}, set_by="admin")
+    elsewhere = SecretStore(SecretKeyFile(KeyFolder(tmp_path / "elsewhere")))
+    with pytest.raises(Unavailable, match="lacks the key"):
+        async with context.database.transaction() as transaction:
+            await instance_secrets.put(transaction, elsewhere, instance_id="a", what="password.1", value=b"")
