@@ -27,7 +27,7 @@ async def run_program(*argv: str | os.PathLike[str], stdin: bytes = b"", timeout
     program = os.fspath(argv[0])
     try:
         process = await asyncio.create_subprocess_exec(
-            *map(os.fspath, argv), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={**os.environ, "LC_ALL": "C"}
+            *argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={**os.environ, "LC_ALL": "C"}
         )
     except FileNotFoundError:
         raise ProgramFailed(program, "it is not installed on the host: install it") from None

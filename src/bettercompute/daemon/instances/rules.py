@@ -277,7 +277,7 @@ def status_of(situation: Situation, *, runtime_down: str = "") -> messages.Insta
     return status
 
 
-def _state_of(situation: Situation) -> tuple[messages.InstanceState, str, str]:
+def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, str, str]:
     entry, record, failure = situation.entry, situation.record, situation.failure
     if situation.gone:
         if entry.state == _DELETED:

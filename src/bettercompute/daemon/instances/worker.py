@@ -184,10 +184,10 @@ class Worker:
 
     async def _load(self) -> None:
         records = self.ports.records
-        while True:
+        stored = None
+        while stored is None:
             try:
                 stored = [await records.read(allocation_id) for allocation_id in await records.allocation_ids()]
-                break
             except OSError as error:
                 message = f"the records of instances cannot be read: {error}; check `[instances] folder`"
                 self._conditions.set(RUNTIME_DOWN, holds=True, reason="host-error", message=message)
