@@ -254,13 +254,13 @@ def _shape(host: Host) -> CapacityShape:
         enabled=host.enabled,
         reason=placement.why_closed(host),
         away_since=rfc3339(host.away_since_ms),
-        rack=host.labels[hosts.RACK_LABEL],
+        rack=host.labels.get(hosts.RACK_LABEL),
         runtimes=list(host.room.runtimes),
         **host.terms._asdict(),
         instances=host.allocations,
         shortage=host.shortage(),
         total=_amounts(host.total, huge_bytes),
-        free=_amounts(host.free, huge_bytes - sum(share.huge_bytes for share in host.pinned)),
+        free=_amounts(host.free, huge_bytes - sum(host.taken_huge_bytes.values())),
     )
 
 

@@ -181,7 +181,7 @@ def lease_of(text: str) -> Lease | None:
 def _address(text: str) -> _Address | None:
     try:
         # The library would take a zone such as `%eth0`.
-        return None if "%" in text else ipaddress.ip_address(text.strip())
+        return None if "%" in text else ipaddress.ip_address(text.strip().lstrip("\ufeff"))
     except ValueError:
         return None
 

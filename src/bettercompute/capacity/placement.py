@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from bettercompute.capacity.room import EMULATOR_BYTES, SIZE_BYTES_MAX, Amounts, Host, Share, parse_cpus
+from bettercompute.capacity.room import EMULATOR_BYTES, SIZE_BYTES_MAX, Host, Share, parse_cpus
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
@@ -198,11 +198,19 @@ def fit(host: Host, demand: Demand) -> Fit | str:
     if free.memory_bytes < EMULATOR_BYTES + (0 if demand.huge_pages else demand.memory_bytes):
         return NO_MEMORY
     # A host that is short of anything gets nothing new.
-    if host.pinned and host.lacks_huge_pages():
+    if host.taken_huge_bytes and host.lacks_huge_pages():
         return NO_MEMORY
-    share = _pinned_share(host, demand, free)
-    if isinstance(share, str):
-        return share
+    pools = _pools(host, demand.memory_bytes) if demand.huge_pages else {}
+    if demand.huge_pages and not pools:
+        return NO_MEMORY
+    if demand.vcpus > _free_vcpus(host, demand):
+        return NO_VCPUS
+    # Only huge pages can leave free processors unusable, so no other demand needs them picked to know its reason.
+    if free.disk_bytes < demand.disk_bytes and not pools:
+        return NO_DISK
+    share = _share_on(host, demand, pools)
+    if share is None:
+        return NO_VCPUS
     if free.disk_bytes < demand.disk_bytes:
         return NO_DISK
     free_bytes = sum(host.free_huge_bytes().values()) if demand.huge_pages else free.memory_bytes
@@ -231,11 +239,13 @@ def refit(host: Host, held: Share, demand: Demand) -> Share:
         elif grows:
             return found.share
     if reason:
-        raise refuse(
-            Reason.NO_ROOM,
-            f"it does not fit on its host {host.node_id}: {reason}{_example(reason, [rest], demand, 'for it')}; ask "
-            "for less, or make room there",
-        )
+        cure = "ask for less, or make room there"
+        if reason not in (NO_MEMORY, NO_VCPUS, NO_DISK):
+            cure = f"wait until `better-compute capacity show {host.node_id}` gives no reason against it"
+        if reason.startswith(CAPABILITY):
+            cure = "upgrade its bcd, or do without"
+        example = _example(reason, [rest], demand, "for it")
+        raise refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {cure}")
     return replace(
         wanted, cpus=held.cpus[: wanted.vcpus], huge_page_bytes=held.huge_page_bytes, numa_node=held.numa_node
     )
@@ -262,7 +272,7 @@ def _why_unavailable(host: Host) -> str:
     # A lock ends the session, and a daemon that may only upgrade reports nothing. So each cause precedes its effect.
     if host.barred:
         return LOCKED
-    if not host.is_connected:
+    if host.away_since_ms is not None:
         return NOT_CONNECTED
     if host.upgrade_only:
         return UPGRADE_ONLY
@@ -300,51 +310,47 @@ def _plain_share(demand: Demand) -> Share:
     )
 
 
-def _pinned_share(host: Host, demand: Demand, free: Amounts) -> Share | str:
-    """Return the share with its processors and huge pages, or which of the two is lacking."""
-    pins = host.terms.vcpu_factor == 1
-    free_cpus = host.free_cpus() if pins else {}
-    # The fullest NUMA node first, so that room for a large guest stays in one piece.
-    numa_nodes = sorted(free_cpus, key=lambda numa: (len(free_cpus[numa]), numa))
-    page_bytes: dict[int | None, int] = {}
-    if demand.huge_pages:
-        choices: Sequence[int | None] = numa_nodes if pins else [None]
-        page_bytes = {numa: size for numa in choices if (size := _page_bytes(host, demand.memory_bytes, numa))}
-        if not page_bytes:
-            return NO_MEMORY
-    if demand.vcpus > _free_vcpus(host, demand, free):
-        return NO_VCPUS
-    share = _plain_share(demand)
-    if not pins:
-        return replace(share, huge_page_bytes=page_bytes[None]) if demand.huge_pages else share
-    # The highest numbers first: processor 0 serves most of the host's own interrupts.
-    for numa in numa_nodes:
-        cpus = tuple(free_cpus[numa][-demand.vcpus :])
-        if len(cpus) == demand.vcpus and not demand.huge_pages:
-            return replace(share, cpus=cpus)
-        if len(cpus) == demand.vcpus and numa in page_bytes:
-            return replace(share, cpus=cpus, huge_page_bytes=page_bytes[numa], numa_node=numa)
-    spanning = [cpu for numa in numa_nodes for cpu in free_cpus[numa]][-demand.vcpus :]
-    if demand.huge_pages or len(spanning) < demand.vcpus:
-        return NO_VCPUS
-    return replace(share, cpus=tuple(sorted(spanning)))
+def _pools(host: Host, memory_bytes: int) -> dict[int | None, int]:
+    """Return where a guest's memory fits into huge pages, each with the largest page that leaves no remainder.
 
-
-def _page_bytes(host: Host, memory_bytes: int, numa_node: int | None) -> int:
-    """Return the largest size of page that the memory fits into without a remainder. 0: there is none."""
+    A guest with processors of its own is bound to one NUMA node. For any other, the only key is None.
+    """
     anywhere = host.free_huge_bytes()
-    sizes = host.free_huge_bytes(numa_node).items()
-    return max(
-        (size for size, free in sizes if min(free, anywhere[size]) >= memory_bytes and memory_bytes % size == 0),
-        default=0,
-    )
+    pools: dict[int | None, int] = {}
+    for numa_node in _numa_choices(host):
+        for page_bytes, free_bytes in sorted(host.free_huge_bytes(numa_node).items()):
+            if min(free_bytes, anywhere[page_bytes]) >= memory_bytes and memory_bytes % page_bytes == 0:
+                pools[numa_node] = page_bytes
+    return pools
 
 
-def _free_vcpus(host: Host, demand: Demand, free: Amounts) -> int:
+def _numa_choices(host: Host) -> list[int | None]:
+    return [numa.numa_node for numa in host.room.processors] if host.terms.vcpu_factor == 1 else [None]
+
+
+def _share_on(host: Host, demand: Demand, pools: Mapping[int | None, int]) -> Share | None:
+    """Return the share with its processors and huge pages. None: too few processors are free beside the pages."""
+    share = _plain_share(demand)
+    if host.terms.vcpu_factor > 1:
+        return replace(share, huge_page_bytes=pools[None]) if pools else share
+    # The fullest NUMA node first, so that room for a large guest stays in one piece.
+    free_cpus = sorted(host.free_cpus().items(), key=lambda item: (len(item[1]), item[0]))
+    for numa_node, free in free_cpus:
+        # The highest numbers first: processor 0 serves most of the host's own interrupts.
+        cpus = tuple(free[-demand.vcpus :])
+        if len(cpus) == demand.vcpus and not pools:
+            return replace(share, cpus=cpus)
+        if len(cpus) == demand.vcpus and numa_node in pools:
+            return replace(share, cpus=cpus, huge_page_bytes=pools[numa_node], numa_node=numa_node)
+    spanning = [cpu for _, free in free_cpus for cpu in free][-demand.vcpus :]
+    return None if pools or len(spanning) < demand.vcpus else replace(share, cpus=tuple(sorted(spanning)))
+
+
+def _free_vcpus(host: Host, demand: Demand) -> int:
     """Return the most vCPUs that this instance could get. No guest has more than its host has processors."""
-    if (demand.dedicated and host.terms.vcpu_factor > 1) or (host.pinned and host.lost_cpus()):
+    if (demand.dedicated and host.terms.vcpu_factor > 1) or host.lost_cpus():
         return 0
-    return min(free.vcpus, host.processors)
+    return min(host.free.vcpus, host.processors)
 
 
 def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "free") -> str:
@@ -382,10 +388,9 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
 def _usable(reason: str, host: Host, demand: Demand) -> int:
     """Return how much the host has of what the reason is about."""
     if reason == NO_VCPUS:
-        return _free_vcpus(host, demand, host.free)
+        return _free_vcpus(host, demand)
     if reason == NO_DISK:
         return host.free.disk_bytes
     if not demand.huge_pages:
         return host.free.memory_bytes
-    numa_nodes: Iterable[int | None] = host.free_cpus() if host.terms.vcpu_factor == 1 else [None]
-    return max((free for numa in numa_nodes for free in host.free_huge_bytes(numa).values()), default=0)
+    return max((free for numa in _numa_choices(host) for free in host.free_huge_bytes(numa).values()), default=0)

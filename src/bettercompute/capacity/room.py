@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -95,47 +95,43 @@ class Host:
     terms: Terms = DEFAULT_TERMS
     room: messages.HostRoom = field(default_factory=messages.HostRoom)
     """From its last signed report. Empty: it has never stated any."""
-    is_connected: bool = True
     is_reported: bool = True
     """`room` was signed in the node's present session."""
     upgrade_only: bool = False
     barred: str = ""
     """`locked`, `revoked`, `quarantined` or `tenant-controlled`; empty: none of them."""
     away_since_ms: int | None = None
-    labels: Mapping[str, str | None] = field(default_factory=dict)
+    """None: it is connected."""
+    labels: dict[str, str] = field(default_factory=dict)
     """Its values for the keys that were asked for. Each comes from the source that the key's name implies."""
     allocations: int = 0
     sold: Amounts = field(default_factory=Amounts)
-    pinned: tuple[Share, ...] = ()
-    """The allocations that have processors of their own or huge pages. `sold` includes them."""
+    dedicated: int = 0
+    """How many of its allocations have processors of their own."""
+    taken_cpus: frozenset[int] = frozenset()
+    taken_huge_bytes: dict[tuple[int, int | None], int] = field(default_factory=dict)
+    """By the size of a page and the NUMA node, which is None for guests that are bound to none."""
 
-    @property
-    def processors(self) -> int:
-        """Return the number of logical processors."""
-        return sum([len(parse_cpus(numa.cpus)) for numa in self.room.processors])
+    processors: int = field(init=False)
+    """The number of logical processors."""
+    total: Amounts = field(init=False)
+    """What may be sold. Reserved huge pages are no room for ordinary guests."""
+    free: Amounts = field(init=False)
+    """A number is negative if the host has returned with less than was sold."""
 
-    @property
-    def total(self) -> Amounts:
-        """Return what may be sold. Reserved huge pages are no room for ordinary guests."""
-        room, terms = self.room, self.terms
-        memory_bytes = room.memory_bytes - terms.keep_memory_bytes
-        for pages in room.huge_pages:
-            memory_bytes -= pages.size_bytes * pages.count
-        return Amounts(
-            self.processors * terms.vcpu_factor,
-            min(max(memory_bytes, 0), SIZE_BYTES_MAX),
-            min(max(room.disk_bytes - terms.keep_disk_bytes, 0), SIZE_BYTES_MAX),
-        )
-
-    @property
-    def free(self) -> Amounts:
-        """Return what is left. A number is negative if the host has returned with less than was sold."""
-        total, sold = self.total, self.sold
-        return Amounts(total[0] - sold[0], total[1] - sold[1], total[2] - sold[2])
+    def __post_init__(self) -> None:
+        room, terms, sold = self.room, self.terms, self.sold
+        self.processors = sum([len(parse_cpus(numa.cpus)) for numa in room.processors])
+        vcpus = self.processors * terms.vcpu_factor
+        reserved_bytes = sum([pages.size_bytes * pages.count for pages in room.huge_pages])
+        memory_bytes = min(max(room.memory_bytes - reserved_bytes - terms.keep_memory_bytes, 0), SIZE_BYTES_MAX)
+        disk_bytes = min(max(room.disk_bytes - terms.keep_disk_bytes, 0), SIZE_BYTES_MAX)
+        self.total = Amounts(vcpus, memory_bytes, disk_bytes)
+        self.free = Amounts(vcpus - sold.vcpus, memory_bytes - sold.memory_bytes, disk_bytes - sold.disk_bytes)
 
     def free_cpus(self) -> dict[int, list[int]]:
         """Return the processors that nobody has to itself, by NUMA node and in rising order."""
-        taken = {cpu for share in self.pinned for cpu in share.cpus}
+        taken = set(self.taken_cpus)
         free: dict[int, list[int]] = {}
         for numa in self.room.processors:
             cpus = [cpu for cpu in parse_cpus(numa.cpus) if cpu not in taken]
@@ -152,20 +148,18 @@ class Host:
         for pages in self.room.huge_pages:
             if pages.size_bytes and numa_node in (None, pages.numa_node):
                 free[pages.size_bytes] += pages.size_bytes * pages.count
-        for share in self.pinned:
-            if share.huge_bytes and (numa_node is None or share.numa_node in (None, numa_node)):
-                free[share.huge_page_bytes] -= share.huge_bytes
+        for (page_bytes, bound_to), taken_bytes in self.taken_huge_bytes.items():
+            if numa_node is None or bound_to in (None, numa_node):
+                free[page_bytes] -= taken_bytes
         return dict(free)
 
     def lacks_huge_pages(self) -> bool:
         """Return whether huge pages were sold that the host does not have."""
-        numa_nodes = {share.numa_node for share in self.pinned if share.huge_bytes}
-        return any(free < 0 for numa in numa_nodes for free in self.free_huge_bytes(numa).values())
+        return any(self.free_huge_bytes(numa)[page_bytes] < 0 for page_bytes, numa in self.taken_huge_bytes)
 
-    def lost_cpus(self) -> set[int]:
+    def lost_cpus(self) -> frozenset[int]:
         """Return the processors that an instance has to itself and the host does not have."""
-        taken = {cpu for share in self.pinned for cpu in share.cpus}
-        return taken and taken.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
+        return self.taken_cpus and self.taken_cpus.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
 
     def shortage(self) -> str:
         """Return what was sold and is not there, such as `2 GiB of memory`. Empty: nothing."""
@@ -173,7 +167,7 @@ class Host:
         if not self.room.runtimes:
             return ""
         free, lost = self.free, self.lost_cpus()
-        if min(free) >= 0 and not self.pinned:
+        if min(free) >= 0 and not lost and not self.taken_huge_bytes:
             return ""
         lacking = (
             (free.memory_bytes < 0, f"{format_size(-free.memory_bytes)} of memory"),
@@ -186,18 +180,21 @@ class Host:
 
     def without(self, share: Share) -> Host:
         """Return the host as it would be without one of its allocations."""
-        pinned = list(self.pinned)
-        if share in pinned:
-            pinned.remove(share)
         vcpus, memory_bytes, disk_bytes = self.sold
-        sold = Amounts(vcpus - share.vcpus, memory_bytes - share.memory_bytes, disk_bytes - share.disk_bytes)
-        return replace(self, allocations=self.allocations - 1, sold=sold, pinned=tuple(pinned))
+        huge = Counter(self.taken_huge_bytes) - Counter({(share.huge_page_bytes, share.numa_node): share.huge_bytes})
+        return replace(
+            self,
+            allocations=self.allocations - 1,
+            sold=Amounts(vcpus - share.vcpus, memory_bytes - share.memory_bytes, disk_bytes - share.disk_bytes),
+            dedicated=self.dedicated - bool(share.cpus),
+            taken_cpus=self.taken_cpus.difference(share.cpus),
+            taken_huge_bytes=dict(huge),
+        )
 
 
 def check_terms(before: Host, after: Host) -> None:
     """Refuse new terms that would take from the host's instances what they were sold."""
-    node_id, factor = before.node_id, after.terms.vcpu_factor
-    dedicated = sum(1 for share in before.pinned if share.cpus)
+    node_id, factor, dedicated = before.node_id, after.terms.vcpu_factor, before.dedicated
     if factor > 1 and before.terms.vcpu_factor == 1 and dedicated:
         raise refuse(
             Reason.CONFLICT,

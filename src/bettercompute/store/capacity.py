@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
 
 from bettercompute.capacity.room import DEFAULT_TERMS, Amounts, Host, Share, Terms
-from bettercompute.delivery.selectors import Requirement
+from bettercompute.delivery.selectors import Requirement, Source
 from bettercompute.protocol import messages
 from bettercompute.store import channels
-from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
 __all__ = [
@@ -125,8 +124,14 @@ async def roomiest(
     queries: Queries, requirements: Sequence[Requirement], *, dedicated: bool, page_size: int
 ) -> list[str]:
     """Return the enabled and connected hosts that meet the requirements and had most free memory when last written."""
+    # Nearly every host has each capability, so a system label narrows little.
+    label = next(
+        (item for item in requirements if item.source is Source.OPERATOR and item.values and not item.negated), None
+    )
     rows = await queries.fetch(
         "capacity.roomiest",
+        label_key=label and label.key,
+        label_values=label and label.values,
         dedicated=dedicated,
         page_size=page_size,
         keys=[item.key for item in requirements],
@@ -145,35 +150,33 @@ async def node_ids(queries: Queries, *, with_others: bool = False) -> tuple[list
 
 async def hosts(queries: Queries, *, node_ids: Sequence[str], label_keys: Collection[str] = ()) -> list[Host]:
     """Return those of the nodes that exist, by id, with their allocations added up and the labels of these keys."""
-    keys = sorted(label_keys)
-    sources = [Requirement(key=key, values=None).source.value for key in keys]
-    rows = await queries.fetch("capacity.hosts", node_ids=list(node_ids), keys=keys, sources=sources)
-    return [
-        Host(
-            node_id=row["node_id"],
-            enabled=bool(row["enabled"]),
-            terms=DEFAULT_TERMS
-            if row["enabled"] is None
-            else Terms(row["vcpu_factor"], row["keep_memory_bytes"], row["keep_disk_bytes"]),
-            room=messages.HostRoom.FromString(row["room"] or b""),
-            is_connected=row["away_since_ms"] is None,
-            is_reported=row["is_reported"],
-            upgrade_only=row["upgrade_only"],
-            barred=row["barred"],
-            away_since_ms=row["away_since_ms"],
-            labels=dict(zip(keys, row["label_values"], strict=True)),
-            allocations=row["allocations"],
-            sold=Amounts(row["vcpus"], row["memory_bytes"], row["disk_bytes"]),
-            pinned=tuple(map(_share, row["pinned"])),
-        )
-        for row in rows
-    ]
+    if not node_ids:
+        return []
+    found = {row["node_id"]: _host(row) for row in await queries.fetch("capacity.hosts", node_ids=list(node_ids))}
+    occupied = [node_id for node_id, host in found.items() if host.allocations]
+    for row in await queries.fetch("capacity.pinned", node_ids=occupied) if occupied else ():
+        host = found[row["node_id"]]
+        host.dedicated += row["dedicated"]
+        host.taken_cpus |= frozenset(map(int, row["cpus"].split()))
+        if row["huge_bytes"]:
+            host.taken_huge_bytes[row["huge_page_bytes"], row["numa_node"]] = row["huge_bytes"]
+    keys: dict[str, list[str]] = {f"{source}_keys": [] for source in Source}
+    for key in sorted(label_keys):
+        keys[f"{Requirement(key=key, values=None).source}_keys"].append(key)
+    for row in await queries.fetch("capacity.labels", node_ids=list(found), **keys) if label_keys else ():
+        key, value = row["key"], row["value"]
+        for node_id in row["node_ids"]:
+            found[node_id].labels[key] = value
+    return list(found.values())
 
 
 async def allocation(queries: Queries, *, allocation_id: str) -> Allocation | None:
     """Return one allocation."""
     row = await queries.fetch_one("capacity.allocation", allocation_id=allocation_id)
-    return None if row is None else Allocation(node_id=row["node_id"], state=row["state"], share=_share(row["share"]))
+    if row is None:
+        return None
+    share = Share(**{name: row[name] for name in Share.__dataclass_fields__} | {"cpus": tuple(row["cpus"])})
+    return Allocation(node_id=row["node_id"], state=row["state"], share=share)
 
 
 async def put_allocation(transaction: Transaction, *, allocation_id: str, node_id: str, share: Share) -> bool:
@@ -191,14 +194,17 @@ async def set_state(transaction: Transaction, *, allocation_id: str, state: str)
     return None if row is None else str(row["node_id"])
 
 
-def _share(record: Sequence[Any]) -> Share:
-    vcpus, memory_bytes, disk_bytes, cpus, huge_bytes, huge_page_bytes, numa_node = record
-    return Share(
-        vcpus=vcpus,
-        memory_bytes=memory_bytes,
-        disk_bytes=disk_bytes,
-        cpus=tuple(map(int, cpus.split())),  # the driver decodes no array within a record
-        huge_bytes=huge_bytes,
-        huge_page_bytes=huge_page_bytes,
-        numa_node=numa_node,
+def _host(row: Row) -> Host:
+    has_row = row["enabled"] is not None
+    return Host(
+        node_id=row["node_id"],
+        enabled=has_row and row["enabled"],
+        terms=Terms(row["vcpu_factor"], row["keep_memory_bytes"], row["keep_disk_bytes"]) if has_row else DEFAULT_TERMS,
+        room=messages.HostRoom.FromString(row["room"] or b""),
+        is_reported=row["is_reported"],
+        upgrade_only=row["upgrade_only"],
+        barred=row["barred"],
+        away_since_ms=row["away_since_ms"],
+        allocations=row["allocations"],
+        sold=Amounts(row["vcpus"], row["memory_bytes"], row["disk_bytes"]),
     )

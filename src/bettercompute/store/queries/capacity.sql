@@ -53,10 +53,14 @@ SELECT node_id FROM node_conditions
  WHERE node_id = ANY (:node_ids::text[]) AND type = :condition AND status = 'true';
 
 -- name: capacity.roomiest
--- other: read; only narrows what a placement reads first. OFFSET 0 sorts first, so that few nodes are looked up
+-- other: read; only narrows what a placement reads first
+-- One label narrows by its index. OFFSET 0 sorts before the other requirements are checked, so few nodes are looked up.
 SELECT c.node_id
-  FROM (SELECT node_id, reported_session_id, free_memory_hint FROM capacity
+  FROM (SELECT node_id, free_memory_hint FROM capacity
          WHERE enabled AND (vcpu_factor = 1 OR NOT :dedicated)
+           AND (:label_key::text IS NULL OR node_id IN (
+                 SELECT l.node_id FROM node_labels l
+                  WHERE l.key = :label_key AND l.value = ANY (:label_values::text[])))
          ORDER BY free_memory_hint DESC, node_id OFFSET 0) c
  CROSS JOIN LATERAL (
        SELECT FROM nodes n
@@ -92,17 +96,7 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
             WHEN n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()) THEN 'locked'
             WHEN n.tenant_controlled THEN 'tenant-controlled'
             ELSE '' END AS barred,
-       ARRAY (SELECT CASE WHEN wanted.source <> 'field'
-                          THEN (SELECT l.value FROM node_labels l
-                                 WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
-                          ELSE CASE wanted.key {node_fields} END END
-                FROM unnest(:keys::text[], :sources::text[]) WITH ORDINALITY AS wanted (key, source, position)
-               ORDER BY wanted.position) AS label_values,
-       sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes,
-       ARRAY (SELECT ROW (a.vcpus, a.memory_bytes, a.disk_bytes, array_to_string(a.cpus, ' '), a.huge_bytes,
-                          a.huge_page_bytes, a.numa_node)
-                FROM allocations a
-               WHERE a.node_id = n.node_id AND a.state <> 'ended' AND (a.cpus <> '{}' OR a.huge_bytes > 0)) AS pinned
+       sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes
   FROM nodes n
   JOIN node_sessions s ON s.node_id = n.node_id
   LEFT JOIN capacity c ON c.node_id = n.node_id
@@ -114,10 +108,30 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
  WHERE n.node_id = ANY (:node_ids::text[])
  ORDER BY n.node_id;
 
+-- name: capacity.pinned
+-- other: read; the processors and huge pages that are taken
+SELECT node_id, huge_page_bytes, numa_node, least(sum(huge_bytes), 4e18)::bigint AS huge_bytes,
+       count(*) FILTER (WHERE cpus <> '{}') AS dedicated, string_agg(array_to_string(cpus, ' '), ' ') AS cpus
+  FROM allocations
+ WHERE node_id = ANY (:node_ids::text[]) AND state <> 'ended' AND (cpus <> '{}' OR huge_bytes > 0)
+ GROUP BY node_id, huge_page_bytes, numa_node;
+
+-- name: capacity.labels
+-- other: read; the nodes that have each value of these keys. A label counts only with the source that its key implies
+SELECT key, value, array_agg(node_id) AS node_ids
+  FROM node_labels
+ WHERE node_id = ANY (:node_ids::text[])
+   AND (source = 'system' AND key = ANY (:system_keys::text[]) OR source = 'operator' AND key = ANY (:operator_keys::text[]))
+ GROUP BY key, value
+ UNION ALL
+SELECT wanted.key, CASE wanted.key {node_fields} END, array_agg(n.node_id)
+  FROM unnest(:field_keys::text[]) AS wanted (key), nodes n
+ WHERE n.node_id = ANY (:node_ids::text[])
+ GROUP BY 1, 2;
+
 -- name: capacity.allocation
 -- other: read
-SELECT node_id, state,
-       ROW (vcpus, memory_bytes, disk_bytes, array_to_string(cpus, ' '), huge_bytes, huge_page_bytes, numa_node) AS share
+SELECT node_id, state, vcpus, memory_bytes, disk_bytes, cpus, huge_bytes, huge_page_bytes, numa_node
   FROM allocations WHERE allocation_id = :allocation_id;
 
 -- name: capacity.put_allocation
