@@ -126,6 +126,7 @@ def create_app(context: ApiContext) -> FastAPI:
         tunnels.router,
         capacity.router,
         instances.router,
+        instances.usage_router,
         instance_views.router,
         images.router,
         networks.router,
