@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -31,6 +32,7 @@ __all__ = ["InstancesPart"]
 _log = structlog.get_logger("bcd.instances")
 
 _MEASURE_S: Final = 60.0
+_FIRST_MEASURE_S: Final = 20.0
 # A report waits so long for further changes, and the next one so long after it.
 _GATHER_S: Final = 0.03
 _REPORT_GAP_S: Final = 0.2
@@ -87,7 +89,9 @@ class InstancesPart:
             await self._end_worker()
             self._hosting, self._room = self._hosting_of(config), None
             self._report_due.set()
-            await self._measure()
+            with contextlib.suppress(TimeoutError):  # a disk that hangs must not keep operators from the node
+                async with asyncio.timeout(_FIRST_MEASURE_S):
+                    await self._measure()
         self._tasks = self._tasks or [
             asyncio.create_task(self._measure_regularly(), name="room"),
             asyncio.create_task(self._report_changes(), name="instance reports"),

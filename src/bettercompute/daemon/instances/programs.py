@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from asyncio.subprocess import PIPE
+from pathlib import Path
 
 from bettercompute.daemon.instances.runtime import InstanceFailed
 
@@ -32,6 +33,9 @@ async def run_program(*argv: str | os.PathLike[str], stdin: bytes = b"", timeout
     except FileNotFoundError:
         raise ProgramFailed(program, "it is not installed on the host: install it") from None
     try:
+        # bcd is protected when memory is short. A tool that reads a customer's image must go before any guest does.
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{process.pid}/oom_score_adj").write_bytes(b"0")  # noqa: ASYNC240 - /proc does not block
         async with asyncio.timeout(timeout_s):
             output, errors = await process.communicate(stdin)
     except TimeoutError:

@@ -129,7 +129,10 @@ def _decode(data: bytes) -> Record:
     values["entry"] = messages.InstanceSpec.FromString(base64.b64decode(values["entry"], validate=True))
     values["phase"] = Phase(values["phase"])
     values["meter"] = _of_known_fields(Meter, values["meter"])
-    return _of_known_fields(Record, values)
+    record = _of_known_fields(Record, values)
+    # A number of the wrong type or size is refused here, and not in each report of the node.
+    messages.InstanceStatus(usage=record.meter.usage(), since_ms=record.since_ms, changed_at_ms=record.done_ms)
+    return record
 
 
 def _of_known_fields(kind: Callable[..., _T], values: Mapping[str, object]) -> _T:

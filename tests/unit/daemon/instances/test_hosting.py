@@ -1,0 +1,94 @@
+"""Which runtime a node lists, what room it states, and which specs it obeys."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from bettercompute.daemon.config import DaemonConfig, parse
+from bettercompute.daemon.instances.hosting import CAPABILITIES, LocalHosting, Means
+from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Status
+from bettercompute.system import system_world
+from tests.unit.daemon.instances.signed_specs import publish, signed_report
+from tests.unit.daemon.instances.worker_bench import entry
+from tests.unit.daemon.inventory.recorded import recorded_host
+from tests.unit.daemon.tunnel_bench import Bench, bench_in
+
+
+def hosting(runtime, config, root=None):
+    means = Means(
+        world=system_world(), boot_id="b", root=lambda: root, config=lambda: config, driver={}.get, keeps_trash=bool
+    )
+    return LocalHosting(runtime, config, means)
+
+
+async def test_the_room_is_that_of_the_machine_and_of_the_file_system_that_will_hold_the_folder(tmp_path):
+    config = DaemonConfig(instances=InstancesSettings(folder=tmp_path / "not" / "yet"))
+    room, storage = await hosting("libvirt-kvm", config, recorded_host(tmp_path / "root", "gpu_server")).measure()
+    assert [(one.numa_node, one.cpus) for one in room.processors] == [(0, "0-1,4-5"), (1, "2-3,6-7")]
+    pages = {(one.numa_node, one.size_bytes): one.count for one in room.huge_pages}
+    assert pages == {(0, 2 << 20): 512, (0, 1 << 30): 16, (1, 2 << 20): 512}
+    assert room.memory_bytes == 2_113_459_212 * 1024
+    assert room.disk_bytes == storage.total_bytes >= storage.available_bytes > 0
+    assert not (tmp_path / "not").exists()
+
+
+def test_a_driver_lists_its_runtime_itself_and_pins_no_processors():
+    served = hosting("libvirt-kvm", DaemonConfig(drivers={"libvirt-kvm": Path("/run/s")}))
+    assert (served.manifests(), set(CAPABILITIES) - set(served.capabilities())) == ([], {"instance.placement"})
+
+
+async def test_a_node_becomes_a_host_when_virsh_is_found_and_signs_its_room_in_each_session(tmp_path):
+    bench = bench_in(tmp_path)
+    bench.config = replace(bench.config, instances=InstancesSettings(folder=tmp_path / "disks"))
+    async with bench.running():
+        assert list(bench.session.hello.drivers) == []
+        assert set(CAPABILITIES).isdisjoint(bench.session.hello.capabilities)
+        (tmp_path / "root/usr/bin").mkdir(parents=True)
+        (tmp_path / "root/usr/bin/virsh").touch()
+        bench.agent.node.reconfigure()
+        for session_id in ("s2", "s3"):
+            bench.session = await bench.gateway.session()
+            hello = bench.session.hello
+            assert list(hello.drivers) == [messages.DriverManifest(name="libvirt-kvm", version="kvm", kind="runtime")]
+            assert set(CAPABILITIES) <= set(hello.capabilities)
+            bench.session.welcome(session_id=session_id)
+            assert (await signed_report(bench)).session_id == session_id
+            bench.session.end(Status.UNAVAILABLE, "go", reason="draining", pushback_ms=1)
+
+
+async def test_an_unsigned_spec_makes_no_instance(tmp_path):
+    config = DaemonConfig(state_dir=tmp_path / "state", instances=InstancesSettings(runtime="files"))
+    async with Bench(config, signed=False).running() as bench:
+        publish(bench, entry())
+        reasons = []
+        while "unsigned" not in reasons:
+            report = await bench.session.frame("status")
+            reasons = [section.reason for section in report.sections]
+        assert list(report.instances) == []
+    assert not (tmp_path / "state/instances").exists()
+
+
+@pytest.mark.parametrize(
+    ("values", "sentence"),
+    [
+        ({"runtime": "qemu"}, "one of libvirt-kvm, files, none; a driver needs its table"),
+        ({"accelerator": "xen"}, "one of kvm, tcg"),
+        ({"folder": "disks"}, "an absolute path"),
+        ({"uplink": 'eth0" accept'}, "the name of a network interface"),
+        ({"closed_networks": ["10.0.0.1/8"]}, "a list of networks"),
+        ({"closed_networks": ["fe80::%x/64"]}, "a list of networks"),
+        ({"keep_deleted_s": -1}, "a whole number from 0"),
+    ],
+)
+def test_a_wrong_setting_is_refused_with_what_is_allowed(values, sentence):
+    with pytest.raises(Refused, match=f"instances.{next(iter(values))} = .*{sentence}"):
+        parse({"instances": values}, path=Path("bcd.toml"))
+
+
+def test_a_driver_may_be_the_runtime():
+    values = {"instances": {"runtime": "qemu", "keep_deleted_s": "2h"}, "drivers": {"qemu": {"socket": "/run/s"}}}
+    assert parse(values, path=Path("bcd.toml")).instances == InstancesSettings(runtime="qemu", keep_deleted_s=7200)
