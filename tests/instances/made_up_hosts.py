@@ -1,5 +1,7 @@
 """Hosts that exist only as rows: connected, enabled, and with a report of their present session."""
 
+import asyncio
+
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.capacity import room
 from bettercompute.store import capacity, nodes
@@ -50,3 +52,11 @@ async def add_host(database, node_id, *, labels=None, claimed=CLAIMED, terms=Non
         await capacity.insert(transaction, node_ids=[node_id])
         await capacity.configure(transaction, node_ids=[node_id], enabled=True, terms=terms or {})
     await report(database, node_id, host_room(**sizes))
+
+
+async def until_waiting(database):
+    """Return when a transaction waits for a lock."""
+    waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    async with asyncio.timeout(30):
+        while not await database.query(waiting):  # noqa: ASYNC110 - PostgreSQL announces no waits
+            await asyncio.sleep(0.01)

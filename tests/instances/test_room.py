@@ -17,11 +17,10 @@ from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import capacity, conditions
 from bettercompute.system import system_world
-from tests.instances.made_up_hosts import GIB, add_host, add_node, host_room, report
+from tests.instances.made_up_hosts import GIB, add_host, add_node, host_room, report, until_waiting
 
 SMALL = Demand(vcpus=1, memory_bytes=GIB - EMULATOR_BYTES, disk_bytes=GIB)
 NUMBERS = itertools.count()
-WAITING = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 
 async def place(database, allocation_id=None, **changes):
@@ -48,12 +47,6 @@ async def set_state(database, allocation_id, node_id, state):
     async with database.transaction() as transaction:
         await room.lock_host(transaction, node_id)
         await room.set_state(transaction, allocation_id, state)
-
-
-async def until_waiting(database, count):
-    async with asyncio.timeout(30):
-        while len(await database.query(WAITING)) < count:
-            pass
 
 
 @pytest.fixture
@@ -95,7 +88,7 @@ async def test_two_requests_for_the_last_room_do_not_both_get_it(database):
     async with database.transaction() as first:
         await room.place(first, SMALL, allocation_id="first")
         second = asyncio.create_task(refusal(database))
-        await until_waiting(database, 1)
+        await until_waiting(database)
     assert await second == "fits nowhere: 1 node. no-memory 1 (h1 has 0 B free)"
 
 
@@ -106,7 +99,7 @@ async def test_a_host_that_was_tried_in_vain_is_not_kept_locked(database):
         async with database.transaction() as first:
             await room.place(first, replace(SMALL, memory_bytes=GIB), allocation_id="first")
             placing = asyncio.create_task(room.place(second, SMALL, allocation_id="second"))
-            await until_waiting(database, 1)
+            await until_waiting(database)
         assert (await placing).node_id == "h2"
         unlocked = await database.query("SELECT node_id FROM capacity FOR NO KEY UPDATE SKIP LOCKED")
         assert [row["node_id"] for row in unlocked] == ["h1"]
@@ -118,7 +111,7 @@ async def test_requests_that_come_together_spread_out(database):
     async with database.transaction() as first:
         assert (await room.place(first, SMALL, allocation_id="first")).node_id == "h1"
         second = asyncio.create_task(place(database))
-        await until_waiting(database, 1)
+        await until_waiting(database)
     assert (await second).node_id == "h2"
 
 
@@ -262,7 +255,7 @@ async def test_a_node_with_allocations_is_not_forgotten(database, context):
     async with database.transaction() as transaction:
         await room.place(transaction, SMALL, allocation_id="a")
         forgetting = asyncio.create_task(node_services.forget(context, node_id="h1", forgotten_by="admin"))
-        await until_waiting(database, 1)
+        await until_waiting(database)
     with pytest.raises(Refused, match=r"node h1 has 1 instance: delete what `better-compute instances list --node h1`"):
         await forgetting
     await set_state(database, "a", "h1", "ending")

@@ -15,14 +15,16 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Body, NodeId, Storable
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
+from bettercompute.api.instances import PlacingRequest
 from bettercompute.api.paging import Page, SelectorText
 from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity import placement
 from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
 from bettercompute.delivery import selectors
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.capacity import hosts
+from bettercompute.services.capacity import hosts, room
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
+from bettercompute.services.instances import networks
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store.database import Queries, Transaction
 
@@ -31,6 +33,9 @@ __all__ = ["router"]
 # A tag gets the copy as it is for this many times as long as reading it took. So however many consoles poll, they cost
 # a twentieth of a core.
 _AGE_PER_READ: Final = 20
+
+# The most nodes that a preview names for one reason.
+_NAMED_MAX: Final = 10_000
 
 _Size = Annotated[int, Field(ge=0, le=SIZE_BYTES_MAX)]
 
@@ -107,6 +112,27 @@ class ChangedHosts(BaseModel):
     items: list[CapacityShape]
     approval_batch_id: str | None = None
     """The batch that approvers must sign before the hosts take instances."""
+
+
+class ReasonShape(BaseModel):
+    """The nodes that one reason speaks against."""
+
+    count: int
+    node_ids: list[str]
+    """The first 10,000."""
+
+
+class PlacementPreview(BaseModel):
+    """Where an instance would go now."""
+
+    node_id: str | None
+    """Null: a create would be refused."""
+    text: str
+    """The choice or the refusal in one line."""
+    fits: int
+    """How many hosts have room for it."""
+    reasons: dict[str, ReasonShape]
+    """The other nodes, by the first reason against them."""
 
 
 class _HostsCopy:
@@ -213,6 +239,28 @@ async def disable_hosts(
         return ChangedHosts(items=await _shapes(transaction, node_ids))
 
     return await once(ChangedHosts, work)
+
+
+@router.post("/preview")
+async def preview_placement(
+    request: PlacingRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+) -> PlacementPreview:
+    """Say where an instance of this size would go, and why not elsewhere. Nothing is changed or held."""
+    _refuse_customer(caller)
+    await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
+    outcome = await room.preview(context.database, await request.demand(context, caller))
+    exhausted = await networks.why_exhausted(context.database, request.network) if outcome.fits else ""
+    return PlacementPreview(
+        node_id=outcome.fits[0].node_id if outcome.fits and not exhausted else None,
+        text=exhausted or outcome.text,
+        fits=len(outcome.fits),
+        reasons={
+            reason: ReasonShape(count=len(against), node_ids=[host.node_id for host in against[:_NAMED_MAX]])
+            for reason, against in outcome.against.items()
+        },
+    )
 
 
 @router.get("/{node_id}")

@@ -18,7 +18,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
 
-__all__ = ["DEFAULT", "add", "adopt", "check_free", "lease", "release", "remove", "requirements"]
+__all__ = ["DEFAULT", "add", "adopt", "lease", "release", "remove", "requirements", "why_exhausted"]
 
 DEFAULT: Final = "nat"
 """The network of an instance that names none."""
@@ -63,11 +63,13 @@ async def requirements(queries: Queries, name: str) -> tuple[selectors.Requireme
     return selectors.parse(network.selector) if network.selector else ()
 
 
-async def check_free(queries: Queries, name: str) -> None:
-    """Raise NO_ROOM if `lease` would."""
+async def why_exhausted(queries: Queries, name: str) -> str:
+    """Return the refusal that `lease` would raise for want of an address. Empty: it has one of each family."""
     network = await _existing(queries, name)
     for ranges in network.families:
-        await _next_lease(queries, ranges, name=name)
+        if await _next_lease(queries, ranges) is None:
+            return _exhausted(name, ranges)
+    return ""
 
 
 async def lease(transaction: Transaction, name: str, *, instance_id: str) -> messages.InstanceNetwork:
@@ -81,10 +83,13 @@ async def lease(transaction: Transaction, name: str, *, instance_id: str) -> mes
         raise _no_network(name)
     leased = []
     for ranges in network.families:
-        found = await _next_lease(transaction, ranges, name=name)
-        # Only `adopt` can have come between, because it does not lock the network.
-        while not await networks.take(transaction, found, network=name, instance_id=instance_id):
-            found = await _next_lease(transaction, ranges, name=name)
+        while True:
+            found = await _next_lease(transaction, ranges)
+            if found is None:
+                raise refuse(Reason.NO_ROOM, _exhausted(name, ranges))
+            # Only `adopt` can have taken it meanwhile, because it does not lock the network.
+            if await networks.take(transaction, found, network=name, instance_id=instance_id):
+                break
         leased.append(addresses.guest_address(found))
     return messages.InstanceNetwork(
         name=name,
@@ -114,7 +119,7 @@ async def release(transaction: Transaction, instance_id: str) -> None:
     await networks.release(transaction, instance_id=instance_id)
 
 
-async def _next_lease(queries: Queries, ranges: Sequence[Range], *, name: str) -> Lease:
+async def _next_lease(queries: Queries, ranges: Sequence[Range]) -> Lease | None:
     """Return a lease that nobody has had, or else the one that has been free for longest.
 
     Name servers, block lists and firewalls remember an address, so the next customer should get it as late as possible.
@@ -135,10 +140,13 @@ async def _next_lease(queries: Queries, ranges: Sequence[Range], *, name: str) -
                 is_full = await networks.known(queries, first=one.lease(low), last=one.lease(middle)) > middle - low
                 low, high = (middle + 1, high) if is_full else (low, middle)
             return one.lease(low)
-    raise refuse(
-        Reason.NO_ROOM,
+    return None
+
+
+def _exhausted(name: str, ranges: Sequence[Range]) -> str:
+    return (
         f"the network {name} has no free IPv{ranges[0].version} address: all {sum(one.count for one in ranges)} are "
-        "in use; delete an instance, or add a network with `better-compute networks add`",
+        "in use; delete an instance, or add a network with `better-compute networks add`"
     )
 
 
