@@ -489,7 +489,7 @@ async def _with_password(
 ) -> PasswordShape:
     """Run work that takes a password's hash, and add the password to the answer after that has been stored."""
     password = new_password(context.world.ids.random_bytes)
-    answers: list[InstanceShape] = Field(default_factory=list)
+    answers: list[InstanceShape] = []
 
     async def hashed(transaction: Transaction) -> InstanceShape:
         answers.append(instance_shape(await work(transaction, shadow_hash=password.shadow_hash), caller))

@@ -128,6 +128,10 @@ def _winner(
         raise _refuse("its entry is more than 2 hours ahead of the database's clock")
     if (theirs.instance_id, theirs.allocation_id) != (status.instance_id, status.allocation_id):
         raise _refuse("its entry has other ids")
+    if row is not None and theirs.state == messages.INSTANCE_STATE_DELETED:
+        entry = messages.InstanceSpec.FromString(row.entry.SerializeToString())
+        entry.state, entry.changed_at_ms = theirs.state, theirs.changed_at_ms
+        return entry
     entries.check_entry(theirs)
     # The entry goes into a signed spec, and the broker gives a host the secrets that its spec names.
     if not all(ref.startswith(secret_prefix) for ref in (theirs.user_data_ref, theirs.password_ref) if ref):

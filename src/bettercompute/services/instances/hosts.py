@@ -46,11 +46,15 @@ async def note_reports(transaction: Transaction, statements: Sequence[messages.A
     of_hosts = {body.node_id: body for body in statements if body.HasField("room")}
     if not of_hosts:
         return
-    with_instances = [node_id for node_id, body in of_hosts.items() if body.instances]
-    # A restored database may have forgotten that a node hosts instances. Only an admin enables it again.
-    if with_instances:
-        await capacity.insert(transaction, node_ids=with_instances)
-    await room.mark(transaction, list(of_hosts))
+    enabled_once = {row.node_id for row in await capacity.lock(transaction, node_ids=list(of_hosts))}
+    if enabled_once:
+        await room.mark(transaction, sorted(enabled_once))
+    # A restored database may have forgotten a host. But root on any node could claim the same, so an admin decides.
+    for node_id in sorted(of_hosts.keys() - enabled_once):
+        if of_hosts[node_id].instances:
+            cure = f"`better-compute capacity enable {node_id}` takes them in"
+            message = f"it has instances that the database does not know: if that was restored, {cure}"
+            await _set_condition(transaction, node_id, reason="not-enabled", message=message)
 
 
 async def reconcile(context: ServiceContext, transaction: Transaction, node_id: str) -> None:
