@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.api import spec_json
-from bettercompute.capacity import addresses
+from bettercompute.capacity import addresses, entries, rules
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import profile
 from bettercompute.cli.instances import guest_files
@@ -670,6 +670,13 @@ TARGETS = {
         lambda: [b"203.0.113.8/29", b"10.0.0.5-10.0.1.9", b"2001:db8::/48", b"2001:db8::1:0 - 2001:db8::9:ffff"],
     ),
     "ssh_key_file": Target(ssh_key_file, lambda: [test_guest_files.KEY.encode(), test_guest_files.RFC_4716.encode()]),
+    "network_rule": Target(
+        lambda data: rules.format_rule(rules.parse_rule(_text(data))),
+        lambda: [b"tcp/80", b"udp/6000-6100@203.0.113.0/24", b"all@2001:db8::/32"],
+    ),
+    "authorized_keys": Target(
+        lambda data: entries.parse_ssh_keys([_text(data)]), lambda: [test_guest_files.KEY.encode()]
+    ),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(
         database_address,

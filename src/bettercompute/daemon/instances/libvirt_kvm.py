@@ -23,6 +23,7 @@ from bettercompute.daemon.instances.folders import checked_id, file_errors, fold
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import Guest, GuestState, InstanceFailed, Plan, RuntimeDown
 from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.pki.durable_files import LocalFiles
 
 __all__ = ["LibvirtKvm"]
 
@@ -32,6 +33,7 @@ _KVM = Path("/dev/kvm")
 # Not in the instance's folder, whose path may be too long for a socket.
 _SERIAL_SOCKETS = Path("/run/bcd-instances")
 _SERIAL_LOG = "serial.log"
+_DEFINITION = "domain.xml"
 
 # Allocating and clearing the memory of a large guest takes minutes.
 _START_TIMEOUT_S = 600
@@ -61,9 +63,9 @@ class LibvirtKvm:
     async def start(self, plan: Plan) -> None:
         """Define the domain and start it, unless it runs."""
         allocation_id = plan.entry.allocation_id
-        xml = await asyncio.to_thread(self._definition, plan)
+        definition = await asyncio.to_thread(self._write_definition, plan)
         try:
-            await _virsh("define", "/dev/stdin", stdin=xml.encode())
+            await _virsh("define", os.fspath(definition))
             self._ours[allocation_id] = True
             # libvirt-guests may have saved the guest's memory at a shutdown. That does not fit disks that have changed.
             start = ("start", domain_uuid(allocation_id), "--force-boot")
@@ -71,7 +73,7 @@ class LibvirtKvm:
         except ProgramFailed as failure:
             raise _start_failure(failure.problem, self._settings.folder) from None
 
-    def _definition(self, plan: Plan) -> str:
+    def _write_definition(self, plan: Plan) -> Path:
         if self._settings.accelerator == "kvm" and not _KVM.exists():
             raise _no_kvm(f"the host has no {_KVM}")
         folder = folder_of(self._settings.folder, plan.entry.allocation_id)
@@ -79,13 +81,15 @@ class LibvirtKvm:
             make_folder(folder)
             # libvirtd creates the socket and hands it to QEMU, so only root needs to get in.
             make_folder(_SERIAL_SOCKETS, 0o700)
-            return domain_xml(
+            xml = domain_xml(
                 plan,
                 accelerator=self._settings.accelerator,
                 serial_socket=_SERIAL_SOCKETS / plan.entry.allocation_id,
                 serial_log=folder / _SERIAL_LOG,
                 direct_io=_has_direct_io(plan.disks[0].path),
             )
+            LocalFiles().write_synced(folder / _DEFINITION, xml.encode())
+        return folder / _DEFINITION
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
         """Press the power button. With `force`, cut the power and remove the domain; its serial log stays."""
@@ -179,10 +183,10 @@ class LibvirtKvm:
             return await asyncio.to_thread(_read_end, path, last_bytes)
 
 
-async def _virsh(*arguments: str, stdin: bytes = b"", unless: str = "", timeout_s: float = 60) -> str:
+async def _virsh(*arguments: str, unless: str = "", timeout_s: float = 60) -> str:
     """Run one command. An error that matches `unless` means that there was nothing to do."""
     try:
-        return await run_program(*_VIRSH, *arguments, stdin=stdin, timeout_s=timeout_s)
+        return await run_program(*_VIRSH, *arguments, timeout_s=timeout_s)
     except ProgramFailed as failure:
         if _DOWN.search(failure.problem):
             raise _down(failure) from None
