@@ -23,8 +23,18 @@ _PAST_TENSES = {
     "add": "added", "approve": "approved", "begin": "began", "cancel": "cancelled", "create": "created",
     "delete": "deleted", "drain": "drained", "end": "ended", "forget": "forgot", "join": "admitted",
     "label": "labelled", "lock": "locked", "pause": "paused", "provision": "provisioned", "refuse": "refused",
-    "remove": "removed", "resume": "resumed", "revoke": "revoked", "set": "set", "unlock": "unlocked",
+    "rebuild": "rebuilt", "remove": "removed", "restart": "restarted", "resume": "resumed", "revoke": "revoked",
+    "set": "set", "start": "started", "stop": "stopped", "unlock": "unlocked",
 }  # fmt: skip
+# Actions that the verb alone would not describe. `{}` is the target's name.
+_PHRASES = {
+    "capacity.disable": "disabled {} for new instances",
+    "capacity.enable": "enabled {} for instances",
+    "capacity.lost": "gave up the instances of {}",
+    "instance.password": "set a new password in instance {}",
+    "instance.rescue": "switched the rescue system of instance {}",
+    "instance.set": "changed instance {}",
+}
 
 router = APIRouter(prefix="/v1/audit", tags=["audit"])
 
@@ -112,6 +122,8 @@ def _sentence(entry: Entry, details: dict[str, Any]) -> str:
         said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
     elif entry.action == "request.refused":
         said = f"tried {details['request']}"
+    elif entry.action in _PHRASES:
+        said = _PHRASES[entry.action].format(name)
     elif subject == noun and verb in _PAST_TENSES:
         said = f"{_PAST_TENSES[verb]} {noun} {name}"
     else:
