@@ -34,6 +34,7 @@ from bettercompute.daemon.status.systemd import SystemdNotifier
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates
 from bettercompute.protocol.statuses import Reason
+from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.sim.bcd_parts import FillableDisk, SimulatedHandler
 from bettercompute.testing.sim.machine import SimulatedClock, make_world
 from bettercompute.testing.sim.node import DURATIONS_S, EVENT_TYPE, SimulatedNodeParts
@@ -75,6 +76,8 @@ class BcdNode:
     """For a second daemon: the node whose state folder it shares."""
     rival: BcdNode | None = None
     """A second daemon on this node's folder."""
+    host: MemoryHost | None = None
+    """Its guests and their disks. None: it hosts no instances."""
 
     @classmethod
     def make(cls, node_id: str, *, parts: SimulatedNodeParts, clock: SimulatedClock) -> BcdNode:
@@ -212,6 +215,7 @@ class BcdNode:
             root=lambda: replace(HostRoot.live(), folder=self.root),
             handlers=handlers,
             dial=functools.partial(self._dial, world.clock),
+            instance_host=self.host,
         )
         return Agent(
             parts,
@@ -276,6 +280,8 @@ class BcdNode:
         self._end()
         if reboot:
             self.boots += 1
+            if self.host is not None:
+                self.host.reboot()
             (self.root / "proc/sys/kernel/random/boot_id").write_text(f"boot-{self.boots}\n")
         self.start()
 

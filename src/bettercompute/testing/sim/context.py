@@ -15,6 +15,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.store.database import Database
 from bettercompute.store.signing import Signing
 from bettercompute.testing.sim import ledger
+from bettercompute.testing.sim.check_instances import InstanceRules
 from bettercompute.testing.sim.check_rollouts import RolloutRules
 from bettercompute.testing.sim.cluster import Cluster, GatewayHost, WorkerHost
 from bettercompute.testing.sim.fleet import Registrar
@@ -68,6 +69,10 @@ class SimulationContext:
     running_faults: set[asyncio.Future[None]] = field(default_factory=set)
     certificate_ends: dict[str, int] = field(default_factory=dict)
     """The expiry of each issued certificate by serial, including those that a restored database has lost."""
+    instances: InstanceRules = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.instances = InstanceRules(self.ledger, self.violations)
 
     @property
     def services(self) -> ServiceContext:
@@ -156,3 +161,4 @@ class SimulationContext:
             self.trace.update(f"{self.server.now_ms()} {client} {changes}".encode())
             self.transactions.judge(client, changes)
             self.rollouts.judge(client, changes)
+            self.instances.judge(client, changes)

@@ -43,6 +43,7 @@ def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
         *_events(context),
         *_sessions(context),
         *context.rollouts.unsettled(),
+        *context.instances.unsettled(),
     ]
 
 

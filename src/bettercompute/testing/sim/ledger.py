@@ -66,6 +66,8 @@ WATCHED = (
     WatchedTable("rollouts", ("rollout_id",), ("type", "state", "at_once", "failures_max"), ("ended_at",)),
     WatchedTable("workflows", ("rollout_id", "subject"), ("state", "reason", "command_id", "forgiven")),
     WatchedTable("node_specs", ("node_id", "generation"), ("why",)),
+    WatchedTable("allocations", ("allocation_id",), ("node_id", "state", "memory_bytes")),
+    WatchedTable("instances", ("instance_id",), ("allocation_id", "state", "reason")),
 )
 _BY_TABLE = {watched.table: watched for watched in WATCHED}
 

@@ -65,6 +65,8 @@ class Work:
     spec_every_s: float = 30
     abandon_every_s: float = 120
     rollout_every_s: float = 0
+    instance_every_s: float = 0
+    """It makes each daemon a host of instances, which needs `signing`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,6 +132,8 @@ def parse(text: str, *, name: str) -> Scenario:
     scenario = Scenario(name=name, **tables)
     if not scenario.fleet.nodes + scenario.fleet.daemons:
         raise refuse(Reason.BAD_REQUEST, f"scenario {name} has neither nodes nor daemons: there is nothing to check")
+    if scenario.work.instance_every_s and not (scenario.fleet.daemons and scenario.fleet.signing):
+        raise refuse(Reason.BAD_REQUEST, f"scenario {name} has instances: give [fleet] daemons and `signing = true`")
     return scenario
 
 

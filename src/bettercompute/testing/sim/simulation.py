@@ -18,8 +18,17 @@ from bettercompute.gateway.config import GatewayConfig
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import channels
 from bettercompute.store.limits import SERVER_LIMITS
+from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.postgres import MEMORY
-from bettercompute.testing.sim import convergence, final_checks, ledger, operator_faults, rollout_work, work
+from bettercompute.testing.sim import (
+    convergence,
+    final_checks,
+    instance_work,
+    ledger,
+    operator_faults,
+    rollout_work,
+    work,
+)
 from bettercompute.testing.sim.bcd_node import BcdNode
 from bettercompute.testing.sim.check_logs import watch_log
 from bettercompute.testing.sim.check_rollouts import RolloutRules
@@ -47,6 +56,8 @@ CHANNELS = (
     channels.FINISHED,
     channels.TRUST,
     channels.GATEWAYS,
+    channels.HOST_REPORTS,
+    channels.CAPACITY,
     ledger.CHANNEL,
 )
 
@@ -110,6 +121,7 @@ async def _run(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> Outc
         with watch_log(context.violations):
             await context.registrar.publish(context.operator)
             _populate(context)
+            await instance_work.enable_hosts(context)
             settled_s = await _phases(context)
             violations = tuple(context.violations.found)
             await _end_processes(context)
@@ -208,7 +220,7 @@ def _populate(context: SimulationContext) -> None:
             lease_in_thread=False,
         )
         context.cluster.start_gateway(context.cluster.add_gateway(config))
-    if context.scenario.work.rollout_every_s:
+    if context.scenario.work.rollout_every_s or context.scenario.work.instance_every_s:
         context.cluster.trust_domain = context.services.trust_domain
     for number in range(1, fleet.workers + 1):
         context.cluster.start_worker(context.cluster.add_worker(f"worker{number}"))
@@ -217,7 +229,12 @@ def _populate(context: SimulationContext) -> None:
         context.nodes.append(FakeNode(joined, context.node_parts, SimulatedClock(loop)))
     context.frames.checks_signatures = {f"d{number}" for number in range(1, fleet.daemons + 1)}
     for number in range(1, fleet.daemons + 1):
-        context.nodes.append(BcdNode.make(f"d{number}", parts=context.node_parts, clock=SimulatedClock(loop)))
+        daemon = BcdNode.make(f"d{number}", parts=context.node_parts, clock=SimulatedClock(loop))
+        context.nodes.append(daemon)
+        if context.scenario.work.instance_every_s:
+            daemon.host = context.instances.hosts[daemon.node_id] = MemoryHost(daemon.clock)
+            # Slow enough for a crash or a newer entry to come in the middle of a step.
+            daemon.host.delays_s = {"copy": 4, "start": 1, "stop": 1, "discard": 0.5, "write": 0.05}
     for node in context.nodes:
         node.start()
 
@@ -231,6 +248,7 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(work.abandon_for_ever(context)),
         context.operator_process.spawn(work.specs_for_ever(context)),
         context.operator_process.spawn(rollout_work.begin_for_ever(context)),
+        context.operator_process.spawn(instance_work.change_for_ever(context)),
         context.operator_process.spawn(work.rejoin_expired_for_ever(context)),
     ]
     await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))

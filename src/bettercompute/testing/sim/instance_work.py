@@ -1,0 +1,107 @@
+"""The operator of a simulation's instances, who asks for more than fits, and the mishaps of their hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from functools import partial
+
+from bettercompute.capacity.changes import Settings
+from bettercompute.errors import BetterComputeError
+from bettercompute.services.capacity import hosts
+from bettercompute.services.instances import images, lifecycle, lookup
+from bettercompute.store.database import Transaction
+from bettercompute.store.images import NewImage
+from bettercompute.testing.sim.context import OPERATOR, SimulationContext
+
+__all__ = ["change_for_ever", "enable_hosts"]
+
+_IMAGE = NewImage(name="sim", url="https://images.invalid/sim", sha256=bytes(32), format="raw", created_by=OPERATOR)
+# A host sells 60 GiB, so it is full after a few.
+_MEMORY_GIB = (8, 16, 24)
+_VERBS = ("start", "stop", "stop", "restart", "rebuild", "resize", "delete", "delete")
+_CREATE_SHARE = 0.4
+
+
+async def enable_hosts(context: SimulationContext) -> None:
+    """Enable the nodes that can host instances, and add an image."""
+    if context.instances.hosts:
+        async with context.operator.transaction() as transaction:
+            await hosts.enable(
+                context.services, transaction, list(context.instances.hosts), terms={}, asked_by=OPERATOR
+            )
+            await images.add(context.services, transaction, _IMAGE)
+
+
+async def change_for_ever(context: SimulationContext) -> None:
+    """Create, change and delete instances, and check the hosts each second."""
+    if context.instances.hosts:
+        await asyncio.gather(_ask(context), _disturb(context), _look(context))
+
+
+async def _ask(context: SimulationContext) -> None:
+    rng, asker = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
+    for number in itertools.count(1):
+        await asyncio.sleep(rng.expovariate(1 / context.scenario.work.instance_every_s))
+        living = [key for (key,), row in sorted(context.ledger.rows["instances"].items()) if row["state"] != "deleted"]
+        size = Settings(memory_bytes=rng.choice(_MEMORY_GIB) << 30)
+        verb = "create" if not living or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
+        subject = f"vm{number}" if verb == "create" else rng.choice(living)
+        try:
+            await context.operator.retrying(partial(_request, context, asker, verb=verb, subject=subject, size=size))
+        except BetterComputeError as error:
+            context.log(f"{verb} {subject} is refused: {error.message}")
+            context.frames.met[f"instance-{error.reason or 'unanswered'}"] += 1
+        else:
+            context.log(f"{verb} {subject}")
+            context.frames.met[f"instance-{verb}"] += 1
+
+
+async def _request(
+    context: SimulationContext,
+    asker: lifecycle.Asker,
+    transaction: Transaction,
+    *,
+    verb: str,
+    subject: str,
+    size: Settings,
+) -> None:
+    if verb == "create":
+        await lifecycle.create(
+            asker, transaction, name=subject, image=_IMAGE.name, settings=size, placing=lifecycle.Placing()
+        )
+        return
+    instance = await lookup.find(transaction, subject)
+    if verb == "resize":
+        await lifecycle.update(asker, transaction, instance, size)
+    elif verb == "rebuild":
+        await lifecycle.rebuild(asker, transaction, instance)
+        context.instances.rebuilds[instance.entry.allocation_id] += 1
+    else:
+        await lifecycle.change(asker, transaction, instance, verb)
+        if verb == "delete":
+            context.instances.deletes.add(instance.entry.allocation_id)
+
+
+async def _disturb(context: SimulationContext) -> None:
+    """Let guests crash, turn themselves off or ignore the power button, and let runtimes go away for a while."""
+    rng = context.rng
+    while True:
+        await asyncio.sleep(rng.expovariate(1 / (5 * context.scenario.work.instance_every_s)))
+        node_id, host = rng.choice(sorted(context.instances.hosts.items()))
+        if host.running() and rng.random() < 0.75:
+            mishap = rng.choice([host.crash, host.turn_off, host.deaf.add])
+            mishap(rng.choice(sorted(host.running())))
+            continue
+        context.log(f"the runtime of {node_id} is down")
+        host.runtime_down = True
+        try:
+            await asyncio.sleep(rng.uniform(1, 20))
+        finally:
+            host.runtime_down = False
+
+
+async def _look(context: SimulationContext) -> None:
+    while True:
+        await asyncio.sleep(1)
+        context.instances.look()
