@@ -8,11 +8,14 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_interface, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
+from bettercompute.capacity.addresses import lease_of, parse_range
 from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.errors import Refused
 from bettercompute.protocol import messages
+from bettercompute.text.quoting import shown
 
 __all__ = ["TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
 
@@ -22,10 +25,6 @@ Prefix = IPv4Network | IPv6Network
 TAP_PREFIX: Final = "bcvm"
 _INTERFACE_CHARS_MAX: Final = 15
 _MAC_ADDRESS: Final = re.compile(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
-_PREFIX_LENGTHS: Final = {4: (31,), 6: (64, 112)}
-_NOT_UNICAST: Final = tuple(
-    map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/8", "fe80::/10", "ff00::/8"))
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +65,7 @@ def card_of(entry: messages.InstanceSpec) -> Card:
             raise ValueError(f"it has {len(entry.networks)} networks, and needs exactly one")
         network = entry.networks[0]
         if network.mac_address and not _MAC_ADDRESS.fullmatch(network.mac_address.lower()):
-            raise ValueError(f"{network.mac_address!r} is not a unicast MAC address")
+            raise ValueError(f"{shown(network.mac_address)} is not a unicast MAC address")
         routed = dict(map(_address, network.addresses))
         if not routed or len({address.version for address in routed}) != len(network.addresses):
             raise ValueError("it needs one IPv4 address, one IPv6 address, or one of each")
@@ -81,34 +80,28 @@ def card_of(entry: messages.InstanceSpec) -> Card:
             ssh_host_only=entry.ssh_host_only,
             bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
         )
-    except ValueError as error:
+    except (ValueError, Refused) as error:
         raise InstanceFailed(
             "invalid-network", f"the host cannot use the instance's network: {error}; correct it, or create it again"
         ) from None
 
 
 def _address(text: str) -> tuple[Address, Prefix]:
-    interface = ip_interface(_without_zone(text))
-    lengths = _PREFIX_LENGTHS[interface.version]
-    if interface.network.prefixlen not in lengths:
-        raise ValueError(f"the prefix length of {text} is not {' or '.join(map(str, lengths))}")
-    if any(interface.ip in reserved for reserved in _NOT_UNICAST):
-        raise ValueError(f"{text} is a loopback, link-local, multicast or reserved address")
-    return interface.ip, ip_network(interface.ip) if interface.version == 4 else interface.network
+    lease = lease_of(text)
+    if lease is None:
+        raise ValueError(f"{shown(text)} is not an IPv4 address with /31, nor an IPv6 address with /64 or /112")
+    parse_range(str(lease))  # Refuses what no router forwards.
+    return ip_address(text.partition("/")[0]), lease
 
 
 def _rule(rule: messages.NetworkRule) -> Rule:
     if rule.protocol not in ("", "tcp", "udp", "icmp"):
-        raise ValueError(f"the protocol {rule.protocol!r} is not tcp, udp or icmp")
+        raise ValueError(f"the protocol {shown(rule.protocol)} is not tcp, udp or icmp")
     ports = (rule.port_min, rule.port_max or rule.port_min) if rule.port_min or rule.port_max else None
     if ports and (rule.protocol == "icmp" or not 1 <= ports[0] <= ports[1] <= 0xFFFF):
         raise ValueError(f"{ports[0]}-{ports[1]} is not a range of TCP or UDP ports")
-    peers = tuple(ip_network(_without_zone(text), strict=False) for text in rule.cidrs)
+    # Python takes any text after `%` as the zone of an IPv6 address, and prints it again.
+    if any("%" in text for text in rule.cidrs):
+        raise ValueError("an address of a rule has a zone")
+    peers = tuple(ip_network(text, strict=False) for text in rule.cidrs)
     return Rule(peers=peers, protocol=rule.protocol, ports=ports, allow=rule.allow)
-
-
-def _without_zone(text: str) -> str:
-    """Python takes any text after `%` as the zone of an IPv6 address, and prints it again."""
-    if "%" in text:
-        raise ValueError(f"the address {text!r} has a zone")
-    return text

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from ipaddress import ip_address, ip_network
@@ -24,6 +25,7 @@ from bettercompute.daemon.instances.network.routing import (
     Interface,
     Routing,
     interface_towards,
+    is_held,
     new_tap,
     proxy_command,
     read_routing,
@@ -69,7 +71,7 @@ class HostNetwork:
         self, settings: InstancesSettings, *, metadata_listen: str, resolver_files: Sequence[Path] = _RESOLVER_FILES
     ) -> None:
         self._uplink = settings.uplink
-        self._closed = tuple(ip_network(text, strict=False) for text in settings.closed_networks)
+        self._closed = tuple(ip_network(re.sub("%[^/]*", "", text), strict=False) for text in settings.closed_networks)
         self._metadata = _metadata_service(metadata_listen)
         self._resolver_files = resolver_files
         self._kernel = kernel_settings.KernelSettings(settings.folder / "kernel-settings.json")
@@ -78,6 +80,7 @@ class HostNetwork:
         self._cards: dict[str, Card] | None = None
         self._applied = False
         self._ruleset: nftables.Ruleset | None = None
+        self._ruled: tuple[dict[str, Card] | None, nftables.Surroundings] | None = None
         self._began = asyncio.Event()
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
@@ -90,28 +93,29 @@ class HostNetwork:
         async with self._lock:
             if cards == self._cards and self._applied:
                 return
-            self._cards, self._applied = cards, False
+            first, self._cards, self._applied = self._cards is None, cards, False
             with _as_failure():
                 if cards or self._kernel.in_use():
                     self._began.set()
-                    await self._enforce(await self._look())
+                    if first and self._kernel.in_use():
+                        await self._repair()
+                    else:
+                        await self._enforce(await self._look())
             self._applied = True
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         """Give a guest its tap and routes, and answer for its addresses. Unless it runs, they must be free."""
         card = card_of(entry)
         with _as_failure():
-            routing = await self._look()
-            tap = routing.interfaces.get(card.tap)
-            running = tap is not None and tap.carrier
-            try:
-                if not running:
-                    await _check_addresses(card, routing)
-                async with self._lock:
-                    await self._connect(card, running=running)
-            except (InstanceFailed, OSError):
-                await self._remove(card.tap, even_if_held=False)
-                raise
+            # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
+            if card.tap not in _counters() or not await is_held(card.tap):
+                try:
+                    await _check_addresses(card, await self._look())
+                    async with self._lock:
+                        await self._connect(card)
+                except (InstanceFailed, OSError):
+                    await self._remove(card.tap, even_if_held=False)
+                    raise
         return Tap(name=card.tap, mac_address=card.mac_address)
 
     async def detach(self, entry: messages.InstanceSpec) -> None:
@@ -177,20 +181,19 @@ class HostNetwork:
     async def _look(self) -> Routing:
         return await read_routing(uplink=self._uplink, ipv6=kernel_settings.has_ipv6())
 
-    async def _connect(self, card: Card, *, running: bool) -> None:
+    async def _connect(self, card: Card) -> None:
         if card.tap not in (self._cards or {}):
             raise InstanceFailed("invalid-network", "the host has no rules for the instance: start it again")
         routing = await self._look()
         await self._enforce(routing)
-        if not running:
-            # Another guest with the same address may have passed its probe at the same time.
-            _check_routes(card, routing)
-            await run_blocking(lambda: netlink.forget_connections(card.prefixes))
+        # Another guest with the same address may have passed its probe at the same time.
+        _check_routes(card, routing)
+        await run_blocking(lambda: netlink.forget_connections(card.prefixes))
         if card.tap not in routing.interfaces:
             await run_ip(new_tap(card.tap))
         kernel_settings.configure_tap(card)
         await run_ip(self._wiring(card, routing))
-        await _answer_for(_proxies(card, routing) - (routing.proxies if running else set()), routing)
+        await _answer_for(_proxies(card, routing), routing)
 
     async def _remove(self, name: str, *, even_if_held: bool) -> None:
         async with self._lock:
@@ -246,7 +249,8 @@ class HostNetwork:
             guests_only_from=[name for name in routing.uplinks[4] if kernel_settings.forwarding4(name) in wanted],
             guests_only_ipv6=kernel_settings.FORWARDING6 in wanted,
         )
-        self._ruleset = nftables.ruleset(cards, around)
+        if self._ruleset is None or self._ruled != (self._cards, around):
+            self._ruleset, self._ruled = nftables.ruleset(cards, around), (self._cards, around)
         await self._load_rules()
         self._kernel.change(wanted)
 
@@ -255,7 +259,7 @@ class HostNetwork:
             return
         # Replacing the same rules would refill the buckets of the bandwidth limits, and wake `watch` for ever.
         with contextlib.suppress(ProgramFailed):
-            if (await run_program("nft", "-f", "-", stdin=nftables.LIST_MARKS.encode())).count(self._ruleset.mark) == 2:
+            if self._ruleset.mark in await run_program("nft", nftables.LIST_MARK):
                 return
         await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
 

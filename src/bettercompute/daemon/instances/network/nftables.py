@@ -15,13 +15,13 @@ from typing import Final
 
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix, Rule
 
-__all__ = ["LIST_MARKS", "NEVER_REACHED", "REMOVAL", "TABLE", "TAPS", "Ruleset", "Surroundings", "ruleset"]
+__all__ = ["LIST_MARK", "NEVER_REACHED", "REMOVAL", "TABLE", "TAPS", "Ruleset", "Surroundings", "ruleset"]
 
 TABLE: Final = "bettercompute"
 TAPS: Final = f'"{TAP_PREFIX}*"'
 # nft refuses to delete a table that does not exist.
 REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
-LIST_MARKS: Final = f"list chain inet {TABLE} sources\nlist chain arp {TABLE} sources\n"
+LIST_MARK: Final = f"list chain inet {TABLE} sources"
 # A cloud's metadata service hands out the credentials of the host. The last is that of AWS, which is not link-local.
 NEVER_REACHED: Final = tuple(map(ip_network, ("169.254.0.0/16", "fe80::/10", "fd00:ec2::/32")))
 
@@ -56,7 +56,7 @@ class Ruleset:
 
     script: str
     mark: str
-    """Stands twice in the output of `LIST_MARKS` while exactly these rules are loaded."""
+    """Stands in the output of `LIST_MARK` while exactly these rules are loaded."""
 
 
 def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
@@ -80,7 +80,7 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
         *_set("sources4", "ifname . ipv4_addr", _sources_of(ordered, 4)),
         *_chain(
             "sources",
-            [f'iifname {TAPS} iifname . arp saddr ip != @sources4 drop comment "MARK"'],
+            [f"iifname {TAPS} iifname . arp saddr ip != @sources4 drop"],
             hook="filter hook input priority filter",
         ),
     ]

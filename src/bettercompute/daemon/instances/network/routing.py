@@ -12,7 +12,17 @@ from typing import Any, Final
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
-__all__ = ["Interface", "Routing", "interface_towards", "new_tap", "proxy_command", "read_routing", "run_ip", "wiring"]
+__all__ = [
+    "Interface",
+    "Routing",
+    "interface_towards",
+    "is_held",
+    "new_tap",
+    "proxy_command",
+    "read_routing",
+    "run_ip",
+    "wiring",
+]
 
 # Marks our routes and proxy entries, so that a restarted daemon tells them from those of others. It is not assigned.
 _PROTOCOL: Final = 203
@@ -118,6 +128,11 @@ async def interface_towards(address: Address) -> str | None:
         return str(json.loads(await run_program("ip", "-json", "route", "get", str(address)))[0]["dev"])
     except ProgramFailed:
         return None
+
+
+async def is_held(tap: str) -> bool:
+    """Return whether a process holds a tap that exists."""
+    return "LOWER_UP" in json.loads(await run_program("ip", "-json", "link", "show", "dev", tap))[0]["flags"]
 
 
 def new_tap(name: str) -> list[str]:
