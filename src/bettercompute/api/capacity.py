@@ -16,6 +16,7 @@ from bettercompute.api.fields import Body, NodeId, Storable
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import PlacingRequest
+from bettercompute.api.node_locks import Why
 from bettercompute.api.paging import Page, SelectorText
 from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity import placement
@@ -24,7 +25,7 @@ from bettercompute.delivery import selectors
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
-from bettercompute.services.instances import networks
+from bettercompute.services.instances import losses, networks
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store.database import Queries, Transaction
 
@@ -58,6 +59,12 @@ class EnableRequest(HostsRequest):
     """What the host keeps for itself; the default is 4 GiB."""
     keep_disk_bytes: _Size | None = None
     """The default is 20 GiB."""
+
+
+class LostRequest(Body):
+    """What happened to the host, for the audit log."""
+
+    why: Annotated[Why, Field(min_length=1)]
 
 
 class AmountsShape(BaseModel):
@@ -272,6 +279,24 @@ async def get_capacity(
     if not found:
         raise await no_node(context.database, [node_id])
     return found[0]
+
+
+@router.post("/{node_id}/lost")
+async def declare_lost(
+    node_id: ScopedNodeId,
+    request: LostRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))],
+    once: Once,
+) -> CapacityShape:
+    """Declare an offline host destroyed. It is disabled, and its instances are `lost` and can be deleted without it."""
+
+    async def work(transaction: Transaction) -> CapacityShape:
+        await losses.declare(context, transaction, node_id, asked_by=caller.name, why=request.why)
+        [shape] = await _shapes(transaction, [node_id])
+        return shape
+
+    return await once(CapacityShape, work)
 
 
 async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) -> list[str]:

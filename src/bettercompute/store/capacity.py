@@ -22,6 +22,7 @@ __all__ = [
     "end_attempt",
     "hosts",
     "insert",
+    "is_lost",
     "lock",
     "mark",
     "marked",
@@ -29,6 +30,7 @@ __all__ = [
     "put_allocation",
     "roomiest",
     "set_hints",
+    "set_lost",
     "set_room",
     "set_state",
     "unmark",
@@ -107,6 +109,16 @@ async def set_room(
     """Store what a signed report says. Without `room`, the last one stays."""
     body = None if room is None else room.SerializeToString()
     await transaction.execute("capacity.set_room", node_id=node_id, room=body, at_ms=at_ms, session_id=session_id)
+
+
+async def set_lost(transaction: Transaction, *, node_id: str) -> None:
+    """Disable a node, and count it as lost until it signs another report."""
+    await transaction.execute("capacity.set_lost", node_id=node_id)
+
+
+async def is_lost(queries: Queries, *, node_id: str) -> bool:
+    """Return whether the node was declared lost and has signed no report since."""
+    return bool(await queries.fetch("capacity.is_lost", node_id=node_id))
 
 
 async def set_hints(transaction: Transaction, free_memory_bytes: Mapping[str, int], *, condition: str) -> set[str]:

@@ -88,8 +88,8 @@ async def check_empty(transaction: Transaction, node_id: str) -> None:
             raise refuse(
                 Reason.CONFLICT,
                 f"node {node_id} has {host.allocations} instance{'' if host.allocations == 1 else 's'}: delete what "
-                f"`better-compute instances list --node {node_id}` shows while the node is connected, and forget it "
-                "when the list is empty",
+                f"`better-compute instances list --node {node_id}` shows. If the machine is destroyed, first run "
+                f"`better-compute capacity lost {node_id} --why REASON`",
             )
 
 

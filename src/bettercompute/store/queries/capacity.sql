@@ -41,6 +41,19 @@ UPDATE capacity
    SET room = coalesce(:room, room), reported_at = at_ms(:at_ms), reported_session_id = :session_id
  WHERE node_id = :node_id;
 
+-- name: capacity.set_lost
+-- other: an admin's request, under the lock
+UPDATE capacity
+   SET enabled = false, reported_session_id = NULL,
+       lost_after_ms = coalesce((SELECT to_ms(t.attested_at) FROM node_status t WHERE t.node_id = :node_id), 0)
+ WHERE node_id = :node_id;
+
+-- name: capacity.is_lost
+-- other: read under the lock; only a verified report can undo it, so a gateway cannot
+SELECT node_id FROM capacity
+ WHERE node_id = :node_id
+   AND lost_after_ms >= coalesce((SELECT to_ms(t.attested_at) FROM node_status t WHERE t.node_id = :node_id), 0);
+
 -- name: capacity.set_hints
 -- other: under the lock; returns the nodes that have the condition
 WITH held AS MATERIALIZED (
