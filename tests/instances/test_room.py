@@ -139,7 +139,7 @@ async def test_all_hosts_are_read_only_when_none_of_the_first_fits(database, mon
 async def test_the_rows_give_each_node_its_reason(database):
     await add_node(database, "never")
     await add_node(database, "agent", role="site")
-    for node_id in ("away", "locked", "lapsed", "revoked", "twin", "ancient", "restored", "closed"):
+    for node_id in ("away", "locked", "lapsed", "revoked", "twin", "ancient", "restored", "closed", "backed-up"):
         await add_host(database, node_id)
     await add_host(database, "forged", claimed=["tunnel.instance-dial"])
     await add_host(database, "older", claimed=[])
@@ -153,10 +153,15 @@ async def test_the_rows_give_each_node_its_reason(database):
         ("revoked", "nodes", "revoked_at = compute_now(), revoked_by = 'a', revoked_reason = ''"),
         ("twin", "nodes", "quarantined_at = compute_now(), quarantine_reason = ''"),
         ("ancient", "node_sessions", "upgrade_only = true"),
+        ("backed-up", "node_sessions", "gateway_id = 'gw', session_epoch = 1, last_seen = compute_now()"),
         ("restored", "node_sessions", "session_id = 'second'"),
     ):
         await database.query(f"UPDATE {table} SET {change} WHERE node_id = $1", node_id)
     await report(database, "closed", None)
+    await database.query(
+        "INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit)"
+        " VALUES ('gw', '', compute_now() - interval '1 h', '', '', '', 1)"
+    )
 
     outcome = await room.preview(database, replace(SMALL, capabilities=("instance.volumes",)))
     assert [fit.node_id for fit in outcome.fits] == ["lapsed"]
@@ -165,7 +170,7 @@ async def test_the_rows_give_each_node_its_reason(database):
         "not-connected": ["away"],
         "locked": ["locked", "revoked", "twin"],
         "upgrade-only": ["ancient"],
-        "not-reported": ["closed", "restored"],
+        "not-reported": ["backed-up", "closed", "restored"],
         "runtime": ["older"],
         "capability:instance.volumes": ["forged"],
     }
@@ -235,7 +240,7 @@ async def test_a_forgotten_instance_counts_whether_it_fits_or_not(database):
     entry = messages.InstanceSpec(vcpus=2**32 - 1, memory_bytes=most, root_disk_bytes=most)
     async with database.transaction() as transaction:
         assert await room.lock_host(transaction, "h1") is None
-        await room.remember(transaction, ["h1"])
+        await capacity.insert(transaction, node_ids=["h1"])
         assert not (await room.lock_host(transaction, "h1")).enabled
         absurd = messages.HostRoom(runtimes=["x"], memory_bytes=most, disk_bytes=most)
         await room.take_room(transaction, "h1", absurd, at_ms=1, session_id="first")

@@ -81,7 +81,8 @@ async def disable(context: ServiceContext, transaction: Transaction, node_ids: S
 
 async def check_empty(transaction: Transaction, node_id: str) -> None:
     """Refuse to forget a node whose allocations count. It takes the node's first lock, so no new one can come."""
-    await room.remember(transaction, [node_id])
+    # A row that is inserted only to be locked goes with the node, or with the rollback.
+    await capacity.insert(transaction, node_ids=[node_id])
     await room.lock_host(transaction, node_id, mark=False)
     for host in await capacity.hosts(transaction, node_ids=[node_id]):
         if host.allocations:

@@ -29,7 +29,6 @@ __all__ = [
     "marked",
     "place",
     "preview",
-    "remember",
     "resize",
     "set_state",
     "settle",
@@ -106,11 +105,6 @@ async def lock_host(transaction: Transaction, node_id: str, *, mark: bool = True
     if rows and mark:
         await capacity.mark(transaction, node_ids=[node_id])
     return rows[0] if rows else None
-
-
-async def remember(transaction: Transaction, node_ids: Sequence[str]) -> None:
-    """Give each node without a row a disabled one, as for a host that a restored database has forgotten."""
-    await capacity.insert(transaction, node_ids=node_ids)
 
 
 async def adopt(transaction: Transaction, node_id: str, entry: messages.InstanceSpec) -> bool:

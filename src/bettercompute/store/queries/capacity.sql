@@ -103,7 +103,10 @@ SELECT ARRAY (SELECT node_id FROM capacity ORDER BY node_id) AS hosts,
 -- other: read; no sum is stored, so none can drift
 SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_bytes, c.room,
        CASE WHEN n.state <> 'connected' THEN to_ms(n.state_changed_at) END AS away_since_ms,
-       coalesce(c.reported_session_id = s.session_id, false) AS is_reported, s.upgrade_only,
+       -- A restored database shows its old sessions as open until the liveness controller has closed them.
+       coalesce(c.reported_session_id = s.session_id, false)
+         AND coalesce(s.gateway_id, '') NOT IN (SELECT name FROM leases WHERE expires_at < compute_now()) AS is_reported,
+       s.upgrade_only,
        CASE WHEN n.revoked_at IS NOT NULL THEN 'revoked'
             WHEN n.quarantined_at IS NOT NULL THEN 'quarantined'
             WHEN n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()) THEN 'locked'
