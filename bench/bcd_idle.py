@@ -1,13 +1,17 @@
 """An idle `bcd`: a real process with a real session, whose inventory has been sent and who has nothing to do.
 
-What it holds and what share of one core it takes over a window of heartbeats.
+What it holds and what share of one core it takes over a window of heartbeats: without a runtime, and as the host of 200
+running instances of the runtime `files`. A real runtime's own programs, such as virsh, come on top.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
 import sys
+import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -24,6 +28,7 @@ from bettercompute.store.database import Database
 
 NODE_ID = "idle"
 CONNECT_S = 30.0
+FILL_S = 120.0
 CONNECTED = "SELECT FROM nodes JOIN inventory_sections USING (node_id) WHERE node_id = $1 AND state = 'connected'"
 BCD = (sys.executable, "-m", "bettercompute.cli.bcd")
 
@@ -35,10 +40,13 @@ class Sizes:
     settle_s: float
     window_s: float
     repeats: int
+    instances: int = 200
+    host_window_s: float = 60.0
+    """The worker looks at its guests every 30 s."""
 
 
 FULL = Sizes(settle_s=8.0, window_s=12.0, repeats=2)
-QUICK = Sizes(settle_s=0.2, window_s=0.5, repeats=1)
+QUICK = Sizes(settle_s=0.2, window_s=0.5, repeats=1, instances=2, host_window_s=0.5)
 
 
 async def connected(database: Database) -> None:
@@ -67,7 +75,45 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
     report("bcd_idle", runs, window_s=sizes.window_s)
 
 
-def start_bcd(running: BenchStack, home: Path, *, url: str) -> subprocess.Popen[bytes]:
+async def measure_host(running: BenchStack, sizes: Sizes) -> None:
+    """Measure the row of a host with instances. The stack needs its controllers."""
+    async with running.database() as database:
+        home = running.folder / "bcd"
+        bcd = await asyncio.to_thread(start_bcd, running, home, url=running.url, runtime="files")
+        try:
+            await connected(database)
+            await asyncio.to_thread(_fill, running, count=sizes.instances)
+            await asyncio.sleep(sizes.settle_s)
+            window = replace(sizes, window_s=sizes.host_window_s)
+            runs = [await _watch(Meter(bcd.pid), window) for _ in range(sizes.repeats)]
+        finally:
+            bcd.terminate()
+            bcd.wait()
+    report("bcd_instances", runs, instances=sizes.instances, window_s=sizes.host_window_s)
+
+
+def _fill(running: BenchStack, *, count: int) -> None:
+    """Create instances one by one, and wait until all run."""
+    with contextlib.closing(_client(running)) as client:
+        client.post("/v1/capacity/enable", {"node_ids": [NODE_ID], "vcpu_factor": 16})
+        image = {"name": "bench", "url": "https://images.invalid/bench", "sha256": "ab" * 32, "format": "qcow2"}
+        client.post("/v1/images", image)
+        request = {"image": "bench", "memory_bytes": 128 << 20, "disk_bytes": 1 << 30, "allow": ["tcp/22", "tcp/80"]}
+        _until(lambda: not client.get(f"/v1/capacity/{NODE_ID}")["reason"], what="the host's room")
+        for number in range(count):
+            client.post("/v1/instances", {"name": f"guest-{number}", **request})
+        _until(lambda: len(client.get(f"/v1/instances?state=running&limit={count}")["items"]) == count, what="guests")
+
+
+def _until(holds: Callable[[], object], *, what: str) -> None:
+    deadline = time.monotonic() + FILL_S
+    while not holds():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"waited {FILL_S:g} s in vain for {what}")
+        time.sleep(0.2)
+
+
+def start_bcd(running: BenchStack, home: Path, *, url: str, runtime: str = "none") -> subprocess.Popen[bytes]:
     """Start the node, which dials `url`. Its first start gives it its identity."""
     if not home.exists():
         home.mkdir()
@@ -75,20 +121,21 @@ def start_bcd(running: BenchStack, home: Path, *, url: str) -> subprocess.Popen[
     config = home / "config.toml"
     config.write_text(
         f'state_dir = "{home / "state"}"\nidentity_import = "{home / "identity"}"\n'
-        f'gateway_url = ["{url}"]\n\n[reboot]\nallowed = false\n',
+        f'gateway_url = ["{url}"]\n\n[reboot]\nallowed = false\n\n[instances]\nruntime = "{runtime}"\n',
         encoding="utf-8",
     )
     with (home / "bcd.log").open("wb") as log:
         return subprocess.Popen([*BCD, "node", "--config", str(config)], stdout=log, stderr=subprocess.STDOUT)
 
 
-def _provision(running: BenchStack, out: Path) -> None:
+def _client(running: BenchStack) -> ApiClient:
     token = (running.folder / OPERATOR_TOKEN_FILE).read_text(encoding="utf-8").strip()
-    client = ApiClient(address=running.api_url, token=token)
-    try:
+    return ApiClient(address=running.api_url, token=token)
+
+
+def _provision(running: BenchStack, out: Path) -> None:
+    with contextlib.closing(_client(running)) as client:
         write_identity(client, node_id=NODE_ID, site=None, role="node", out=out)
-    finally:
-        client.close()
 
 
 async def _watch(meter: Meter, sizes: Sizes) -> Figures:
@@ -99,12 +146,14 @@ async def _watch(meter: Meter, sizes: Sizes) -> Figures:
 
 
 def main() -> None:
-    """Print the row."""
+    """Print the rows."""
     wanted = options(__doc__).parse_args()
     sizes = QUICK if wanted.quick else FULL
     sizes = replace(sizes, repeats=wanted.repeats or sizes.repeats)
     with stack(roles=("gateway", "api")) as running:
         uvloop.run(measure(running, sizes))
+    with stack(roles=("gateway", "api", "worker")) as running:
+        uvloop.run(measure_host(running, sizes))
 
 
 if __name__ == "__main__":
