@@ -176,6 +176,7 @@ class InstanceShape(BaseModel):
     state: State
     reason: str
     message: str
+    """The host's sentence about `reason`. It may name the host's files, so it is empty for a customer's token."""
     state_since: str | None
     node_id: str
     allocation_id: str
@@ -417,7 +418,7 @@ def instance_shape(instance: Instance, caller: Principal) -> InstanceShape:
         owner=entry.owner,
         state=instance.state,
         reason=instance.reason,
-        message=instance.message,
+        message=instance.message if caller.owner is None else "",
         state_since=rfc3339(instance.state_since_ms),
         node_id=instance.node_id,
         allocation_id=entry.allocation_id,
