@@ -282,7 +282,7 @@ async def test_an_address_that_another_machine_answers_for_is_not_taken(bench):
     refusals = await asyncio.gather(
         *map(bench.refusal, (entry(ON_SEGMENT), entry(f"{ON_SEGMENT6}/112"), entry(PRIVATE, nat=True)))
     )
-    assert refusals[0].startswith(f"address-in-use: the machine {holder} on uplink answers for {ON_SEGMENT}: stop it")
+    assert refusals[0].startswith(f"address-in-use: the machine {holder} on uplink answers for {ON_SEGMENT}: free")
     assert refusals[1].startswith(f"address-in-use: the machine {holder} on uplink answers for {ON_SEGMENT6}")
     assert f"on private answers for {PRIVATE}" in refusals[2]
     assert bench.proxies() == set()

@@ -141,6 +141,7 @@ class HostNetwork:
             ]
             if usable:
                 return tuple(usable[:MAX_NAMESERVERS])
+        log.warning("guests can reach none of the host's name servers: give their network some with --nameserver")
         return ()
 
     async def forwarding_blocked(self) -> str:
@@ -166,7 +167,7 @@ class HostNetwork:
     ) -> None:
         while True:
             try:
-                with _as_failure(), subscribe() as changes:
+                with subscribe() as changes:
                     while True:
                         async with self._lock:
                             await repair()
@@ -174,8 +175,8 @@ class HostNetwork:
                         with contextlib.suppress(TimeoutError):
                             async with asyncio.timeout(_CHECK_EVERY_S):
                                 await netlink.heard(changes, about=about)
-            except InstanceFailed as failure:
-                log.warning("the guests' network cannot be repaired", problem=failure.message)
+            except Exception as error:  # noqa: BLE001 - it is tried again, and must not end the worker
+                log.warning("the guests' network cannot be repaired", problem=str(error))
                 await asyncio.sleep(5)
 
     async def _look(self) -> Routing:
@@ -203,7 +204,7 @@ class HostNetwork:
             if not even_if_held and (name not in routing.interfaces or routing.interfaces[name].carrier):
                 return
             prefixes = [prefix for prefix, tap in routing.routes.items() if tap == name]
-            answered = [proxy for proxy in routing.proxies if ip_network(proxy[0]) in prefixes]
+            answered = [proxy for proxy in routing.proxies if routing.routes.get(ip_network(proxy[0]), name) == name]
             await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
             await run_blocking(lambda: netlink.forget_connections(prefixes))
             if self._cards == {}:
@@ -308,11 +309,7 @@ async def _check_addresses(card: Card, routing: Routing) -> None:
     holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
     for (address, interface), holder in zip(probes, holders, strict=True):
         if holder:
-            raise InstanceFailed(
-                "address-in-use",
-                f"the machine {holder} on {interface.name} answers for {address}: stop it, or leave the address out "
-                "of the network's ranges",
-            )
+            raise _in_use(f"the machine {holder} on {interface.name} answers for {address}")
 
 
 def _check_routes(card: Card, routing: Routing) -> None:
@@ -320,13 +317,13 @@ def _check_routes(card: Card, routing: Routing) -> None:
         if tap != card.tap and any(
             routed.network_address in own or own.network_address in routed for own in card.prefixes
         ):
-            raise InstanceFailed(
-                "address-in-use", f"another guest of this host has {routed}: stop or delete one of the two"
-            )
+            raise _in_use(f"another guest of this host has {routed}")
 
 
 def _in_use(problem: str) -> InstanceFailed:
-    return InstanceFailed("address-in-use", f"{problem}: leave it out of the network's ranges")
+    return InstanceFailed(
+        "address-in-use", f"{problem}: free the address, or create a new instance, which gets another one"
+    )
 
 
 def _proxies(card: Card, routing: Routing) -> set[tuple[Address, str]]:
