@@ -70,7 +70,7 @@ def run(monkeypatch):
     ("last", "said"),
     [
         (instance("failed", reason="no-kvm", message="turn it on"), "a failed: no-kvm: turn it on"),
-        (instance("lost"), "a is lost: its disk is gone from host-1"),
+        (instance("lost"), "a is lost: its disk is gone; if host-1"),
         (instance("off"), "a turned itself off"),
         (instance("deleted"), "a is deleted, because a later request changed it"),
     ],

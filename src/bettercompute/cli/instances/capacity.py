@@ -10,6 +10,7 @@ import typer
 
 from bettercompute.cli import node_names, output
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import options
 from bettercompute.cli.instances.changes import polls, post
 from bettercompute.cli.instances.options import NoWait, expand, given
@@ -116,6 +117,36 @@ def disable(
     """
     request = _targets(nodes, selector)
     _print(post(ApiClient.from_environment(api), "/v1/capacity/disable", request)["items"], json=json)
+
+
+@app.command()
+def lost(
+    node: Annotated[str, typer.Argument(help="A node that is offline and will not come back.")],
+    why: Annotated[str, typer.Option(help="What happened to it, for the audit log.")],
+    yes: Yes = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Declare a host destroyed: its instances become lost and can be deleted without it.
+
+    \b
+    Example:
+      better-compute capacity lost host-1 --why "both disks failed"
+    """
+    client = ApiClient.from_environment(api)
+    if should_prompt(yes=yes):
+        count = output.pluralize(client.get(path_of("capacity", node))["instances"], "instance")
+        confirm(
+            f"This gives up {node} and its {count}. Be sure that it is off: their addresses may go to other guests."
+        )
+    host = post(client, path_of("capacity", node, "lost"), {"why": why})
+    if json:
+        output.print_json(host)
+        return
+    node = host["node_id"]
+    output.console.print(f"{node}: lost and disabled")
+    output.note(f"next: delete what `better-compute instances list --node {node}` shows, then `nodes forget {node}`")
 
 
 @app.command()

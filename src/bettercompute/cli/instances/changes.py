@@ -141,7 +141,7 @@ def _why_not(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     if state == "failed":
         return f"{name} failed: {cause}"
     if state == "lost":
-        return f"{name} is lost: its disk is gone from {instance['node_id']}; delete it, and create it again"
+        return f"{name} is lost: {cause or 'its disk is gone'}; if {instance['node_id']} cannot get it back, delete it"
     if state == "off":
         return f"{name} turned itself off: `better-compute instances console {name} --log` shows its last output"
     return f"{name} is {state}, because a later request changed it: `better-compute audit` shows whose"

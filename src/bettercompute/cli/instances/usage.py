@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.client import ApiClient
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.text.quantities import format_size
@@ -57,8 +57,13 @@ def usage(
     if first and until and first >= until:
         raise typer.BadParameter(f"--until {until} must be after --from {first}, because that day does not count")
     client = ApiClient.from_environment(api)
-    instance_id = None if instance is None else client.get(path_of("instances", instance))["instance_id"]
-    days = client.pages("/v1/usage", instance_id=instance_id, owner=owner, until=until, **{"from": first})
+    # A name alone finds no deleted instance, and several may have had it.
+    named = client.pages("/v1/instances", name=instance, owner=owner, all=True) if instance else ()
+    days = (
+        day
+        for instance_id in [one["instance_id"] for one in named] or [instance]
+        for day in client.pages("/v1/usage", instance_id=instance_id, owner=owner, until=until, **{"from": first})
+    )
     rows = days if daily else _sums(days, period={"from": first, "until": until})
     if json:
         for row in rows:
