@@ -1,6 +1,7 @@
-"""`/v1/instance-table`: every instance in a few columns. A caller reads it whole once, then only what has changed.
+"""What the web console shows of instances: `/v1/instance-table` and `/v1/instances/ID/timeline`.
 
-The tag is a transaction id of the database, so the API keeps nothing and any of its processes can answer.
+A caller reads the table whole once, and then only what has changed. Its tag is a transaction id of the database, so the
+API keeps nothing and any of its processes can answer.
 """
 
 from __future__ import annotations
@@ -11,13 +12,19 @@ from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel
 
 from bettercompute.api import label_scopes
+from bettercompute.api.audit import describe_entry, details_for
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Id
+from bettercompute.api.instances import VisibleInstance
+from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
+from bettercompute.api.timeline import TimelineEntry
+from bettercompute.capacity import entries
 from bettercompute.protocol import messages
-from bettercompute.store import instance_views
-from bettercompute.store.instance_views import Listed
+from bettercompute.store import audit, instance_views
+from bettercompute.store.instance_views import Change, Listed
+from bettercompute.telemetry import EVENT_INSTANCE_CHANGED
 
 __all__ = ["router"]
 
@@ -72,6 +79,46 @@ async def get_instance_table(
     )
 
 
+@router.get("/instances/{instance_id}/timeline")
+async def list_instance_timeline(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    instance: VisibleInstance,
+    after: AfterId = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[TimelineEntry]:
+    """List an instance's changes of state, the newest first. The provider's tokens also get who asked for what."""
+    database, instance_id, before = context.database, instance.instance_id, after or audit.NEWEST
+    changes = await instance_views.events(database, instance_id=instance_id, before=before, page_size=limit)
+    # Both sources have UUIDv7, so one id is the cursor of both.
+    found: dict[str, TimelineEntry | None] = {change.id: _change(change) for change in changes}
+    if caller.owner is None:
+        target = f"instance/{instance.entry.name}"
+        for entry in await audit.list_page(database, target=target, before=before, page_size=limit):
+            # Other instances have, or had, the same name.
+            found[entry.id] = _request(entry, caller) if entry.details.get("instance_id") == instance_id else None
+    ids = sorted(found, reverse=True)[:limit]
+    return Page(items=[item for key in ids if (item := found[key])], next=ids[-1] if len(ids) == limit else None)
+
+
+def _change(change: Change) -> TimelineEntry:
+    state, reason = change.payload.get("state", ""), change.payload.get("reason")
+    return TimelineEntry(
+        at=rfc3339(change.at_ms),
+        source="event",
+        type=EVENT_INSTANCE_CHANGED,
+        text=f"{state}: {reason}" if reason else state,
+        details=dict(change.payload),
+    )
+
+
+def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
+    details = details_for(entry, caller) or {}
+    return TimelineEntry(
+        at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=describe_entry(entry), details=details
+    )
+
+
 def _row(listed: Listed) -> _Row:
     entry = messages.InstanceSpec.FromString(listed.entry)
     return (
@@ -81,7 +128,7 @@ def _row(listed: Listed) -> _Row:
         listed.state,
         listed.reason,
         listed.node_id,
-        [address.partition("/")[0] for network in entry.networks for address in network.addresses],
+        entries.plain_addresses(entry),
         entry.image.name,
         entry.vcpus,
         entry.memory_bytes,

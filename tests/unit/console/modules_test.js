@@ -77,12 +77,12 @@ Deno.test("sizes and rates are read as people write them, and as they are writte
   }
 });
 
-Deno.test("the command of a create has its keys and user data as files", () => {
+Deno.test("the command of a create quotes its keys and pipes its user data", () => {
   const typed = { name: "a", image: "d", volumes: "1 GiB 2", ssh_keys: " k it's\r\n\r\nl\n", user_data: "grün $x" };
   equal(
     instanceCommand("create", "a", createBody({ ...typed, dedicated: false, owner: " " })),
-    "better-compute instances create a --image d --volume 1GiB --volume 2GiB " +
-      "--ssh-key <(printf %s 'k it'\\''s\nl') --user-data <(printf %s 'grün $x')",
+    "printf %s 'grün $x' | better-compute instances create a --image d --volume 1GiB --volume 2GiB " +
+      "--ssh-key 'k it'\\''s' --ssh-key l --user-data -",
   );
 });
 

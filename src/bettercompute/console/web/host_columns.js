@@ -10,8 +10,10 @@
 /** `top` is in pixels from the column's foot.
  * @typedef {{top: number, kind: "usual" | "found" | "broken", instances: Instance[]}} Slab */
 
-export const HOSTS_MAX = 300;
-export const GAP_PX = 2, GROUP_GAP_PX = 14, NAME_PX = 26, NAMED_FROM_PX = 56;
+const HOSTS_MAX = 300;
+export const NAMED_FROM_PX = 56;
+// As in console.css.
+const GAP_PX = 2, NAMED_GAP_PX = 8, GROUP_GAP_PX = 14, NAME_PX = 26;
 const WIDTHS_PX = [96, 72, NAMED_FROM_PX, 32, 20, 12, 8, 5, 3], USUAL_WIDTH_PX = 12;
 const HEIGHT_MAX_PX = 150, HEIGHT_MIN_PX = 48, SLAB_MIN_PX = 3;
 // Hosts without a rack make columns of about a rack's size.
@@ -36,7 +38,7 @@ export function groupsOf(hosts, measure, siteOf) {
     const racks = [...Map.groupBy(ofSite, ({ rack }) => rack || "")], siteName = sites.size > 1 ? site : "";
     if (hosts.length <= HOSTS_MAX) {
       return racks.map(([rack, ofRack]) => ({
-        name: [siteName, hasRacks && (rack ? rackName(rack) : "no rack")].filter(Boolean).join(" · "),
+        name: [hasRacks && (rack ? rackName(rack) : "no rack"), siteName].filter(Boolean).join(" · "),
         columns: ofRack.map((host) => column(host.node_id, `host=${host.node_id}`, [host])),
       }));
     }
@@ -64,7 +66,7 @@ export function fitted(groups, place) {
   function rows(width) {
     let count = 1, left = place.width;
     for (const { columns } of groups) {
-      const needed = columns.length * (width + GAP_PX);
+      const needed = columns.length * (width + (width < NAMED_FROM_PX ? GAP_PX : NAMED_GAP_PX));
       if (needed > left && left < place.width) [count, left] = [count + 1, place.width];
       count += Math.ceil(needed / place.width) - 1;
       left -= needed + GROUP_GAP_PX;

@@ -81,7 +81,7 @@ export function hostFill(shown, wish) {
     );
   return h(
     "section",
-    { key: "fill", class: wish.found ? "fill finding" : "fill", "aria-label": "how full the hosts are" },
+    { key: "fill", class: wish.found ? "fill filtered" : "fill", "aria-label": "how full the hosts are" },
     h(
       "div",
       { class: "racks", role: "toolbar", "aria-label": "hosts", onkeydown: moveFocus, mounted: observe },

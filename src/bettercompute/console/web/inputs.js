@@ -30,9 +30,10 @@ export function bytes(text = "", unit = "GiB") {
  * @param {string} [text] */
 export function bitRate(text = "") {
   if (!text.trim()) return undefined;
-  const [, count, letter = "m"] = /^(\d+(?:\.\d+)?)\s*(?:([kmg]?)bit(?:\/s)?)?$/.exec(text.trim().toLowerCase()) ?? [];
+  const [, count, letter = "m"] =
+    /^(\d+(?:\.\d+)?)\s*(?:([kmg])(?:bit(?:\/s)?|bps)?)?$/.exec(text.trim().toLowerCase()) ?? [];
   if (!count) throw new Error(`"${text}" is no bandwidth: write it as 100Mbit or 1Gbit.`);
-  return Math.round(Number(count) * 1_000 ** (letter ? "kmg".indexOf(letter) + 1 : 0));
+  return Math.round(Number(count) * 1_000 ** ("kmg".indexOf(letter) + 1));
 }
 
 /** A whole number; undefined for an empty text. @param {string} [text] */

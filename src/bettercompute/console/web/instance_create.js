@@ -53,7 +53,7 @@ export const proposal = () => form?.proposal ?? null;
 
 class CreateForm {
   /** @type {Record<string, any>} */
-  values = { name: "", owner: "", network: "nat", vcpus: "1", memory_bytes: "1GiB", disk_bytes: "10GiB" };
+  values = { name: "", owner: "", network: "nat", vcpus: "1", memory_bytes: "1GiB" };
   opener = /** @type {HTMLElement | null} */ (document.activeElement);
   /** @type {Preview | null} */ #preview = null;
   #sizes = { vcpus: 0, memory_bytes: 0, disk_bytes: 0 };
@@ -95,7 +95,7 @@ class CreateForm {
         field("Owner", values, "owner", { placeholder: "a customer, or none" }),
       ),
       fields(imageChoice(values, values.owner.trim()), choice("Network", values, "network", networks)),
-      sizeFields(values, { required: true }),
+      sizeFields(values),
       field("Host", values, "node_id", { placeholder: "any that has room; or click on one" }),
       h("p", { class: "placement", "aria-live": "polite" }, this.#placement()),
       keysField(values, "ssh-ed25519 AAAA…, one on each line"),

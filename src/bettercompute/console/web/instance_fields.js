@@ -26,7 +26,7 @@ export const sizeFields = (values, props = {}) =>
   fields(
     field("vCPUs", values, "vcpus", { inputmode: "numeric", ...props }),
     field("Memory", values, "memory_bytes", props),
-    field("Disk", values, "disk_bytes", props),
+    field("Disk", values, "disk_bytes", { placeholder: "10GiB", ...props }),
   );
 
 /** @param {Values} values @param {string} placeholder */

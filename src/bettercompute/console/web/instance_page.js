@@ -82,7 +82,7 @@ function overview(one) {
         one.ssh_host_only && "SSH only through the host",
       ].filter(Boolean).join("; "),
       limits: joined(
-        one.bandwidth_bits_per_second && `${exactRate(one.bandwidth_bits_per_second).replace(/\d+/, "$& ")}/s`,
+        one.bandwidth_bits_per_second && `${exactRate(one.bandwidth_bits_per_second).replace(/[\d.]+/, "$& ")}/s`,
         one.disk_iops && `${number(one.disk_iops)} IOPS`,
         one.disk_bytes_per_second && `${size(one.disk_bytes_per_second)}/s of each disk`,
       ),

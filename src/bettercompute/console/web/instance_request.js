@@ -44,7 +44,7 @@ const sizes = (text = "") => entries(text.replaceAll(/\s+(?=[a-z])/gi, "")).map(
 export const seedOf = ({ ssh_keys = "", user_data = "" }) =>
   given([
     ["ssh_keys", ssh_keys.split(/\r?\n/).map((/** @type {string} */ line) => line.trim()).filter(Boolean)],
-    ["user_data", user_data.trim() && base64(user_data)],
+    ["user_data", user_data.trim() && base64(user_data.trimStart())],
   ]);
 
 /** The body of a create, from the fields that were filled in. Throws if one cannot be read. @param {Values} typed */
@@ -101,20 +101,15 @@ export function instanceCommand(verb, instance, body = {}) {
   const words = [
     ...Object.entries(TEXTS).flatMap(([name, flag]) => body[name] ? [flag, body[name]] : []),
     ...Object.entries(NUMBERS).flatMap(([name, [flag, , write]]) => name in body ? [flag, write(body[name])] : []),
-    ...each("--volume", (body.volumes ?? []).map(exactSize)),
-    ...each("--add-volume", (body.add_volumes ?? []).map(exactSize)),
+    ...each("--volume", (body.volumes ?? body.add_volumes ?? []).map(exactSize)),
     ...each("--grow-volume", Object.entries(body.grow_volumes ?? {}).map(([id, size]) => `${id}=${exactSize(size)}`)),
     ...each("--remove-volume", body.remove_volumes ?? []),
-    ...RULES.flatMap((name) => body[name]?.length === 0 ? option(name, true) : each(option(name), body[name] ?? [])),
+    ...RULES.flatMap((name) => each(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
+    ...each("--ssh-key", body.ssh_keys ?? []),
     ...[...SWITCHES, "off"].flatMap((name) => name in body ? option(name, !body[name]) : []),
   ];
-  // Both options take a file. Bash and zsh make one of a program's output.
-  const file = (/** @type {string} */ text) => `<(${shellLine(["printf", "%s", text])})`;
-  const userData = body.user_data &&
-    new TextDecoder().decode(Uint8Array.from(atob(body.user_data), (one) => one.charCodeAt(0)));
-  return [
-    shellLine(["better-compute", "instances", verb, instance, ...words]),
-    body.ssh_keys && `--ssh-key ${file(body.ssh_keys.join("\n"))}`,
-    userData && `--user-data ${file(userData)}`,
-  ].filter(Boolean).join(" ");
+  const line = shellLine(["better-compute", "instances", verb, instance, ...words]);
+  if (!body.user_data) return line;
+  const text = new TextDecoder().decode(Uint8Array.from(atob(body.user_data), (one) => one.charCodeAt(0)));
+  return `${shellLine(["printf", "%s", text])} | ${line} --user-data -`;
 }

@@ -147,7 +147,8 @@ function troubles(text) {
 }
 
 /** @param {Instance} one */
-const urgency = (one) => BROKEN.has(one.state) ? 2 : Number(awaySince(one.node_id) !== null);
+const urgency = (one) =>
+  BROKEN.has(one.state) ? 3 : one.state !== "running" ? 2 : Number(awaySince(one.node_id) !== null);
 
 const table = new LongTable({
   label: "instances",

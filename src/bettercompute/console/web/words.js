@@ -2,10 +2,11 @@
 /** Numbers, times and states in words. */
 
 const DAY_MS = 86_400_000;
+const NUMBER = new Intl.NumberFormat("en");
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
 /** @param {number} count */
-export const number = (count) => count.toLocaleString("en");
+export const number = (count) => NUMBER.format(count);
 
 /** @param {number} count @param {string} thing */
 export const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
@@ -56,6 +57,6 @@ export function exactSize(bytes) {
 
 /** The same for bits a second. @param {number} bits */
 export function exactRate(bits) {
-  const units = ["bit", "kbit", "Mbit", "Gbit"], power = units.findLastIndex((_, index) => bits % 1000 ** index === 0);
-  return bits ? `${bits / 1000 ** power}${units[power]}` : "0";
+  const power = bits % 1e9 === 0 ? 3 : bits % 1e6 === 0 ? 2 : 1;
+  return bits ? `${bits / 1000 ** power}${"kMG"[power - 1]}bit` : "0";
 }

@@ -23,8 +23,8 @@ SELECT i.instance_id, i.entry, i.state, i.reason, a.node_id
 
 -- name: instance_views.hosts_away
 -- other: read; the hosts of an owner's instances that have no session
-SELECT n.node_id, to_ms(n.state_changed_at) AS since_ms
-  FROM nodes n
+SELECT n.node_id, to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed_at)) AS since_ms
+  FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
  WHERE n.state <> 'connected' AND n.node_id IN (
          SELECT a.node_id FROM instances i JOIN allocations a ON a.allocation_id = i.allocation_id
           WHERE i.owner = :owner AND i.state <> 'deleted');

@@ -1,0 +1,214 @@
+"""The console's views of instances, on hosts with the runtime `files`."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sysconfig
+
+import pytest
+from playwright.sync_api import expect
+
+from bettercompute.console.app import WEB
+from tests.e2e.conftest import dev_stack, until
+from tests.e2e.console.conftest import assert_accessible, sign_in
+from tests.e2e.console.steps import button, enter, headline, link, show, submit
+
+pytestmark = pytest.mark.foreign
+
+KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f it's $mine"
+needs_terminal = pytest.mark.skipif(not (WEB / "terminal").is_dir(), reason="needs xterm.js: make terminal")
+
+
+@pytest.fixture(scope="module")
+def stack():
+    with dev_stack("--nodes", "2", "--runtime", "files") as running:
+        yield running
+
+
+def running(stack, name, **fields):
+    made = stack.client.post("/v1/instances", {"name": name, "image": "demo", **fields})
+    until(lambda: stack.client.get(f"/v1/instances/{name}")["state"] == "running", what=f"{name} running")
+    return made
+
+
+def token_of(stack, name, **rights):
+    return stack.client.post("/v1/api-tokens", {"name": name, **rights})["token"]
+
+
+def form(page):
+    return page.get_by_role("complementary", name="Create an instance")
+
+
+def column(page, node_id):
+    return page.get_by_role("toolbar", name="hosts").get_by_role("button", name=f"{node_id}:")
+
+
+def more(page, name):
+    button(page, "More").click()
+    button(page, name).click()
+
+
+@needs_terminal
+def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_key_press(stack, signed_in):
+    page = signed_in
+    link(page, "Instances").click()
+    column(page, "node-2").click()
+    expect(form(page)).to_contain_text("fits on node-2")
+    expect(column(page, "node-2").locator(".proposed")).to_be_visible()
+
+    form(page).get_by_label("Memory", exact=True).fill("1TiB")
+    expect(form(page)).to_contain_text("fits nowhere")
+    button(form(page), "no-memory 1").click()
+    expect(page.locator(".column.lit")).to_have_accessible_name(re.compile("^node-2:"))
+    expect(page.locator(".proposed")).to_have_count(0)
+
+    form(page).get_by_label("Memory", exact=True).fill("2")
+    form(page).get_by_label("Name").fill("first")
+    button(form(page), "Create").click()
+    expect(headline(page)).to_contain_text("first running")
+    made = stack.client.get("/v1/instances/first")
+    assert (made["node_id"], made["memory_bytes"]) == ("node-2", 2 << 30)
+
+    link(page, "Connect").click()
+    expect(page.get_by_text("Connected.")).to_be_visible()
+    page.keyboard.press("%")
+    expect(page.locator(".xterm-rows")).to_contain_text("%")
+
+    # The line follows a restart, and leaving the tab gives it back.
+    open_tunnels = lambda: {one["tunnel_id"] for one in stack.client.get("/v1/tunnels", open="true")["items"]}  # noqa: E731
+    before = open_tunnels()
+    button(page, "Restart…").click()
+    submit(page, "Restart")
+    until(lambda: open_tunnels() - before, what="a new console")
+    expect(page.get_by_text("Connected.")).to_be_visible()
+    link(page, "Timeline").click()
+    expect(page.get_by_role("listitem").filter(has_text="restart")).to_have_count(1)
+    until(lambda: not open_tunnels(), what="the console's end")
+
+    more(page, "Delete…")
+    expect(button(page.get_by_role("dialog"), "Delete")).to_be_disabled()
+    submit(page, "Delete", {"Type first to confirm": "first"})
+    expect(headline(page)).to_contain_text("first deleted")
+
+
+def test_a_customer_and_a_viewer_see_only_what_they_may_use(stack, page, new_page):
+    running(stack, "shop", owner="acme", node_id="node-1")
+    theirs = running(stack, "theirs", owner="globex", node_id="node-1")
+    admin = sign_in(new_page(), stack, view="nodes/node-1")
+    expect(link(admin, "theirs")).to_be_visible()
+    button(admin, "Reboot…").click()
+    expect(admin.get_by_role("dialog")).to_contain_text("interrupts 2 instances of 2 owners")
+    show(admin, "settings")
+    button(admin, "New token…").click()
+    admin.get_by_label("Role").select_option("operator")
+    submit(admin, "Create", {"Name": "acme", "Only for the customer": "acme"})
+    token = admin.get_by_role("dialog").locator("code").text_content()
+    admin.close()
+
+    refused = []
+    page.on("response", lambda answer: answer.status >= 400 and "/v1/" in answer.url and refused.append(answer.url))
+    sign_in(page, stack, token=token)
+    expect(page.get_by_role("navigation", name="views")).to_have_text("Instances")
+    expect(headline(page)).to_have_text("1 instance is running")
+    running(stack, "mail", owner="acme", node_id="node-2")
+    expect(headline(page)).to_have_text("All 2 instances are running")
+    link(page, "shop").click()
+    button(page, "More").click()
+    expect(page.locator("#more button")).to_have_text(["Rebuild…", "Password…", "Rescue…"])
+    button(page, "Password…").click()
+    submit(page, "Set and restart")
+    expect(page.get_by_role("dialog").locator("code")).to_have_text(re.compile(r"^\S{12,}$"))
+    for tab in ("usage", "timeline"):
+        show(page, f"instances/shop?tab={tab}")
+    assert refused == []
+    show(page, f"instances/{theirs['instance_id']}")
+    expect(page.get_by_role("main")).not_to_contain_text("globex")
+    page.close()
+
+    viewer = sign_in(new_page(), stack, token=token_of(stack, "looks", role="viewer"), view="instances")
+    column(viewer, "node-1").click()
+    expect(viewer.get_by_label("find")).to_have_value("host=node-1")
+    expect(button(viewer, "Create…")).to_have_count(0)
+    link(viewer, "shop").click()
+    expect(headline(viewer)).to_contain_text("shop")
+    expect(viewer.get_by_role("main").get_by_role("button")).to_have_count(0)
+
+
+@pytest.mark.long
+def test_copied_commands_do_what_the_forms_say(stack, signed_in):
+    page = signed_in
+
+    def paste(within):
+        button(within, "Copy as command").click()
+        environment = {
+            "PATH": f"{sysconfig.get_path('scripts')}:{os.defpath}",
+            "BETTER_COMPUTE_API": stack.ready["api"],
+            "BETTER_COMPUTE_TOKEN": stack.ready["operator_token"],
+        }
+        line = within.locator(".copyable code").text_content()
+        subprocess.run(["bash", "-c", line], env=os.environ | environment, stdin=subprocess.DEVNULL, check=True)
+        button(within, "Close").click()
+        return stack.client.get("/v1/instances/copied")
+
+    show(page, "instances")
+    button(page, "Create…").click()
+    for fold in form(page).locator("summary").all():
+        fold.click()
+    typed = {"Name": "copied", "Host": "node-2", "Volumes": "1, 2GiB", "Allow in": "tcp/80", "Bandwidth": "1.5Gbit"}
+    for label, text in (typed | {"SSH keys": KEY, "User data": "#!/bin/sh\necho 'hi' $HOME\n"}).items():
+        form(page).get_by_role("textbox", name=label, exact=True).fill(text)
+    form(page).get_by_label("Protected").check()
+    made = paste(form(page))
+    assert [volume["size_bytes"] for volume in made["volumes"]] == [1 << 30, 2 << 30]
+    assert (made["allow"], made["bandwidth_bits_per_second"], made["protected"]) == (["tcp/80"], 1_500_000_000, True)
+
+    link(page, "copied").click()
+    dialog = page.get_by_role("dialog")
+    button(page, "Stop…").click()
+    paste(dialog)
+    expect(headline(page)).to_contain_text("copied stopped")
+    more(page, "Change…")
+    first, second = (volume["volume_id"] for volume in made["volumes"])
+    typed = {"vCPUs": "2", f"Volume {second}": "3", "Add volumes": "4", "Allow in": "", "Bandwidth": ""}
+    for label, text in typed.items():
+        dialog.get_by_role("textbox", name=label, exact=True).fill(text)
+    dialog.get_by_label(f"Remove {first}").check()
+    dialog.get_by_label("Protected").uncheck()
+    expect(button(dialog, "Save")).to_be_disabled()
+    changed = paste(dialog)
+    assert [volume["size_bytes"] for volume in changed["volumes"]] == [3 << 30, 4 << 30]
+    assert (changed["vcpus"], changed["allow"], changed["protected"]) == (2, [], False)
+    assert not changed["bandwidth_bits_per_second"]
+
+
+@pytest.mark.long
+def test_the_views_work_by_keyboard_and_on_a_phone_and_say_when_they_are_stale(stack, signed_in):
+    page = signed_in
+    running(stack, "keys", node_id="node-2")
+    enter(link(page, "Instances"))
+    enter(column(page, "node-1"))
+    expect(form(page).get_by_label("Name")).to_be_focused()
+    expect(form(page)).to_contain_text("fits on node-1")
+    assert_accessible(page)
+    page.keyboard.press("Escape")
+    page.keyboard.press("ArrowRight")
+    expect(column(page, "node-2")).to_be_focused()
+    page.keyboard.press("/")
+    page.keyboard.type("name=keys\n")
+    expect(link(page, "keys")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(headline(page)).to_contain_text("keys running")
+
+    page.set_viewport_size({"width": 390, "height": 800})
+    for view in ("instances/keys", "instances/keys?tab=usage", "nodes/node-2", "instances"):
+        show(page, view)
+        assert_accessible(page)
+        assert page.get_by_role("main").evaluate("(main) => main.scrollWidth <= main.clientWidth"), view
+
+    page.route("**/v1/instance-table*", lambda route: route.abort())
+    expect(page.get_by_role("status")).to_contain_text("no connection")
+    expect(link(page, "keys")).to_be_visible()
+    page.unroute_all()
+    expect(page.get_by_role("status")).to_have_text("live")
