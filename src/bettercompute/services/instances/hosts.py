@@ -20,7 +20,7 @@ from bettercompute.protocol.validation import validate_message
 from bettercompute.services import specs
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import networks, rows
+from bettercompute.services.instances import losses, networks, rows
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import capacity, conditions, instances
 from bettercompute.store import specs as stored_specs
@@ -63,7 +63,8 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     host = await instances.host(transaction, node_id, condition=OUT_OF_STEP) if locked and locked.marked else None
     if host is None:
         return
-    taken = await _take_report(context, transaction, node_id, host)
+    lost = await losses.take(context, transaction, node_id)
+    taken = await _take_report(context, transaction, node_id, host) if lost is None else _Taken(live=lost)
     await _publish(context, transaction, node_id, host, sections.compose(taken.live))
     more = f"; and {len(taken.refused) - _SHOWN_MAX} more" if len(taken.refused) > _SHOWN_MAX else ""
     message = "; ".join(taken.refused[:_SHOWN_MAX]) + more
