@@ -20,9 +20,11 @@ KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZG
 
 async def until(condition):
     """Return the first true value of an asynchronous function."""
+    pause_s = 0.04
     async with asyncio.timeout(WAIT_S):
-        while not (value := await condition()):  # noqa: ASYNC110 - nothing announces it
-            await asyncio.sleep(0.03)
+        while not (value := await condition()):
+            await asyncio.sleep(pause_s)
+            pause_s = min(0.5, pause_s * 1.5)  # asking costs the process that has to do the work
     return value
 
 

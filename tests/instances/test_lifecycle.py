@@ -3,6 +3,7 @@
 import asyncio
 import base64
 from datetime import date, timedelta
+from functools import partial
 
 import pytest
 
@@ -163,34 +164,34 @@ async def test_what_is_refused_and_who_sees_what(hosting, monkeypatch):
 
 
 async def test_usage_is_listed_as_differences_and_kept_for_400_days(hosting):
-    node = await hosting.add_host("h1")
+    await hosting.add_host("h1")
     kept, gone = await asyncio.gather(hosting.create("kept"), hosting.create("gone"))
     await hosting.do(gone, "delete", "deleted")
-    await node.stop()
-    await hosting.settled()
-    database, monday = hosting.database, date(2026, 1, 5)
-    await database.query("DELETE FROM usage")
+    database, first_day = hosting.database, date(2020, 1, 5)
     # A host whose own disk was restored counts up to an earlier sum again.
     for instance, day, total in ((kept, 0, 10), (kept, 1, 25), (kept, 2, 20), (kept, 5, 40), (gone, 1, 7)):
         await database.query(
             "INSERT INTO usage VALUES ($1, $2, $3, $4, $4, $4, $4)",
-            *(instance["allocation_id"], monday + timedelta(days=day), instance["instance_id"], total),
+            *(instance["allocation_id"], first_day + timedelta(days=day), instance["instance_id"], total),
         )
 
     async def listed(**query):
-        page = await hosting.ask("GET", "usage", limit=2, **query)
+        page = await hosting.ask("GET", "usage", limit=2, **{"until": "2021-01-01"} | query)
         rest = await listed(**query | {"after": page["next"]}) if page["next"] else []
         return [(day["name"], day["day"][-2:], day["sent_bytes"]) for day in page["items"]] + rest
 
     everything = [("kept", "05", 10), ("kept", "06", 15), ("kept", "07", 0), ("kept", "10", 15)]
     assert await listed(instance_id="kept") == everything
-    assert sorted(await listed(**{"from": "2026-01-06", "until": "2026-01-07"})) == [("gone", "06", 7), everything[1]]
-    assert "the day after" in await hosting.refused("GET", "usage", **{"from": "2026-01-06", "until": "2026-01-06"})
+    assert sorted(await listed(**{"from": "2020-01-06", "until": "2020-01-07"})) == [("gone", "06", 7), everything[1]]
+    assert "the day after" in await hosting.refused("GET", "usage", **{"from": "2020-01-06", "until": "2020-01-06"})
+
+    async def is_left(count):
+        await RetentionController(database).reconcile()
+        return len(await listed()) == count
 
     for days, count in ((399, 5), (401, 4)):
         await database.query(
             "UPDATE allocations SET ended_at = now() - $1::interval WHERE state = 'ended'", timedelta(days)
         )
-        await RetentionController(database).reconcile()
-        assert len(await listed()) == count
+        await until(partial(is_left, count))
     assert (await hosting.send("GET", f"instances/{gone['instance_id']}")).status_code == 404
