@@ -47,8 +47,8 @@ FILES = {
     "RuntimeWatchdogSec=0\n",
     "etc/systemd/system/service.d/slow.conf": "[Service]\nWatchdogSec=0\n",
     "etc/ssh/sshd_config.d/slow.conf": "LoginGraceTime 0\n",
-    # RSA keys and a generated locale each take an emulated minute.
-    "etc/cloud/cloud.cfg.d/90_slow.cfg": "ssh_genkeytypes: [ed25519]\nlocale: false\n",
+    # An RSA key takes an emulated minute.
+    "etc/cloud/cloud.cfg.d/90_slow.cfg": "ssh_genkeytypes: [ed25519]\n",
 }
 
 
@@ -96,10 +96,9 @@ def _install(root, folder):
     _write(root, FILES)
     with (root / "etc/login.defs").open("a") as file:
         file.write("LOGIN_TIMEOUT 1800\n")
-    for key in root.glob("etc/ssh/ssh_host_*"):
-        key.unlink()
-    for timer in root.glob("etc/systemd/system/timers.target.wants/*"):
-        timer.unlink()
+    for pattern in ("ssh/ssh_host_*", "systemd/system/*.wants/*.timer", "systemd/system/*.wants/e2scrub*"):
+        for path in list(root.glob(f"etc/{pattern}")):
+            path.unlink()
 
 
 def _mirror():

@@ -6,6 +6,7 @@ That namespace ends with a pipe from the test, so even a test that is killed lea
 
 import contextlib
 import ctypes
+import json
 import os
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ CLONE_FS, CLONE_NEWNS = 0x200, 0x20000
 QEMU_ID = 64055  # Debian's for libvirt-qemu
 SERIAL_LOG_BYTES, SERIAL_LOG_BACKUPS = 128 << 10, 1
 DAEMONS = {"virtlogd": "run/libvirt/virtlogd-sock", "libvirtd": "run/libvirt/libvirt-sock"}
+SMALL = Path("/var/small")  # a file system of 20 MiB
 FIRMWARE = Path("/usr/share/qemu/firmware/60-edk2-x86_64.json")
 
 # Without a security driver libvirt still runs QEMU as its user and changes the owner of the disks.
@@ -32,6 +34,7 @@ CONFIGURATION = {
 BOOT = """
 mount -t tmpfs -o mode=755 run /run
 for path in var etc/libvirt etc/passwd etc/group; do mount -n --bind "$1/$path" "/$path"; done
+mount -n -t tmpfs -o size=20M small /var/small
 mount -n --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
 umount -l /sys && mount -t sysfs -o ro sys /sys
 if mountpoint -q /dev/hugepages; then umount /dev/hugepages; fi
@@ -60,7 +63,7 @@ class Machine:
         self.folder = folder
         self._first = None
         self._daemons = {}
-        for name in ("etc/libvirt", "var/lib/libvirt/qemu", "var/log", "var/cache", "var/tmp", "drivers"):
+        for name in ("etc/libvirt", "var/lib/libvirt/qemu", "var/log", "var/cache", "var/tmp", "var/small", "drivers"):
             (folder / name).mkdir(parents=True)
         for name in ("var", "var/lib", "var/lib/libvirt"):
             (folder / name).chmod(0o755)
@@ -93,6 +96,15 @@ class Machine:
             self._first = None
         while self._daemons:
             self._daemons.popitem()[1].wait()
+
+    def reboot(self):
+        """Cut the power and boot. The network namespace stays, but forgets taps, rules and forwarding."""
+        self.power_off()
+        for tap in json.loads(self.network.run("ip", "-json", "tuntap") or "[]"):
+            self.network.ip(f"link delete {tap['ifname']}")
+        self.network.run("nft", "flush", "ruleset")
+        self.network.set("ipv4/ip_forward", 0)
+        self.power_on(self.network)
 
     def erase(self):
         """Remove the disks, which are large. The logs stay for whoever looks into a failure."""

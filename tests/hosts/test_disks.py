@@ -21,6 +21,7 @@ from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from tests.hosts.image_server import serve_images
+from tests.hosts.machine import SMALL
 from tests.hosts.sector import SECTOR
 
 pytestmark = pytest.mark.skipif(not shutil.which("qemu-img"), reason="qemu-img is not installed")
@@ -245,9 +246,7 @@ async def test_the_trash_and_the_cache_keep_their_files_for_their_time(host, ser
 
 
 async def test_the_trash_gives_way_to_new_disks_unless_approvers_guard_it(machine, images):
-    machine.path("/var/small").mkdir()
-    subprocess.run(machine.command("mount", "-n", "-t", "tmpfs", "-o", "size=20M", "small", "/var/small"), check=True)  # noqa: ASYNC221
-    host = Host(machine.path("/var/small"), LogsSettings(allow_http=True))
+    host = Host(machine.path(SMALL), LogsSettings(allow_http=True))
     image = images.add(SECTOR)
     with machine.network.entered():
         for name in "ab":

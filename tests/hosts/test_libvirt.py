@@ -1,6 +1,7 @@
 """The runtime `libvirt-kvm` and the disks, in process, with the real libvirt and a guest of one sector."""
 
 import asyncio
+import contextlib
 import dataclasses
 import json
 import stat
@@ -11,15 +12,17 @@ import pytest
 
 from bettercompute.daemon.instances import libvirt_kvm
 from bettercompute.daemon.instances.disks import FileDisks
+from bettercompute.daemon.instances.domain import domain_xml
 from bettercompute.daemon.instances.libvirt_kvm import LibvirtKvm
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import GuestState, InstanceFailed, Plan, RuntimeDown
 from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.protocol import messages
-from tests.e2e.conftest import WAIT_S
+from tests.contract.runtimes.contract import RuntimeContract, Subject
+from tests.e2e.conftest import WAIT_S, until
 from tests.hosts import sector
-from tests.hosts.machine import FIRMWARE, QEMU_ID, SERIAL_LOG_BACKUPS, SERIAL_LOG_BYTES
+from tests.hosts.machine import FIRMWARE, QEMU_ID, SERIAL_LOG_BACKUPS, SERIAL_LOG_BYTES, SMALL
 
 SETTINGS = InstancesSettings(accelerator="tcg")
 FOREIGN = "<domain type='qemu'><name>{}</name><memory>16384</memory><os><type>hvm</type></os></domain>"
@@ -47,9 +50,9 @@ class Host:
         )
         return Plan(entry=entry, disks=await self.disks.prepare(entry, Seed()), tap=None)
 
-    async def boot(self, plan, *, count=1):
+    async def boot(self, plan):
         await self.runtime.start(plan)
-        await self.until_logged(plan.entry.allocation_id, b"boot %d\r\n" % count)
+        await self.until_logged(plan.entry.allocation_id, b"boot 1\r\n")
         return plan.entry.allocation_id
 
     async def until_logged(self, guest, text):
@@ -77,53 +80,49 @@ def host(machine, images):
         machine.virsh("destroy", domain, check=False)
 
 
-async def test_each_end_of_a_guest_is_told_apart_and_its_disk_outlives_them(host, machine):
-    plan = await host.plan(name="</title><x a='\n\0&")
-    guest = await host.boot(plan)
-    process = machine.guest_process(f"bc-{guest}")
-    await host.runtime.start(plan)
-    assert machine.guest_process(f"bc-{guest}") == process
-    assert (await host.runtime.look())[guest].cpu_ms > 0
-    assert not machine.virsh("list", "--all", "--autostart", "--name")
-    await host.runtime.stop(guest, force=False)
-    await host.until_state(guest, GuestState.SHUT_DOWN)
+@pytest.fixture
+def subject(host):
+    return Subject(open=lambda: LibvirtKvm(host.settings), plan=host.plan)
 
-    await host.boot(plan, count=2)
+
+class TestContract(RuntimeContract):
+    pass
+
+
+async def test_a_panic_is_a_crash_and_libvirt_starts_nothing_by_itself(host, machine):
+    guest = await host.boot(await host.plan(name="</title><x a='\n\0&"))
+    assert (await host.runtime.look())[guest].cpu_ms > 0
     await host.press(guest, sector.PANIC)
     await host.until_state(guest, GuestState.CRASHED)
-
-    await host.boot(plan, count=3)
-    machine.kill_process(machine.guest_process(f"bc-{guest}"))
-    await host.until_state(guest, GuestState.CRASHED)
-
-    await host.boot(plan, count=4)
-    for force in (True, True, False):
-        await host.runtime.stop(guest, force=force)
-    assert guest not in await host.runtime.look()
-    assert guest not in machine.virsh("list", "--all")
-    assert await host.runtime.read_log(guest, last_bytes=16) == b"boot 3\r\nboot 4\r\n"
+    assert not machine.virsh("list", "--all", "--autostart", "--name")
 
 
-async def test_consoles_answer_and_no_other_user_reaches_them_or_the_disks(host, machine):
+async def test_no_other_user_reaches_the_consoles_or_the_disks(host, machine):
     plan = await host.plan()
     guest = await host.boot(plan)
-    assert await host.press(guest, b"x") == b"x"
-    with await host.runtime.open_console(guest, "vnc") as screen:
-        assert await asyncio.get_running_loop().sock_recv(screen, 3) == b"RFB"
-        sockets = [screen.getpeername(), f"/run/bcd-instances/{guest}"]
-
     folder = SETTINGS.folder / guest
     assert {stat.S_IMODE(path.stat().st_mode) for path in (folder, folder.parent)} == {0o711}
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600}
     assert plan.disks[0].path.stat().st_uid == QEMU_ID
-    as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
-    for path in sockets:
-        assert machine.run("sh", "-c", f"test -S {path} && ! {' '.join(as_nobody)} test -w {path} && echo closed")
-
-    await host.runtime.stop(guest, force=True)
+    as_nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups"
     for name in ("serial", "vnc"):
-        with pytest.raises(InstanceFailed, match="does not run"):
-            await host.runtime.open_console(guest, name)
+        with await host.runtime.open_console(guest, name) as console:
+            path = console.getpeername()
+        machine.run("sh", "-c", f"test -S {path} && {as_nobody} test ! -w {path}")
+
+
+async def test_a_guest_that_finds_the_disk_full_waits_and_loses_no_write(host, machine, monkeypatch):
+    monkeypatch.setattr(libvirt_kvm, "_RESUME_S", 0)
+    small = Host(host.images, dataclasses.replace(SETTINGS, folder=SMALL))
+    guest = await small.boot(await small.plan())
+    with (SMALL / "filler").open("wb", buffering=0) as filler, contextlib.suppress(OSError):
+        while True:
+            filler.write(bytes(1 << 20))
+    await small.press(guest, sector.WRITE)
+    until(lambda: machine.virsh("domstate", f"bc-{guest}") == "paused", what="the pause")
+    (SMALL / "filler").unlink()
+    assert (await small.runtime.look())[guest].state == GuestState.RUNNING
+    await small.until_logged(guest, sector.WRITE + b"!")
 
 
 async def test_an_endless_serial_line_fills_no_disk(host):
@@ -203,6 +202,13 @@ async def test_a_failed_start_names_its_cure(host, monkeypatch, tmp_path):
     hidden = Host(host.images, dataclasses.replace(SETTINGS, folder=tmp_path / "instances"))
     with pytest.raises(InstanceFailed, match="pass through every folder"):
         await hidden.runtime.start(await hidden.plan())
+
+
+async def test_libvirt_accepts_the_definition_of_a_guest_that_needs_hardware(host, machine):
+    plan = await host.plan(placement=messages.InstancePlacement(cpus="4", numa_node=1, huge_page_bytes=2 << 20))
+    xml = domain_xml(plan, accelerator="tcg", serial_socket=Path("/s"), serial_log=Path("/l"), direct_io=True)
+    machine.virsh("define", "--validate", "/dev/stdin", stdin=xml)
+    assert machine.virsh("vcpupin", f"bc-{plan.entry.allocation_id}", "--config").split() == ["0", "4"]
 
 
 @pytest.mark.skipif(not FIRMWARE.exists(), reason="ovmf is not installed")

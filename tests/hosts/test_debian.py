@@ -1,0 +1,139 @@
+"""A real Debian with cloud-init, from `instances create` to a login. Each boot takes minutes of processor time."""
+
+import os
+import re
+import select
+import socket
+import subprocess
+
+import pytest
+
+from tests.e2e.conftest import WAIT_S, until
+from tests.hosts import debian, namespaces, sector
+from tests.hosts.machine import FIRMWARE, need
+from tests.hosts.provider import WAIT, providing
+
+BOOT_S = 1800
+SIZES = ("--memory", "512MiB", "--disk", "3GiB")
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * BOOT_S)]
+
+
+@pytest.fixture(scope="module")
+def provider(machine, images, tmp_path_factory):
+    need("ssh", "ssh-keygen")
+    if missing := debian.missing() + ([] if FIRMWARE.exists() else ["ovmf"]):
+        pytest.skip(f"{', '.join(missing)}: not installed")
+    url = images.add(debian.image()).url
+    with providing(machine, tmp_path_factory.mktemp("provider")) as running:
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", running.folder / "key"], check=True)
+        for firmware in ("bios", "uefi"):
+            running.run("images", "add", f"debian-{firmware}", "--url", url, "--firmware", firmware)
+        yield running
+
+
+def create(provider, name, *options, user_data):
+    (provider.folder / "user-data").write_bytes(user_data)
+    files = ("--ssh-key", provider.folder / "key.pub", "--user-data", provider.folder / "user-data")
+    return provider.json("instances", "create", name, *SIZES, *files, *options, *WAIT)
+
+
+def until_booted(provider, instance, *, count):
+    log = provider.path(instance["allocation_id"], "serial.log")
+    try:
+        until(lambda: log.read_bytes().count(b"finished at") >= count, what="cloud-init's end", timeout_s=BOOT_S)
+    except AssertionError as error:
+        error.add_note(log.read_text(errors="replace")[-5000:])
+        raise
+
+
+def ssh(provider, name, command):
+    """Run a command in the guest. ssh ignores HOME, so it is told where its files are."""
+    options = ("-F", "none", "-i", provider.folder / "key", "-o", f"UserKnownHostsFile={provider.folder}/known_hosts")
+    with provider.started("instances", "ssh", f"debian@{name}", *options, "-o", "BatchMode=yes", command) as process:
+        printed, told = process.communicate(timeout=BOOT_S)
+    assert process.returncode == 0, told
+    return printed.decode().strip()
+
+
+def read_until(pipe, pattern):
+    seen = b""
+    while not (found := re.search(pattern, seen)):
+        assert select.select([pipe], [], [], BOOT_S)[0], seen
+        piece = os.read(pipe.fileno(), 4096)
+        assert piece, seen
+        seen += piece
+    return found
+
+
+def log_in_as_root(provider, name, password):
+    with provider.started("instances", "console", name) as console:
+        for typed, answer in (("", f"{name} login: "), ("root", "Password: "), (password, "# |Login incorrect")):
+            console.stdin.write(f"{typed}\r".encode())
+            found = read_until(console.stdout, answer.encode())
+        assert found[0] == b"# "
+        console.stdin.write(b"id -u; exit\r")
+        read_until(console.stdout, rb"\s0\r\n")
+
+
+def address_seen_by_router(provider, site, name, *, family, address):
+    with site.router.socket(family) as listener:
+        listener.bind((address, 0))
+        listener.listen()
+        listener.settimeout(WAIT_S)
+        ssh(provider, name, f"echo hello > /dev/tcp/{address}/{listener.getsockname()[1]}")
+        connection, peer = listener.accept()
+        connection.close()
+    return peer[0]
+
+
+def test_a_customer_gets_in_without_a_public_address(provider, machine_site):
+    script = b"#!/bin/sh\r\necho ran >> /var/user-data\r\n"
+    instance = create(provider, "web-1", "--image", "debian-bios", "--volume", "1GiB", user_data=script)
+    until_booted(provider, instance, count=1)
+    volume = f"/dev/disk/by-id/virtio-{instance['volumes'][0]['volume_id']}"
+    found = ssh(provider, "web-1", f"hostname; df --output=size -BM / | tail -1; lsblk -bno SIZE {volume}").split()
+    assert found[0] == "web-1"
+    assert int(found[1].removesuffix("M")) > 2800
+    assert int(found[2]) == 1 << 30
+    seen = address_seen_by_router(provider, machine_site, "web-1", family=socket.AF_INET, address=namespaces.FAR)
+    assert seen == namespaces.HOST
+
+    with provider.started("instances", "vnc", "web-1") as vnc, provider.machine.network.socket() as viewer:
+        port = int(read_until(vnc.stdout, rb"127\.0\.0\.1:(\d+)\D")[1])
+        viewer.settimeout(WAIT_S)
+        viewer.connect(("127.0.0.1", port))
+        assert viewer.recv(3) == b"RFB"
+
+    # On a busy machine the shutdown may take longer than the host waits.
+    kept = "cat /var/user-data /etc/ssh/ssh_host_ed25519_key.pub; sync"
+    before = ssh(provider, "web-1", kept)
+    assert before.startswith("ran\nssh-ed25519 ")
+    password = provider.json("instances", "password", "web-1", *WAIT)["password"]
+    until_booted(provider, instance, count=2)
+    log_in_as_root(provider, "web-1", password)
+    assert ssh(provider, "web-1", kept) == before
+    provider.run("instances", "delete", "web-1", *WAIT)
+
+
+def test_a_rebuild_boots_by_uefi_with_public_addresses_and_a_password(provider, machine_site, images):
+    provider.run("networks", "add", "public", "--range", namespaces.ROUTED, "--range", namespaces.ROUTED6)
+    provider.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
+    config = (
+        b"\xef\xbb\xbf#cloud-config\nbootcmd: [echo boot >> /var/user-data]\nruncmd: [echo ran >> /var/user-data]\n"
+    )
+    instance = create(provider, "web-2", "--image", "sector", "--network", "public", user_data=config)
+    provider.run("instances", "stop", "web-2", *WAIT)
+    provider.run("instances", "rebuild", "web-2", "--image", "debian-uefi", *WAIT)
+    password = provider.json("instances", "password", "web-2", *WAIT)["password"]
+    until_booted(provider, instance, count=1)
+
+    assert ssh(provider, "web-2", "test -d /sys/firmware/efi && cat /var/user-data") == "boot\nran"
+    assert not ssh(provider, "web-2", "sudo grep WARNING /var/log/cloud-init.log; true")
+    seen = {
+        address_seen_by_router(provider, machine_site, "web-2", family=family, address=address)
+        for family, address in ((socket.AF_INET, namespaces.FAR), (socket.AF_INET6, namespaces.FAR6))
+    }
+    assert seen == set(instance["addresses"])
+    log_in_as_root(provider, "web-2", password)
+    provider.run("instances", "delete", "web-2", *WAIT)

@@ -1,0 +1,103 @@
+"""Guests of one sector through the command line, while everything around them is killed and booted."""
+
+import re
+
+import pytest
+
+from tests.e2e.conftest import until
+from tests.hosts import sector
+from tests.hosts.provider import NODE, WAIT, providing
+from tests.hosts.test_libvirt import FOREIGN
+from tests.unit.capacity.test_image_header import qcow2
+
+SMALL = ("--memory", "128MiB", "--disk", "1GiB")
+
+
+@pytest.fixture(scope="module")
+def provider(machine, images, tmp_path_factory):
+    with providing(machine, tmp_path_factory.mktemp("provider")) as running:
+        running.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
+        yield running
+
+
+class Guest:
+    def __init__(self, provider, name):
+        self.provider, self.name = provider, name
+        shown = provider.json("instances", "create", name, "--image", "sector", *SMALL, *WAIT)
+        self.allocation_id = shown["allocation_id"]
+        self.until_booted(1)
+
+    def boots(self):
+        return re.findall(r"boot (\d)", self.provider.path(self.allocation_id, "serial.log").read_text())
+
+    def until_booted(self, count):
+        until(lambda: len(self.boots()) >= count, what=f"boot {count} of {self.name}")
+        assert self.boots() == [str(number + 1) for number in range(count)]
+
+    def until_state(self, state):
+        until(lambda: self.provider.show(self.name)["state"] == state, what=f"{self.name} {state}")
+
+    def process(self):
+        return self.provider.machine.guest_process(f"bc-{self.allocation_id}")
+
+    def press(self, key):
+        with self.provider.started("instances", "console", self.name) as console:
+            console.stdin.write(key)
+            assert console.stdout.read(1) == key, console.stderr.read()
+
+
+def test_a_host_refuses_bad_images_that_the_command_line_has_not_read(provider, images):
+    for name, content, reason in (
+        ("changed", sector.SECTOR * 2, "image-hash"),
+        ("truncated", qcow2(clusters=9)[:4096], "image-unreadable"),
+        ("backed", qcow2(backing_at=200), "image-not-standalone"),
+    ):
+        image = images.add(content)
+        sha256 = "0" * 64 if name == "changed" else image.sha256.hex()
+        provider.run("images", "add", name, "--url", image.url, "--sha256", sha256, "--format", "qcow2")
+        refused = provider.run("instances", "create", name, "--image", name, *SMALL, *WAIT, check=False)
+        assert refused.returncode == 1
+        assert "the image" in refused.stderr
+        assert (provider.show(name)["state"], provider.show(name)["reason"]) == ("failed", reason)
+        provider.run("instances", "delete", name, *WAIT)
+
+
+def test_guests_live_on_and_the_right_ones_start_after_a_boot(provider, machine):
+    machine.virsh("create", "/dev/stdin", stdin=FOREIGN.format("foreign"))
+    foreign = machine.guest_process("foreign")
+    running, stopped, off = (Guest(provider, name) for name in ("running", "stopped", "off"))
+    provider.run("instances", "stop", "stopped", *WAIT)
+    off.press(sector.POWER_OFF)
+    off.until_state("off")
+    machine.kill_process(running.process())
+    running.until_booted(2)
+    running.until_state("running")
+    process = running.process()
+
+    provider.kill_bcd()
+    machine.kill("libvirtd")
+    provider.stop_control_plane()
+    provider.start_control_plane()
+    provider.start_bcd()
+    until(lambda: "RuntimeDown" in provider.run("nodes", "show", NODE).stdout, what="the condition")
+    machine.start("libvirtd")
+    # The host has looked at all guests when it has carried out a change.
+    provider.run("instances", "set", "running", "--disk-iops", "500", *WAIT)
+    assert (running.process(), stopped.process(), off.process()) == (process, None, None)
+    assert running.boots() == ["1", "2"]
+    assert foreign
+    assert machine.guest_process("foreign") == foreign
+
+    provider.stop_control_plane()
+    provider.kill_bcd()
+    machine.reboot()
+    provider.start_bcd()
+    running.until_booted(3)
+    off.until_booted(2)
+    provider.start_control_plane()
+    off.until_state("running")
+    assert (stopped.boots(), provider.show("stopped")["state"]) == (["1"], "stopped")
+
+    provider.run("instances", "delete", "running", "stopped", "off", *WAIT)
+    assert not machine.virsh("list", "--all", "--name")
+    assert len(list(provider.path("trash").iterdir())) == 3
