@@ -239,6 +239,8 @@ async def list_rollouts(
     limit: Limit = PAGE_ROWS,
 ) -> Page[RolloutShape]:
     """List rollouts, newest first. Rollouts with a node outside the caller's scope are omitted."""
+    if caller.owner is not None:
+        return Page(items=[], next=None)  # even `next` would be the id of a rollout
     page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     visible = [
         rollout for rollout in page if caller.labels is None or await _is_in_scope(context, caller, rollout.rollout_id)

@@ -11,6 +11,7 @@ from bettercompute.api.auth import LabelScope, Role
 from bettercompute.api.gate import declared_access
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.store import tunnels
+from tests.instances.made_up_hosts import add_host
 from tests.unit.api.conftest import WORLD, warm_app
 
 # The routes that need no token.
@@ -21,6 +22,12 @@ BODIES = {
     "/v1/commands/preview": {"kind": "inventory.refresh"},
     "/v1/rollouts": {"kind": "inventory.refresh"},
     "/v1/specs/preview": {"sections": {"daemon": {}}},
+}
+# These name their nodes in other ways: a body that names n2, and one that leaves the choice to the scope.
+PLACING = {
+    "/v1/instances": ({"name": "x", "image": "os", "node_id": "n2"}, {"name": "x", "image": "os"}),
+    "/v1/capacity/preview": ({"node_id": "n2"}, {}),
+    "/v1/capacity/disable": ({"node_ids": ["n1", "n2"]}, {"selector": "site=default"}),
 }
 
 
@@ -39,9 +46,16 @@ def filled(path, ids):
 
 
 @pytest.fixture
-async def foreign(clients, database, context, connected_nodes):
+async def foreign(clients, database, context):
     """The ids of what is outside the scope `team=a`. The rollout has begun with n1, which is inside."""
     admin = clients["admin"]
+    await add_host(database, "n1")
+    await add_host(database, "n2", memory_gib=128)
+    await admin.post(
+        "/v1/images", json={"name": "os", "url": "https://i.test/os", "sha256": "ab" * 32, "format": "raw"}
+    )
+    instance = (await admin.post("/v1/instances", json={"name": "theirs", "image": "os", "node_id": "n2"})).json()
+    await database.query("INSERT INTO usage SELECT allocation_id, current_date, instance_id, 1, 1, 1, 1 FROM instances")
     await admin.patch("/v1/nodes/n1/labels", json={"set": {"team": "a"}})
     request = {"kind": "inventory.refresh", "nodes": ["n1", "n2"], "canary": "team=a"}
     rollout_id = (await admin.post("/v1/rollouts", json=request)).json()["rollout_id"]
@@ -59,6 +73,7 @@ async def foreign(clients, database, context, connected_nodes):
     await admin.post("/v1/nodes/n2/lock", json={})
     return {
         "node_id": "n2",
+        "instance_id": instance["instance_id"],
         "command_id": run["commands"][0]["id"],
         "batch_id": rollout_id,
         "rollout_id": rollout_id,
@@ -87,6 +102,8 @@ async def test_every_route_keeps_a_scoped_token_from_the_nodes_of_others(clients
 
         if access.scope is LabelScope.REFUSED or access.role > Role.OPERATOR:
             assert (await ask()).status_code == 403, route
+        elif access.scope is LabelScope.BY_ID and "instance_id" in named:
+            assert (await ask()).status_code == 404, route
         elif access.scope is LabelScope.BY_ID:
             answer = await ask()
             assert (answer.status_code, "not for n2" in answer.text) == (403, True), route
@@ -97,15 +114,25 @@ async def test_every_route_keeps_a_scoped_token_from_the_nodes_of_others(clients
             assert '"n2"' not in answer.text, route
         elif method == "GET":
             for name in named:
-                assert (await ask(params={name: foreign[name]})).status_code == 403, f"{route}?{name}"
+                answer = await ask(params={name: foreign[name]})
+                # To such a token, the instances of other nodes do not exist.
+                hidden = path in {"/v1/instances", "/v1/usage"} and not answer.json().get("items")
+                assert answer.status_code == 403 or hidden, f"{route}?{name}"
             answer = await ask()
             assert answer.status_code == 200, route
             assert '"n2"' not in answer.text, route
             assert foreign["command_id"] not in answer.text, route
+            assert foreign["instance_id"] not in answer.text, route
+        elif path in PLACING:
+            await database.query("UPDATE capacity SET enabled = true WHERE node_id = 'n1'")
+            assert (await ask(json=PLACING[path][0])).status_code == 403, route
+            answer = await ask(json=PLACING[path][1])
+            assert (answer.is_success, "n2" in answer.text) == (True, False), f"{route}: {answer.text}"
         else:
             assert (await ask(json={**BODIES[path], "nodes": ["n1", "n2"]})).status_code == 403, route
             assert (await ask(json={**BODIES[path], "all": True})).is_success, route
     assert tried == set(LabelScope)
+    assert (await clients["admin"].get("/v1/capacity/n2")).json()["enabled"]
     asked = await database.query(
         "SELECT node_id FROM commands WHERE created_by = 'team-a' "
         "UNION SELECT subject FROM workflows JOIN rollouts r USING (rollout_id) WHERE r.created_by = 'team-a'"

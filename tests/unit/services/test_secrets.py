@@ -326,21 +326,8 @@ async def test_a_unit_gets_the_secret_that_the_signed_spec_of_its_node_names_now
     assert await error() == "not-bound"  # the signature is of another body
 
 
-async def test_a_host_gets_the_secrets_of_the_instances_in_its_signed_spec_and_no_others(
-    context, store, broker, folder
-):
-    database = context.database
-    keys = {node_id: await certified(database, node_id) for node_id in ("n1", "n2")}
-    async with database.transaction() as transaction:
-        ours, older, foreign = [
-            await instance_secrets.put(transaction, store, instance_id=instance_id, what=what, value=what.encode())
-            for instance_id, what in (("a", "password.2"), ("a", "password.1"), ("ab", "user-data.1"))
-        ]
-        entries = [
-            {"instance_id": "a", "allocation_id": "x", "changed_at_ms": 1, "password_ref": ours},
-            {"instance_id": "c", "allocation_id": "adopted", "changed_at_ms": 1, "user_data_ref": foreign},
-            {"instance_id": "ab", "allocation_id": "by-hand", "user_data_ref": foreign},
-        ]
+async def publish_entries(context, entries):
+    async with context.database.transaction() as transaction:
         await publish(
             transaction,
             await specs.lock(transaction, node_id="n1"),
@@ -351,6 +338,24 @@ async def test_a_host_gets_the_secrets_of_the_instances_in_its_signed_spec_and_n
             issued_by=specs.CONTROLLER,
             why="",
         )
+
+
+async def test_a_host_gets_the_secrets_of_the_instances_in_its_signed_spec_and_no_others(
+    context, store, broker, folder
+):
+    database = context.database
+    keys = {node_id: await certified(database, node_id) for node_id in ("n1", "n2")}
+    async with database.transaction() as transaction:
+        ours, older, foreign = [
+            await instance_secrets.put(transaction, store, instance_id=instance_id, what=what, value=what.encode())
+            for instance_id, what in (("a", "password.2"), ("a", "password.1"), ("ab", "user-data.1"))
+        ]
+    entries = [
+        {"instance_id": "a", "allocation_id": "x", "changed_at_ms": 1, "password_ref": ours},
+        {"instance_id": "c", "allocation_id": "adopted", "changed_at_ms": 1, "user_data_ref": foreign},
+        {"instance_id": "ab", "allocation_id": "by-hand", "user_data_ref": foreign},
+    ]
+    await publish_entries(context, entries)
 
     async def fetched(ref, allocation_id, node_id="n1"):
         async def answer(frame):

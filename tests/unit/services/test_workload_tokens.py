@@ -15,7 +15,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.specs import set_spec
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
 from bettercompute.store import secrets
-from tests.unit.services.test_secrets import WORLD, certified, context, folder  # noqa: F401 - fixtures
+from tests.unit.services.test_secrets import WORLD, certified, context, folder, publish_entries  # noqa: F401 - fixtures
 
 SPEC = messages.NodeSpec(
     instances=messages.InstancesSection(
@@ -56,6 +56,18 @@ async def test_another_library_verifies_it_by_discovery(issuer, database):
     assert claims["sub"].endswith("/instance/i-1")
     assert (claims["node"], claims["exp"] - claims["iat"]) == ("n1", 3600)
     assert await secrets.list_page(database, after="", page_size=10) == []
+
+
+async def test_only_an_entry_of_the_controller_gives_a_token_its_owner(issuer, context, database):  # noqa: F811
+    key, one_use = await certified(database, "n1"), certificates.generate_key()
+    entry = {"state": messages.INSTANCE_STATE_RUNNING, "name": "web-1", "owner": "acme"}
+    entries = [{"instance_id": "real", "changed_at_ms": 1, **entry}, {"instance_id": "by-hand", **entry}]
+    await publish_entries(context, entries)
+    for instance_id, named in (("real", ("web-1", "acme")), ("by-hand", (None, None))):
+        response = await issuer.answer(asked(key, instance_id, one_use=one_use), "n1")
+        token = jwe.unseal(one_use, jwe.WORKLOAD_TOKEN, response.jwe, now_ms=WORLD.clock.now_ms())["token"]
+        claims = jwt.decode(token, KeySet.import_key_set(await issuer.key_set()), algorithms=["ES256"]).claims
+        assert (claims.get("name"), claims.get("owner")) == named
 
 
 async def test_tokens_verify_while_the_key_changes(issuer, database, monkeypatch):

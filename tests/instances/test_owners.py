@@ -1,0 +1,159 @@
+"""A customer's token tries every route of the API. None shows or changes what is another's.
+
+The routes, their parameters and their bodies come from the OpenAPI document, so a new route is tried without a change
+here. If its request needs a value that cannot be guessed from its type, the test says so.
+"""
+
+import re
+
+import pytest
+from fastapi.routing import APIWebSocketRoute, iter_route_contexts
+from websockets.exceptions import InvalidStatus
+
+from bettercompute.controllers.rollouts import RolloutController
+from bettercompute.store import outbox
+from tests.instances.two_customers import clients, context, provider  # noqa: F401 - fixtures
+from tests.unit.api.test_route_access import PUBLIC
+
+# ruff: noqa: F811 - fixtures
+# What any request may leave behind.
+TRACES = {"audit_log", "api_sessions", "idempotency_keys"}
+# Values that are nobody's secret, by the name of a parameter or field.
+PLAIN = {"kind": "inventory.refresh", "sections": {"daemon": {}}, "limit": 1, "all": True, "vcpus": 2}
+
+
+@pytest.fixture
+async def foreign(provider, database):
+    """Give zeta and the provider one of everything, and return their ids and names by the names of parameters."""
+    ask, zeta = provider.ask, provider.ids["zeta"]
+    # A compromised gateway can write any system label.
+    await database.query(
+        "INSERT INTO node_labels (node_id, source, key, value) "
+        "SELECT node_id, 'system', 'bc.dev/owner', 'acme' FROM nodes"
+    )
+    await database.query(
+        "INSERT INTO usage SELECT allocation_id, current_date, instance_id, 1, 1, 1, 1 FROM instances",
+    )
+    await ask("POST", "/v1/instances/zeta-1/password", who="zeta")
+    async with provider.tunnel("zeta-1", who="zeta"):
+        await provider.tunnels.stop()
+    request = {"kind": "inventory.refresh", "nodes": ["n1", "n2"]}
+    rollout_id = (await ask("POST", "/v1/rollouts", request))["rollout_id"]
+    await RolloutController(provider.context).reconcile()
+    run = await ask("POST", "/v1/commands", request)
+    await ask("POST", "/v1/networks", {"name": "zeta-net", "ranges": ["203.0.113.0/29"]})
+    await ask("PUT", "/v1/secrets/zeta-key", {"value": "eA=="})
+    await ask("POST", "/v1/nodes/n2/lock", {"reason": "zeta"})
+    await outbox.assign_positions(database)
+    assert zeta in str(await ask("GET", "/v1/events"))
+    return {
+        "instance_id": [zeta, zeta[:-4], "zeta-1"],
+        "name": ["zeta-1", "zeta-os", "zeta-net", "zeta-key", "zeta"],
+        "image": ["zeta-os"],
+        "network": ["zeta-net"],
+        "owner": ["zeta"],
+        "actor": ["zeta"],
+        "target": ["instance/zeta-1"],
+        "node_id": ["n1", "n2"],
+        "nodes": [["n1", "n2"]],
+        "selector": ["bc.dev/owner=acme", "rack=7"],
+        "command_id": [run["commands"][0]["id"]],
+        "batch_id": [run["batch_id"], rollout_id],
+        "rollout_id": [rollout_id],
+        "tunnel_id": [(await ask("GET", "/v1/tunnels"))["items"][0]["tunnel_id"]],
+        "token_id": [(await ask("POST", "/v1/tokens", {}))["token_id"]],
+        "session_id": [(await ask("POST", "/v1/sessions", who="zeta"))["session_id"]],
+    }
+
+
+async def rows(database):
+    tables = await database.query("SELECT tablename FROM pg_tables WHERE schemaname = current_schema()")
+    names = {table["tablename"] for table in tables}
+    assert names >= TRACES
+    query = " UNION ALL ".join(f"SELECT '{name}' || t::text AS row FROM {name} t" for name in names - TRACES)
+    return {found["row"] for found in await database.query(query)}
+
+
+def paths(path, values):
+    """Return the path with each of the values for its first parameter."""
+    first, *others = re.findall(r"\{(\w+)\}", path) or [""]
+    return [path.format(**dict.fromkeys(others, 1), **{first: value}) for value in values.get(first, ["1"])]
+
+
+def variants(document, operation, values):
+    """Yield a request with only what is required, and one more for each value that a parameter or field can take."""
+    schema = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema")
+    if reference := re.search(r"#/components/schemas/(\w+)", str(schema)):
+        schema = document["components"]["schemas"][reference[1]]
+    fields = (schema or {}).get("properties", {})
+    # A rollout needs one of several fields, which no schema can say.
+    required = {*(schema or {}).get("required", ()), *fields.keys() & {"kind"}}
+    body = None if schema is None else {name: values.get(name, ["x"])[0] for name in required}
+    yield {"json": body}
+    for name in fields.keys() & values.keys():
+        yield from ({"json": {**body, name: value}} for value in values[name])
+    for parameter in operation.get("parameters", ()):
+        if parameter["in"] == "query":
+            name = parameter["name"]
+            yield from ({"json": body, "params": {name: value}} for value in values.get(name, ()))
+        elif parameter["name"] == "accept":
+            yield {"headers": {"accept": "text/event-stream"}}
+
+
+async def try_every_route(provider, values, secrets, *, only=""):
+    """Return the statuses of each route's answers to acme. None has a secret that its request did not have."""
+    document, statuses = provider.app.openapi(), {}
+    values = {name: [value] for name, value in PLAIN.items()} | values
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items() if path not in PUBLIC and only in path else ():
+            for url in paths(path, values):
+                for variant in variants(document, operation, values):
+                    headers = provider.headers("acme") | variant.pop("headers", {})
+                    answer = await provider.http.request(method, url, headers=headers, **variant)
+                    sent = f"{method.upper()} {url} {variant}"
+                    # A refusal may quote what was asked for.
+                    shown = [one for one in secrets if one in answer.text and (answer.is_success or one not in sent)]
+                    assert not shown, f"{sent} shows {shown}: {answer.text}"
+                    assert answer.status_code < 500, f"{sent}: {answer.text}"
+                    statuses.setdefault(f"{method.upper()} {path}", set()).add(answer.status_code)
+                    if "is a customer's" in answer.text and path.count("{") == 0 and not variant.get("params"):
+                        break  # the route refuses the token, whatever it asks
+    return statuses
+
+
+async def test_no_route_shows_or_changes_what_is_anothers(provider, foreign, database):
+    secrets = {"zeta", "n2", "a-admin", '"rack"'} | {
+        values[0] for name, values in foreign.items() if name.endswith("_id") and name != "node_id"
+    }
+    before = await rows(database)
+    statuses = await try_every_route(provider, foreign, secrets)
+    assert await rows(database) == before
+    assert await provider.ask("GET", "/v1/sessions", who="zeta")
+    untried = [route for route, seen in statuses.items() if seen <= {400, 422}]
+    assert not untried, "these routes took none of the requests: add a value that they need to PLAIN"
+    for route, seen in statuses.items():
+        if "{instance_id}" in route:
+            assert seen == {404}, route
+        elif "{" in route:
+            assert seen <= {403, 404}, route
+    for path in ("/v1/nodes", "/v1/commands", "/v1/events", "/v1/capacity"):
+        assert (await provider.ask("GET", path, who="acme"))["items"] == [], path
+    assert (await provider.ask("GET", "/v1/fleet", who="acme"))["nodes"] == []
+    for path in ("/v1/instances", "/v1/images", "/v1/usage"):
+        assert [one["owner"] for one in (await provider.ask("GET", path, who="acme"))["items"]] == ["acme"], path
+
+    sockets = [
+        route.path for route in iter_route_contexts(provider.app.routes) if isinstance(route.route, APIWebSocketRoute)
+    ]
+    assert len(sockets) >= 2
+    for url in (url for path in sockets for url in paths(path, foreign)):
+        with pytest.raises(InvalidStatus, match=r"HTTP 40[34]"):
+            await provider.connect(url, who="acme")
+
+    # Its own instance, with what is another's in the requests.
+    own = await try_every_route(provider, foreign | {"instance_id": ["acme-1"]}, secrets, only="{instance_id}")
+    changing = {route for route, seen in own.items() if not route.startswith("GET") and min(seen) < 300}
+    assert changing == {
+        f"POST /v1/instances/{{instance_id}}/{verb}" for verb in ("start", "stop", "restart", "rebuild", "password")
+    }
+    assert not [row for row in await rows(database) ^ before if "zeta" in row or b"zeta".hex() in row]
