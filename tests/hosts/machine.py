@@ -9,6 +9,7 @@ import ctypes
 import json
 import os
 import shutil
+import socket
 import subprocess
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from tests.e2e.conftest import until
 
 CLONE_FS, CLONE_NEWNS = 0x200, 0x20000
 QEMU_ID = 64055  # Debian's for libvirt-qemu
-SERIAL_LOG_BYTES, SERIAL_LOG_BACKUPS = 128 << 10, 1
+SERIAL_LOG_BYTES, SERIAL_LOG_BACKUPS = 64 << 10, 1
 DAEMONS = {"virtlogd": "run/libvirt/virtlogd-sock", "libvirtd": "run/libvirt/libvirt-sock"}
 SMALL = Path("/var/small")  # a file system of 20 MiB
 FIRMWARE = Path("/usr/share/qemu/firmware/60-edk2-x86_64.json")
@@ -131,18 +132,21 @@ class Machine:
         return self.run("virsh", "--quiet", "--connect", "qemu:///system", *arguments, **options)
 
     def start(self, daemon):
-        self.path(DAEMONS[daemon]).unlink(missing_ok=True)
         environment = {"PATH": os.environ["PATH"], "LIBVIRT_DRIVER_DIR": str(self.folder / "drivers")}
         with (self.folder / f"{daemon}.log").open("ab") as log:
             self._daemons[daemon] = process = subprocess.Popen(
                 self._beside_libvirt(daemon), env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
-        until(lambda: self.path(DAEMONS[daemon]).exists() or process.poll() is not None, what=daemon)
+        until(lambda: _listens(self.path(DAEMONS[daemon])) or process.poll() is not None, what=daemon)
         assert process.poll() is None, (self.folder / f"{daemon}.log").read_text()
 
     def kill(self, daemon):
         self.kill_process(self.path(f"run/{daemon}.pid").read_text())
         self._daemons.pop(daemon).wait()
+
+    def destroy_guests(self):
+        for domain in self.virsh("list", "--name", check=False).split():
+            self.virsh("destroy", domain, check=False)
 
     def kill_process(self, pid):
         self.run("sh", "-c", f"kill -9 {int(pid)}")
@@ -167,6 +171,11 @@ class Machine:
                 yield
             finally:
                 _enter_mounts(before)
+
+
+def _listens(path):
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(os.fspath(path)) == 0
 
 
 def _enter_mounts(namespace):

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -91,3 +92,5 @@ def providing(machine, folder):
         yield provider
     finally:
         provider.end()
+        machine.destroy_guests()
+        shutil.rmtree(provider.path(), ignore_errors=True)

@@ -215,6 +215,13 @@ async def test_disks_only_grow_and_a_rebuild_keeps_the_volumes(host, server, mad
     assert names(host.folder / "trash") == ["20270115T080000Z_a_root-0.qcow2", "20270115T080000Z_a_volume-v1.qcow2"]
 
 
+async def test_a_disk_with_a_damaged_header_is_not_replaced(host, server):
+    root = (await host.prepare(image := server.add(SECTOR)))["root"]
+    root.write_bytes(damaged := bytes(512) + root.read_bytes()[512:])
+    assert "not in qcow2 format" in await host.failure(image)
+    assert root.read_bytes() == damaged
+
+
 async def test_each_rescue_boots_a_fresh_disk_in_front_of_the_own_ones(host, server):
     image, rescue = server.add(SECTOR), server.add(b"rescue".ljust(512))
     first = await host.prepare(image, rescue_image=rescue, password_ref="1")

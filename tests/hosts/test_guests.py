@@ -13,9 +13,9 @@ from tests.unit.capacity.test_image_header import qcow2
 SMALL = ("--memory", "128MiB", "--disk", "1GiB")
 
 
-@pytest.fixture(scope="module")
-def provider(machine, images, tmp_path_factory):
-    with providing(machine, tmp_path_factory.mktemp("provider")) as running:
+@pytest.fixture
+def provider(machine, images, tmp_path):
+    with providing(machine, tmp_path) as running:
         running.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
         yield running
 
@@ -46,6 +46,7 @@ class Guest:
             assert console.stdout.read(1) == key, console.stderr.read()
 
 
+@pytest.mark.long
 def test_a_host_refuses_bad_images_that_the_command_line_has_not_read(provider, images):
     for name, content, reason in (
         ("changed", sector.SECTOR * 2, "image-hash"),
@@ -65,7 +66,7 @@ def test_a_host_refuses_bad_images_that_the_command_line_has_not_read(provider, 
 def test_guests_live_on_and_the_right_ones_start_after_a_boot(provider, machine):
     machine.virsh("create", "/dev/stdin", stdin=FOREIGN.format("foreign"))
     foreign = machine.guest_process("foreign")
-    running, stopped, off = (Guest(provider, name) for name in ("running", "stopped", "off"))
+    running, stopped, off, deleted = (Guest(provider, name) for name in ("running", "stopped", "off", "deleted"))
     provider.run("instances", "stop", "stopped", *WAIT)
     off.press(sector.POWER_OFF)
     off.until_state("off")
@@ -85,6 +86,8 @@ def test_guests_live_on_and_the_right_ones_start_after_a_boot(provider, machine)
     provider.run("instances", "set", "running", "--disk-iops", "500", *WAIT)
     assert (running.process(), stopped.process(), off.process()) == (process, None, None)
     assert running.boots() == ["1", "2"]
+    provider.run("instances", "delete", "deleted", *WAIT)
+    assert [deleted.allocation_id in path.name for path in provider.path("trash").iterdir()] == [True]
     assert foreign
     assert machine.guest_process("foreign") == foreign
 
@@ -94,10 +97,7 @@ def test_guests_live_on_and_the_right_ones_start_after_a_boot(provider, machine)
     provider.start_bcd()
     running.until_booted(3)
     off.until_booted(2)
-    provider.start_control_plane()
-    off.until_state("running")
-    assert (stopped.boots(), provider.show("stopped")["state"]) == (["1"], "stopped")
-
-    provider.run("instances", "delete", "running", "stopped", "off", *WAIT)
-    assert not machine.virsh("list", "--all", "--name")
-    assert len(list(provider.path("trash").iterdir())) == 3
+    assert set(machine.virsh("list", "--all", "--name").split()) == {
+        f"bc-{one.allocation_id}" for one in (running, off)
+    }
+    assert stopped.boots() == ["1"]

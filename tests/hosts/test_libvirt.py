@@ -18,6 +18,7 @@ from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import GuestState, InstanceFailed, Plan, RuntimeDown
 from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.daemon.log_sources import LogsSettings
+from bettercompute.daemon.tasks import cancel_all
 from bettercompute.protocol import messages
 from tests.contract.runtimes.contract import RuntimeContract, Subject
 from tests.e2e.conftest import WAIT_S, until
@@ -76,8 +77,7 @@ class Host:
 def host(machine, images):
     with machine.entered():
         yield Host(images)
-    for domain in machine.virsh("list", "--name").split():
-        machine.virsh("destroy", domain, check=False)
+    machine.destroy_guests()
 
 
 @pytest.fixture
@@ -111,6 +111,7 @@ async def test_no_other_user_reaches_the_consoles_or_the_disks(host, machine):
         machine.run("sh", "-c", f"test -S {path} && {as_nobody} test ! -w {path}")
 
 
+@pytest.mark.long
 async def test_a_guest_that_finds_the_disk_full_waits_and_loses_no_write(host, machine, monkeypatch):
     monkeypatch.setattr(libvirt_kvm, "_RESUME_S", 0)
     small = Host(host.images, dataclasses.replace(SETTINGS, folder=SMALL))
@@ -188,8 +189,7 @@ async def test_without_libvirtd_the_runtime_is_down_and_its_guest_runs_on(host, 
         assert await host.press(guest, b"x") == b"x"
     finally:
         machine.start("libvirtd")
-        watching.cancel()
-        await asyncio.wait([watching])
+        await cancel_all(watching)
     assert (await LibvirtKvm(SETTINGS).look())[guest].state == GuestState.RUNNING
 
 
@@ -211,6 +211,7 @@ async def test_libvirt_accepts_the_definition_of_a_guest_that_needs_hardware(hos
     assert machine.virsh("vcpupin", f"bc-{plan.entry.allocation_id}", "--config").split() == ["0", "4"]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not FIRMWARE.exists(), reason="ovmf is not installed")
 async def test_uefi_variables_are_kept_until_a_rebuild(host):
     plan = await host.plan(image=host.images.add(sector.SECTOR, firmware="uefi"))

@@ -168,10 +168,10 @@ class FileDisks:
     async def _grow(self, disk: Path, size_bytes: int) -> None:
         """Make a disk at least this large. A missing one is created empty."""
         present_bytes = size_of(disk)
-        if present_bytes >= size_bytes:
+        if present_bytes is not None and present_bytes >= size_bytes:
             return
-        async with self._space.claim(write_bytes=0, disk_bytes=size_bytes - present_bytes):
-            if present_bytes:
+        async with self._space.claim(write_bytes=0, disk_bytes=size_bytes - (present_bytes or 0)):
+            if present_bytes is not None:
                 await _resize(disk, size_bytes)
                 return
             with partial_file(disk) as partial:

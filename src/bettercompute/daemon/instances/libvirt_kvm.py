@@ -146,7 +146,7 @@ class LibvirtKvm:
         while True:
             with contextlib.suppress(OSError):
                 process = await asyncio.create_subprocess_exec(
-                    *(*_VIRSH, "--readonly", "event", "--event", "lifecycle", "--loop", f"--timeout={_EVENTS_S}"),
+                    *(*_VIRSH, "event", "--event", "lifecycle", "--loop", f"--timeout={_EVENTS_S}"),
                     stdin=DEVNULL,
                     stdout=PIPE,
                     stderr=DEVNULL,

@@ -26,13 +26,13 @@ _RESERVE_BYTES = 1 << 30
 _KEEP_IMAGES_S = 7 * 86_400
 
 
-def size_of(disk: Path) -> int:
-    """Return the size that a guest sees of one of our qcow2 files, or 0 if it does not exist."""
+def size_of(disk: Path) -> int | None:
+    """Return the size that a guest sees of one of our qcow2 files. None: it does not exist."""
     try:
         with disk.open("rb") as file:
             return int.from_bytes(file.read(32)[24:])
     except FileNotFoundError:
-        return 0
+        return None
 
 
 class Space:
@@ -123,7 +123,7 @@ class Space:
         for path in self._root.glob("*/*.qcow2"):
             with contextlib.suppress(FileNotFoundError):
                 if path.parent.name != TRASH:
-                    disks.append((size_of(path), _used_bytes(path)))
+                    disks.append((size_of(path) or 0, _used_bytes(path)))
         return disks
 
     def _free_bytes(self) -> int:
