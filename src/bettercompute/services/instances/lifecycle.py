@@ -46,10 +46,10 @@ _SIMPLE: Final[Mapping[str, Callable[[messages.InstanceSpec, State], None]]] = {
     "restart": changes.restart,
     "delete": changes.delete,
 }
-# A start, a stop or a deletion is never refused for the size of the spec, though a number in it may get longer.
+# A full spec must not keep anybody from starting, protecting or suspending an instance, which adds a few bytes.
 _GROWTH_BYTES_FREE: Final = 8
 
-_Edit = Callable[[messages.InstanceSpec, Instance], Awaitable[None]]
+_Edit = Callable[[Transaction, messages.InstanceSpec, Instance], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,7 +132,7 @@ async def create(
 async def change(asker: Asker, transaction: Transaction, instance: Instance, verb: str) -> Instance:
     """Carry out `start`, `stop`, `restart` or `delete`."""
 
-    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         _SIMPLE[verb](entry, held.state)
 
     return await _change(asker, transaction, instance, edit, verb=verb)
@@ -151,7 +151,7 @@ async def rebuild(
     entries.check_user_data(user_data or b"")
     source = None if image is None else await images.usable(transaction, image, owner=instance.entry.owner)
 
-    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.rebuild(entry, held.state, image=None if source is None else source.message, ssh_keys=ssh_keys)
         if source is not None:
             entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=source.name, image_bytes=source.disk_bytes)
@@ -165,7 +165,7 @@ async def rebuild(
 async def set_password(asker: Asker, transaction: Transaction, instance: Instance, *, shadow_hash: str) -> Instance:
     """Give root another password, and boot the guest so that cloud-init sets it."""
 
-    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.restart(entry, held.state)
         entry.password_ref = await _put_secret(asker, transaction, entry, "password", shadow_hash.encode())
 
@@ -178,7 +178,7 @@ async def rescue(
     """Boot a rescue image with this password for root. Without an image, return to the instance's own system."""
     source = None if image is None else await images.usable(transaction, image, owner=instance.entry.owner)
 
-    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         if source is None:
             changes.end_rescue(entry, held.state)
         else:
@@ -192,7 +192,7 @@ async def rescue(
 async def update(asker: Asker, transaction: Transaction, instance: Instance, settings: Settings) -> Instance:
     """Set sizes, volumes, rules, limits, protection and suspension."""
 
-    async def edit(entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.apply(entry, held.state, settings, volume_id=partial(_volume_id, asker))
         needed = demand_of(entry)
         if needed != demand_of(held.entry):
@@ -224,7 +224,7 @@ async def _change(
     entry.CopyFrom(held.entry)
     entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
     unchanged = entry.SerializeToString(deterministic=True)
-    await edit(entry, held)
+    await edit(transaction, entry, held)
     if entry.SerializeToString(deterministic=True) == unchanged:
         return held
     if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
@@ -252,7 +252,8 @@ async def _store(
         before={} if before is None else {entry.instance_id: before},
         created_by=asker.name,
     )
-    grows = before is None or entry.ByteSize() > before.entry.ByteSize() + _GROWTH_BYTES_FREE
+    free_bytes = 0 if verb == "rebuild" else _GROWTH_BYTES_FREE  # a customer could add keys a few bytes at a time
+    grows = before is None or entry.ByteSize() > before.entry.ByteSize() + free_bytes
     if grows and await instances.weight_of_host(transaction, node_id) > sections.HOST_BYTES_MAX:
         raise refuse(
             Reason.NO_ROOM,

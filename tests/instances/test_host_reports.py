@@ -1,0 +1,161 @@
+"""Rare reports, which no real daemon is needed for: the statement is stored as if it had been verified."""
+
+import asyncio
+
+import pytest
+
+from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.placement import why_closed
+from bettercompute.controllers import subjects
+from bettercompute.controllers.instances import InstancesController
+from bettercompute.errors import Unavailable
+from bettercompute.protocol import messages
+from bettercompute.services import specs as spec_services
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import hosts, lifecycle
+from bettercompute.store import capacity, channels, conditions, delivery, images, instances, specs
+from bettercompute.system import system_world
+from tests.instances.made_up_hosts import add_host, host_room
+
+RUNNING, DELETED = messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_DELETED
+
+
+class Plane:
+    def __init__(self, database):
+        self.database = database
+        self.context = ServiceContext(database=database, world=system_world(), trust_domain="test")
+        self.asker = lifecycle.Asker(context=self.context, name="test")
+        self.controller = InstancesController(self.context)
+
+    async def create(self, name, node_id):
+        async with self.database.transaction() as transaction:
+            placing = lifecycle.Placing(node_id=node_id)
+            return await lifecycle.create(
+                self.asker, transaction, name=name, image="demo", settings=Settings(), placing=placing
+            )
+
+    async def delete(self, instance):
+        async with self.database.transaction() as transaction:
+            entry = (await lifecycle.change(self.asker, transaction, instance, "delete")).entry
+        await self.signs(instance.node_id, status(entry, DELETED))
+        return entry
+
+    async def signs(self, node_id, *statuses, **fields):
+        body = messages.AttestedReportBody(
+            node_id=node_id, at_ms=1, session_id="first", room=host_room(), instances=statuses, **fields
+        )
+        async with self.database.transaction() as transaction:
+            await hosts.note_reports(transaction, [body])
+            await transaction.query(
+                "INSERT INTO node_status (node_id, report, attested_body) VALUES ($1, '', $2)"
+                " ON CONFLICT (node_id) DO UPDATE SET attested_body = $2",
+                *(node_id, body.SerializeToString()),
+            )
+        await self.controller.reconcile()
+
+    async def problem(self, node_id):
+        found = await conditions.of_node(self.database, node_id=node_id)
+        return " ".join(f"{one.reason}: {one.message}" for one in found if one.status == "true")
+
+    async def host(self, node_id):
+        return (await capacity.hosts(self.database, node_ids=[node_id]))[0]
+
+    async def spec(self, node_id):
+        return messages.DesiredStateBody.FromString((await specs.newest(self.database, node_id=node_id)).body)
+
+
+def status(entry, state=RUNNING, *, carried=False, **fields):
+    ids = {"instance_id": entry.instance_id, "allocation_id": entry.allocation_id, "changed_at_ms": entry.changed_at_ms}
+    return messages.InstanceStatus(**ids, state=state, spec=entry if carried else None, **fields)
+
+
+@pytest.fixture
+async def plane(database):
+    for node_id in ("h1", "h2"):
+        await add_host(database, node_id)
+    url = "https://images.invalid/demo"
+    await images.insert(database, images.NewImage(name="demo", url=url, sha256=bytes(32), format="raw", created_by="t"))
+    return Plane(database)
+
+
+async def test_a_returning_instance_displaces_nobody_and_gets_its_address_when_that_is_free(plane):
+    holder = await plane.create("web", "h1")
+    forgotten = messages.InstanceSpec()
+    forgotten.CopyFrom(holder.entry)
+    forgotten.instance_id, forgotten.allocation_id = (plane.context.world.ids.uuid7() for _ in range(2))
+
+    await plane.signs("h2", status(forgotten))
+    assert why_closed(await plane.host("h2")) == "not-reported"
+    await plane.signs("h2", status(forgotten, carried=True), status(holder.entry, DELETED, carried=True))
+    assert (await instances.get(plane.database, holder.instance_id)) == holder
+    assert "as another has: delete one of them" in await plane.problem("h2")
+    assert (await plane.host("h2")).allocations == 1
+
+    await plane.delete(holder)
+    await plane.signs("h2", status(forgotten))
+    assert await instances.count_addresses(plane.database, [forgotten.instance_id]) == {forgotten.instance_id: 1}
+    assert (await plane.problem("h2"), why_closed(await plane.host("h2"))) == ("", "")
+
+
+async def test_a_deleted_guest_that_returns_with_its_host_counts_until_it_is_deleted_again(plane):
+    web = await plane.create("web", "h1")
+    deleted = await plane.delete(web)
+    assert (await plane.host("h1")).allocations == 0
+    await plane.signs("h1", status(web.entry, carried=True))
+    assert list((await plane.spec("h1")).full.instances.instances) == [deleted]
+    assert (await plane.host("h1")).allocations == 1
+    await plane.signs("h1", status(deleted, DELETED))
+    assert (await plane.host("h1")).allocations == 0
+
+
+async def test_a_report_that_cannot_be_stored_closes_only_its_host(plane):
+    web = await plane.create("web", "h1")
+    await plane.signs("h1", status(web.entry, usage=messages.InstanceUsage(sent_bytes=(1 << 64) - 1)))
+    assert "entry-refused: its report is invalid" in await plane.problem("h1")
+    assert [why_closed(await plane.host(node_id)) for node_id in ("h1", "h2")] == ["not-reported", ""]
+    assert list((await plane.spec("h1")).full.instances.instances) == [web.entry]
+
+
+async def test_a_generation_is_published_only_for_a_change_or_a_host_with_another_spec(plane):
+    await plane.signs("h1")
+    first = await plane.spec("h1")
+    assert first.full.HasField("instances")
+    await plane.signs("h1", applied_generation=1, spec_sha256=first.spec_sha256)
+    assert await plane.spec("h1") == first
+    # After a restore, the database has reached the host's number with another spec. No gateway would offer it.
+    await plane.signs("h1", applied_generation=1, spec_sha256=bytes(32))
+    assert (await plane.spec("h1")).generation == 2
+
+
+async def test_a_host_that_cannot_be_served_is_shown_and_holds_no_other_back(plane, monkeypatch):
+    publish = spec_services.publish
+
+    async def fails_for_the_first(*arguments, node_id, **named):
+        if node_id == "h1":
+            raise Unavailable("no key")
+        return await publish(*arguments, node_id=node_id, **named)
+
+    monkeypatch.setattr(subjects, "FIRST_BACKOFF_MS", 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(spec_services, "publish", fails_for_the_first)
+        for _ in range(subjects.REPORTED_AFTER_FAILURES):
+            await plane.controller.reconcile()
+    assert await plane.problem("h1") == "controller-failed: no key"
+    assert (await plane.spec("h2")).generation == 1
+    await plane.controller.reconcile()
+    assert await plane.problem("h1") == ""
+
+
+async def test_only_the_report_of_a_host_wakes_the_workers(plane):
+    listener, heard = await plane.database.dedicated(application_name="tests"), asyncio.Queue()
+    try:
+        await listener.listen(channels.HOST_REPORTS, heard.put_nowait)
+        for report in (messages.StatusReport(applied_generation=1), messages.StatusReport(volume_storage={})):
+            await delivery.store_statuses(
+                plane.database, [delivery.MergedStatus("h1", 0, 0, report.SerializeToString())]
+            )
+            await plane.database.query("SELECT pg_notify($1, 'stored')", channels.HOST_REPORTS)
+        async with asyncio.timeout(30):
+            assert [await heard.get() for _ in range(3)] == ["stored", "", "stored"]
+    finally:
+        await listener.close()
