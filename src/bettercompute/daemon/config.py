@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bettercompute.daemon.access import LOCAL_TCP, OPS, AccessSettings, parse_tcp_rule
-from bettercompute.daemon.instances.settings import FILES, LIBVIRT_KVM, NO_RUNTIME, InstancesSettings
+from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, NO_RUNTIME, InstancesSettings
 from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
 from bettercompute.daemon.inventory.facts import DEFAULT_PROGRAM_TIMEOUT_MS, MAX_PROGRAM_TIMEOUT_MS, FactSettings
 from bettercompute.daemon.log_sources import SIZE_DEFAULT_BYTES, SIZE_LIMIT_BYTES, LogsSettings

@@ -29,7 +29,7 @@ from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerF
 from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity
 from bettercompute.daemon.identity.tpm_key import TpmKey
-from bettercompute.daemon.instances.settings import runtime_of
+from bettercompute.daemon.instance_settings import runtime_of
 from bettercompute.daemon.inventory.capabilities import capabilities, drivers
 from bettercompute.daemon.inventory.facts import FactSettings
 from bettercompute.daemon.inventory.held import InventoryCache

@@ -14,11 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from bettercompute.daemon.instances.hosting import CAPABILITIES, pretended_room
+from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
+from bettercompute.daemon.instances.files import pretended_room
+from bettercompute.daemon.instances.hosting import CAPABILITIES
 from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
 from bettercompute.daemon.instances.rules import Record
 from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, RuntimeDown, Tap
-from bettercompute.daemon.instances.settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
 from bettercompute.protocol import messages
 from bettercompute.world import Clock
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
-from bettercompute.daemon.instances.settings import RUNTIME_KIND
+from bettercompute.daemon.instance_settings import RUNTIME_KIND
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol import messages
 from bettercompute.protocol.drivers import DEFAULT_KIND, PROTOCOL_VERSION, SERVICE, check_description, parse_json

@@ -10,7 +10,7 @@ from typing import Final
 
 from bettercompute.daemon.drivers.connection import DriverConnection, connect
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
-from bettercompute.daemon.instances.settings import RUNTIME_KIND
+from bettercompute.daemon.instance_settings import RUNTIME_KIND
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.text.quoting import shown

@@ -15,14 +15,14 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Literal
 
-from bettercompute.daemon.instances.hosting import pretended_room
+from bettercompute.daemon.instance_settings import LIBVIRT_KVM
 from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
 from bettercompute.daemon.instances.records import FileRecords
 from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, Tap
 from bettercompute.protocol import messages
 from bettercompute.world import Clock
 
-__all__ = ["FilesRuntime", "pretended_ports"]
+__all__ = ["FilesRuntime", "pretended_ports", "pretended_room"]
 
 _NOTICE: Final = b"This guest is only pretended by the runtime `files`: it runs nothing, and echoes your keys.\r\n"
 _LOG_BYTES_MAX: Final = 64 << 10
@@ -30,6 +30,17 @@ _LOG_BYTES_MAX: Final = 64 << 10
 _CPU_DIVISOR: Final = 20
 _RECEIVED_PER_MS: Final = 2
 _SENT_PER_MS: Final = 1
+
+
+def pretended_room() -> tuple[messages.HostRoom, messages.VolumeStorage]:
+    """Return the room of a pretended host: 16 processors, 64 GiB and 1 TiB."""
+    room = messages.HostRoom(
+        runtimes=[LIBVIRT_KVM],
+        processors=[messages.NumaProcessors(numa_node=0, cpus="0-15")],
+        memory_bytes=64 << 30,
+        disk_bytes=1 << 40,
+    )
+    return room, messages.VolumeStorage(total_bytes=room.disk_bytes, available_bytes=room.disk_bytes)
 
 
 def pretended_ports(folder: Path, *, clock: Clock, boot_id: str) -> Ports:

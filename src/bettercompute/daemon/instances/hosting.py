@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
+from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
 from bettercompute.daemon.instances.checks import is_id
-from bettercompute.daemon.instances.settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
 from bettercompute.daemon.inventory import memory
 from bettercompute.daemon.inventory.findings import Findings
 from bettercompute.daemon.inventory.host import HostRoot
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from bettercompute.daemon.instances.runtime import Runtime
     from bettercompute.world import World
 
-__all__ = ["CAPABILITIES", "Hosting", "LocalHosting", "Means", "pretended_room"]
+__all__ = ["CAPABILITIES", "Hosting", "LocalHosting", "Means"]
 
 CAPABILITIES: Final = (
     capabilities.TUNNEL_INSTANCE_DIAL,
@@ -31,7 +31,6 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_PLACEMENT,
     capabilities.INSTANCE_VOLUMES,
 )
-_GIB: Final = 1 << 30
 
 
 class Hosting(Protocol):
@@ -96,14 +95,13 @@ class LocalHosting:
 
     def capabilities(self) -> list[str]:
         """Return what the host enforces. A driver is not told of processors to pin."""
-        left_out = {capabilities.TUNNEL_INSTANCE_DIAL} if self._config.websocket.url else set()
-        if self._by_driver:
-            left_out.add(capabilities.INSTANCE_PLACEMENT)
-        return [name for name in CAPABILITIES if name not in left_out]
+        return [name for name in CAPABILITIES if not (self._by_driver and name == capabilities.INSTANCE_PLACEMENT)]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
         """Return the host's room and the space for disks."""
         if self._pretends:
+            from bettercompute.daemon.instances.files import pretended_room
+
             return pretended_room()
         return await asyncio.to_thread(self._measure)
 
@@ -168,14 +166,3 @@ class LocalHosting:
         return room, messages.VolumeStorage(
             total_bytes=room.disk_bytes, available_bytes=space.f_bavail * space.f_frsize
         )
-
-
-def pretended_room() -> tuple[messages.HostRoom, messages.VolumeStorage]:
-    """Return the room of a pretended host: 16 processors, 64 GiB and 1 TiB."""
-    room = messages.HostRoom(
-        runtimes=[LIBVIRT_KVM],
-        processors=[messages.NumaProcessors(numa_node=0, cpus="0-15")],
-        memory_bytes=64 * _GIB,
-        disk_bytes=1024 * _GIB,
-    )
-    return room, messages.VolumeStorage(total_bytes=room.disk_bytes, available_bytes=room.disk_bytes)

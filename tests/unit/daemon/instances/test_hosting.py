@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.config import DaemonConfig, parse
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.hosting import CAPABILITIES, LocalHosting, Means
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Status
