@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from bettercompute.capacity.changes import Settings
-from bettercompute.capacity.placement import why_closed
 from bettercompute.controllers import subjects
 from bettercompute.controllers.instances import InstancesController
 from bettercompute.errors import Unavailable
@@ -85,7 +84,7 @@ async def test_a_returning_instance_displaces_nobody_and_gets_its_address_when_t
     forgotten.instance_id, forgotten.allocation_id = (plane.context.world.ids.uuid7() for _ in range(2))
 
     await plane.signs("h2", status(forgotten))
-    assert why_closed(await plane.host("h2")) == "not-reported"
+    assert not (await plane.host("h2")).is_reported
     await plane.signs("h2", status(forgotten, carried=True), status(holder.entry, DELETED, carried=True))
     assert (await instances.get(plane.database, holder.instance_id)) == holder
     assert "as another has: delete one of them" in await plane.problem("h2")
@@ -94,7 +93,7 @@ async def test_a_returning_instance_displaces_nobody_and_gets_its_address_when_t
     await plane.delete(holder)
     await plane.signs("h2", status(forgotten))
     assert await instances.count_addresses(plane.database, [forgotten.instance_id]) == {forgotten.instance_id: 1}
-    assert (await plane.problem("h2"), why_closed(await plane.host("h2"))) == ("", "")
+    assert (await plane.problem("h2"), (await plane.host("h2")).is_reported) == ("", True)
 
 
 async def test_a_deleted_guest_that_returns_with_its_host_counts_until_it_is_deleted_again(plane):
@@ -112,7 +111,7 @@ async def test_a_report_that_cannot_be_stored_closes_only_its_host(plane):
     web = await plane.create("web", "h1")
     await plane.signs("h1", status(web.entry, usage=messages.InstanceUsage(sent_bytes=(1 << 64) - 1)))
     assert "entry-refused: its report is invalid" in await plane.problem("h1")
-    assert [why_closed(await plane.host(node_id)) for node_id in ("h1", "h2")] == ["not-reported", ""]
+    assert [(await plane.host(node_id)).is_reported for node_id in ("h1", "h2")] == [False, True]
     assert list((await plane.spec("h1")).full.instances.instances) == [web.entry]
 
 
