@@ -65,7 +65,7 @@ class KernelSettings:
 
     def wanted(self, cards: Collection[Card], uplinks: Mapping[int, Sequence[str]]) -> dict[str, str]:
         """Return the settings that differ from the host's own, in the order in which they must be made."""
-        wanted = {}
+        wanted: dict[str, str] = {}
         versions = {each.version for card in cards for each in card.addresses}
         if 4 in versions and _read(forwarding4("all")) == "0":
             wanted |= {forwarding4(name): "1" for name in uplinks[4]}
