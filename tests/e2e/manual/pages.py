@@ -13,6 +13,14 @@ HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^\2```$", re.M
 FROM_A_CHECKOUT = ("From a checkout", "A server", "A node")
 FROM_A_RELEASE = "The archive for nodes"
 
+_NEEDS_A_GUEST = "needs a guest with an SSH server; tests/hosts boots one"
+# Whole sections, by page and heading.
+SECTIONS_LEFT_OUT = {
+    ("hosts.md", "Prepare a host"): "changes the host",
+    ("hosts.md", "AppArmor and SELinux"): "changes the host",
+    ("instances.md", "A first real guest"): "needs the internet; tests/hosts/test_dev.py boots a guest of its own",
+}
+
 # Each row names one command, by its page and a part of its line.
 EXCEPTIONS = {
     ("README.md", "make test"): "runs the tests themselves",
@@ -20,6 +28,8 @@ EXCEPTIONS = {
     ("CONTRIBUTING.md", "make check"): "runs the tests themselves",
     ("CONTRIBUTING.md", "make setup"): "changes the environment that the tests run in",
     ("commands.md", "--follow --grep"): "needs a running systemd journal",
+    ("customers.md", "ssh debian@web-1 -i"): _NEEDS_A_GUEST,
+    ("customers.md", "rsync"): _NEEDS_A_GUEST,
     ("install.md", "compileall"): "writes into the host's Python",
     ("joining.md", "bcd join # on the machine"): "needs Debian 13; `make test-tpm` joins with a TPM",
     ("performance.md", "make bench"): "needs an idle machine",
@@ -74,4 +84,5 @@ def steps(page):
 def steps_to_play(page):
     parts = [part for name, part in EXCEPTIONS if name == page]
     elsewhere = (*FROM_A_CHECKOUT, FROM_A_RELEASE) if page == "install.md" else ()
+    elsewhere += tuple(heading for name, heading in SECTIONS_LEFT_OUT if name == page)
     return [step for step in steps(page) if step.heading not in elsewhere and not any(map(step.has, parts))]

@@ -24,6 +24,7 @@ from tests.e2e.sshd import running_sshd
 from tests.e2e.test_drivers import running
 from tests.e2e.test_roles import connected
 from tests.ports import free_port
+from tests.unit.cli.test_guest_files import KEY
 
 HOW_MANY = "Type the number of nodes"
 PLAYED = {}
@@ -76,6 +77,48 @@ def test_contributing(page):
 def test_access(page):
     page.start_stack()
     page.play()
+
+
+@plays("instances.md", commands=12)
+def test_instances(page):
+    page.start_stack("--nodes", "3", "--runtime", "files", "--instances", "2")
+    page.play()
+
+
+@plays("capacity.md", commands=2)
+def test_capacity(page):
+    page.start_stack("--nodes", "3", "--runtime", "files")
+    page.run("enable")
+    page.run("preview", exits=(1,))
+
+
+@plays("networks.md", commands=9)
+def test_networks(page):
+    page.start_stack("--runtime", "files")
+    page.play()
+
+
+@plays("customers.md", commands=10)
+def test_customers(page):
+    page.start_stack("--runtime", "files")
+    local, vnc = free_port(), free_port()
+    page.instead.update({"debian-12": "demo", "8080:": f"{local}:", "--port 5900": f"--port {vnc}"})
+    page.environment["HOME"] = str(page.folder)
+    page.write("acme.pub", KEY)
+    config = page.write(".ssh/config", "")
+    # A pretended guest has no SSH server.
+    page.write("bin/ssh", '#!/bin/sh\necho "ssh $*"\n')
+    page.play(before="instances ssh")
+    assert "instances ssh" in page.run("instances ssh")
+    page.run("--config")
+    assert "web-1.instance" in config.read_text()
+    page.begin("forward").expect(str(local))
+    page.run("--log")
+    console = page.begin("Ctrl-]")
+    console.expect("pretend")
+    console.type("\x1d")
+    assert console.wait() == 0
+    page.begin("vnc").expect(str(vnc))
 
 
 @plays("approvals.md", commands=5)

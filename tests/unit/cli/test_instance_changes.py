@@ -3,11 +3,12 @@
 import json
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from bettercompute.cli.application import app
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances import changes, commands
+from bettercompute.cli.instances import changes, commands, dev
 from bettercompute.errors import Unavailable
 
 
@@ -159,3 +160,19 @@ def test_enable_says_what_must_be_approved(run):
     done = run(Api({"items": [], "approval_batch_id": "b-1"}), "capacity enable host-1")
     assert "to host instances" in done.stderr
     assert "better-compute approve b-1" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "user_id", "said"),
+    [
+        ({"nodes": 2}, 0, "allows one node"),
+        ({}, 1000, "needs root"),
+        ({}, 0, "apt install libvirt-daemon-system qemu-utils nftables"),
+        ({"instances": 1}, 0, "needs --runtime files"),
+    ],
+)
+def test_dev_checks_its_machine_before_it_starts_anything(monkeypatch, tmp_path, options, user_id, said):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("os.geteuid", lambda: user_id)
+    with pytest.raises(typer.BadParameter, match=said):
+        dev.check_options(**{"runtime": "libvirt-kvm", "accelerator": "tcg", "nodes": 1, "instances": 0} | options)
