@@ -41,13 +41,15 @@ class ReleaseShape(BaseModel):
     added_at: str | None
 
 
-@router.get("")
-async def list_releases(
-    context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
-) -> Page[ReleaseShape]:
-    """List all releases, the highest version first."""
+async def _provider(caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]) -> Principal:
     if caller.owner is not None:
         raise refuse_customer(caller)
+    return caller
+
+
+@router.get("")
+async def list_releases(context: Context, _: Annotated[Principal, Depends(_provider)]) -> Page[ReleaseShape]:
+    """List all releases, the highest version first."""
     return Page(items=list(map(_shape, await releases.newest_first(context.database))), next=None)
 
 
