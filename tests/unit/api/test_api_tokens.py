@@ -229,10 +229,13 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
         ("get", "/v1/tunnels/{tunnel_id}"),
         ("delete", "/v1/tunnels/{tunnel_id}"),
     }
+    # test_route_access.py shows that these keep to the scope.
+    of_instances = ("/v1/instance", "/v1/usage", "/v1/capacity")
+    asks |= {("get", "/v1/images"), ("get", "/v1/networks")}
     schema = create_app(context).openapi()
     for path, operations in schema["paths"].items():
         for method in operations:
-            if not path.startswith("/v1/") or (method, path) in asks:
+            if not path.startswith("/v1/") or path.startswith(of_instances) or (method, path) in asks:
                 continue
             answer = await scoped.request(method, path.replace("{", "").replace("}", ""))
             # Some say first what they cannot read of an empty request; none answers.
