@@ -12,7 +12,7 @@ from bettercompute.capacity.states import State, state_of
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
 from bettercompute.store.columns import columns
-from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.database import Database, Queries, Row, Transaction
 
 __all__ = [
     "EVERYTHING",
@@ -20,6 +20,7 @@ __all__ = [
     "Host",
     "Instance",
     "Scope",
+    "beginning_with",
     "count_addresses",
     "delete_ended",
     "get",
@@ -118,29 +119,26 @@ async def get_many(queries: Queries, instance_ids: Sequence[str]) -> list[Instan
 
 
 async def list_page(
-    queries: Queries,
+    database: Database,
     scope: Scope = EVERYTHING,
     *,
     after: str = "",
     page_size: int,
-    beginning: str = "",
     name: str | None = None,
     node_id: str | None = None,
     state: State | None = None,
     with_deleted: bool = False,
 ) -> list[Instance]:
-    """Return instances in the order of their ids, which is that of their age. `beginning` is a prefix of the id."""
-    rows = await queries.fetch(
-        "instances.choose",
-        after=after,
-        page_size=page_size,
-        beginning=beginning,
-        name=name,
-        node_id=node_id,
-        state=state,
-        with_deleted=with_deleted,
-        **_arguments(scope),
-    )
+    """Return instances in the order of their ids, which is that of their age."""
+    filters = {"name": name, "node_id": node_id, "state": state, "with_deleted": with_deleted, **_arguments(scope)}
+    rows = await _search(database, "instances.choose", after=after, beginning="", page_size=page_size, **filters)
+    return await get_many(database, [row["instance_id"] for row in rows])
+
+
+async def beginning_with(queries: Queries, beginning: str, scope: Scope, *, page_size: int) -> list[Instance]:
+    """Return the first instances whose ids begin with a text, also deleted ones."""
+    filters = {"name": None, "node_id": None, "state": None, "with_deleted": True, **_arguments(scope)}
+    rows = await queries.fetch("instances.choose", after="", beginning=beginning, page_size=page_size, **filters)
     return await get_many(queries, [row["instance_id"] for row in rows])
 
 
@@ -240,7 +238,7 @@ async def put_usage(transaction: Transaction, learned: Sequence[Learned], *, at_
 
 
 async def usage(
-    queries: Queries,
+    database: Database,
     scope: Scope = EVERYTHING,
     *,
     instance_id: str | None = None,
@@ -251,7 +249,8 @@ async def usage(
 ) -> list[DayOfUsage]:
     """Return usage by instance and day, without `until_day`."""
     after_id, after_day = max(after, (instance_id or "", date.min))
-    rows = await queries.fetch(
+    rows = await _search(
+        database,
         "instances.usage",
         after_id=after_id,
         after_day=after_day,
@@ -267,6 +266,12 @@ async def usage(
 async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
     """Delete allocations that ended long ago, with their instances and usage. Return their number."""
     return len(await queries.fetch("instances.delete_ended", older_than_ms=older_than_ms, batch_size=batch_size))
+
+
+async def _search(database: Database, statement: str, /, **arguments: object) -> list[Row]:
+    async with database.transaction() as transaction:
+        await transaction.execute("instances.plan_for_arguments")
+        return await transaction.fetch(statement, **arguments)
 
 
 def _arguments(scope: Scope) -> dict[str, object]:

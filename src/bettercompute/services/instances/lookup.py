@@ -31,9 +31,7 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
         # A name is free again as soon as its instance is being deleted, which may take as long as its host is away.
         found = [one for one in named if one.state is not State.DELETING] or named
     if not found and is_prefix:
-        found = await instances.list_page(
-            queries, scope, beginning=wanted, with_deleted=True, page_size=_CANDIDATES_MAX + 1
-        )
+        found = await instances.beginning_with(queries, wanted, scope, page_size=_CANDIDATES_MAX + 1)
     if not found:
         raise refuse(
             Reason.NOT_FOUND,

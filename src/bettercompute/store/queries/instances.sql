@@ -12,6 +12,10 @@ SELECT i.entry, a.node_id, i.reported, i.state, i.reason, i.message, to_ms(i.sta
  WHERE i.instance_id = ANY (:instance_ids::text[])
  ORDER BY i.instance_id;
 
+-- name: instances.plan_for_arguments
+-- other: for a statement with optional filters; one plan for all of them takes seconds among 100,000 instances
+SELECT set_config('plan_cache_mode', 'force_custom_plan', true) AS mode;
+
 -- name: instances.choose
 -- other: read; `g` sorts after every hexadecimal digit, so an empty beginning matches all ids
 SELECT i.instance_id
