@@ -101,3 +101,23 @@ def test_guests_live_on_and_the_right_ones_start_after_a_boot(provider, machine)
         f"bc-{one.allocation_id}" for one in (running, off)
     }
     assert stopped.boots() == ["1"]
+
+
+@pytest.mark.long
+def test_a_rescue_leaves_the_disk_as_it_is_and_the_trash_undoes_a_rebuild(provider, images):
+    provider.run("images", "add", "rescue", "--url", images.add(sector.SECTOR.replace(b"boot 0", b"boot 6")).url)
+    guest = Guest(provider, "web-1")
+
+    def boots_after(*command):
+        before = len(guest.boots())
+        provider.run("instances", *command, *WAIT)
+        return until(lambda: guest.boots()[before:], what=f"a boot after {command}")
+
+    assert boots_after("rescue", "web-1", "--image", "rescue") == ["7"]
+    assert boots_after("rescue", "web-1", "--off") == ["2"]
+    assert boots_after("rebuild", "web-1") == ["1"]
+    provider.run("instances", "stop", "web-1", *WAIT)
+    (old,) = provider.path("trash").iterdir()
+    old.rename(provider.path(guest.allocation_id, "root-1.qcow2"))
+    assert boots_after("start", "web-1") == ["3"]
+    provider.run("instances", "delete", "web-1", *WAIT)
