@@ -41,8 +41,8 @@ class Sizes:
     window_s: float
     repeats: int
     instances: int = 200
-    host_window_s: float = 60.0
-    """The worker looks at its guests every 30 s."""
+    host_window_s: float = 150.0
+    """Two windows hold one round of storing usage, which comes every 5 minutes."""
 
 
 FULL = Sizes(settle_s=8.0, window_s=12.0, repeats=2)
