@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import re
 from dataclasses import dataclass
@@ -86,6 +87,8 @@ def card_of(entry: messages.InstanceSpec) -> Card:
         ) from None
 
 
+# Every change of one entry has all entries read again.
+@functools.lru_cache(maxsize=2048)
 def _address(text: str) -> tuple[Address, Prefix]:
     lease = lease_of(text)
     if lease is None:

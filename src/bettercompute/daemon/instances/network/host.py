@@ -19,7 +19,7 @@ import structlog
 
 from bettercompute.daemon.blocking import run_blocking
 from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables
-from bettercompute.daemon.instances.network.cards import Address, Card, card_of, tap_name
+from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, card_of, tap_name
 from bettercompute.daemon.instances.network.firewalls import find_obstacle
 from bettercompute.daemon.instances.network.routing import (
     Interface,
@@ -216,9 +216,10 @@ class HostNetwork:
         routing = await self._look()
         await self._enforce(routing)
         attached = [card for card in (self._cards or {}).values() if card.tap in routing.interfaces]
-        await run_blocking(lambda: list(map(kernel_settings.configure_tap, attached)))
         wanted: set[tuple[Address, str]] = set()
         for card in attached:
+            if kernel_settings.lacks_forwarding(card):
+                kernel_settings.configure_tap(card)
             try:
                 await run_ip(self._wiring(card, routing))
                 wanted |= _proxies(card, routing)
@@ -276,7 +277,7 @@ def _as_failure() -> Iterator[None]:
 async def _check_addresses(card: Card, routing: Routing) -> None:
     """Raise `InstanceFailed` unless the host can give a guest its addresses without taking them from anybody."""
     _check_routes(card, routing)
-    others = [each for name, each in routing.interfaces.items() if name not in routing.taps]
+    others = [each for name, each in routing.interfaces.items() if not name.startswith(TAP_PREFIX)]
     probes: list[tuple[Address, Interface]] = []
     for address, prefix in zip(card.addresses, card.prefixes, strict=True):
         if address.version == 6 and not kernel_settings.ipv6_is_on():

@@ -14,7 +14,15 @@ from typing import Final
 
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Card
 
-__all__ = ["FORWARDING6", "KernelSettings", "configure_tap", "forwarding4", "has_ipv6", "ipv6_is_on"]
+__all__ = [
+    "FORWARDING6",
+    "KernelSettings",
+    "configure_tap",
+    "forwarding4",
+    "has_ipv6",
+    "ipv6_is_on",
+    "lacks_forwarding",
+]
 
 _NET: Final = Path("/proc/sys/net")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -36,10 +44,14 @@ def ipv6_is_on() -> bool:
     return _read("ipv6/conf/all/disable_ipv6") == "0"
 
 
+def lacks_forwarding(card: Card) -> bool:
+    """Return whether a tap has lost the one setting that others reset, by switching `ip_forward` off."""
+    return _read(forwarding4(card.tap)) == "0"
+
+
 def configure_tap(card: Card) -> None:
     """Give a tap its settings. They go with it, so nothing is kept."""
     settings = {
-        forwarding4(card.tap): "1",
         f"ipv4/conf/{card.tap}/proxy_arp": "1",
         f"ipv4/neigh/{card.tap}/proxy_delay": "0",
         # The guest's gateway may be an address of the host. Of this and the value of `all`, the greater counts.
@@ -47,6 +59,7 @@ def configure_tap(card: Card) -> None:
         f"ipv6/conf/{card.tap}/accept_ra": "0",
         f"ipv6/conf/{card.tap}/addr_gen_mode": "1",
         f"ipv6/conf/{card.tap}/disable_ipv6": "0" if any(each.version == 6 for each in card.addresses) else "1",
+        forwarding4(card.tap): "1",
     }
     for name, value in settings.items():
         _write(name, value)

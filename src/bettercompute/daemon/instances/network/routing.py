@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -31,6 +32,9 @@ _GATEWAY6: Final = ip_interface("fe80::1/64")
 _TAP_MAC_ADDRESS: Final = "fe:ff:ff:ff:ff:ff"
 # The kernel allows names that neither nft nor `ip -batch` can quote.
 _PLAIN_NAME: Final = re.compile(r"[\w.@+-]+", re.ASCII)
+# Each start of a guest reads the addresses and routes of all guests, and parsing them is most of its cost.
+_network: Final = functools.lru_cache(maxsize=2048)(ip_network)
+_own_address: Final = functools.lru_cache(maxsize=256)(ip_interface)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +99,7 @@ async def read_routing(*, uplink: str, ipv6: bool) -> Routing:
         names = {uplink} if uplink else {hop["dev"] for metric, hop in hops if metric == best}
         uplinks[version] = tuple(sorted(names & interfaces.keys()))
         routes |= {
-            ip_network(route["dst"]): route["dev"] for route in ours if route.get("dev", "").startswith(TAP_PREFIX)
+            _network(route["dst"]): route["dev"] for route in ours if route.get("dev", "").startswith(TAP_PREFIX)
         }
         proxies |= {
             (ip_address(each["dst"]), each["dev"]) for each in answered if each.get("protocol") == str(_PROTOCOL)
@@ -115,7 +119,7 @@ def _interface(listed: Mapping[str, Any]) -> Interface:
         up="UP" in flags,
         carrier="LOWER_UP" in flags,
         addresses=tuple(
-            ip_interface((each["local"], each["prefixlen"]))
+            _own_address((each["local"], each["prefixlen"]))
             for each in listed.get("addr_info", ())
             if each.get("family") in ("inet", "inet6")
         ),
