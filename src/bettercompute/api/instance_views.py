@@ -21,6 +21,7 @@ from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.timeline import TimelineEntry
 from bettercompute.capacity import entries
+from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
 from bettercompute.store import audit, instance_views
 from bettercompute.store.instance_views import Change, Listed
@@ -30,6 +31,16 @@ __all__ = ["router"]
 
 # A page is decoded on the event loop, in about 20 ms.
 _PAGE_ROWS: Final = 2_000
+
+_UNDER_WAY: Final = (State.STARTING, State.STOPPING, State.DELETING)
+_REQUESTS: Final = {
+    **{f"instance.{verb}": f"asked to {verb} it" for verb in ("start", "stop", "restart", "rebuild", "delete")},
+    "instance.create": "created it",
+    "instance.set": "changed its settings",
+    "instance.password": "set a new password",
+    "instance.rescue": "began or ended a rescue",
+    "tunnel.open": "opened a tunnel into it",
+}
 
 _Row = tuple[str, str, str, str, str, str, list[str], str, int, int, int, bool]
 
@@ -93,10 +104,13 @@ async def list_instance_timeline(
     # Both sources have UUIDv7, so one id is the cursor of both.
     found: dict[str, TimelineEntry | None] = {change.id: _change(change) for change in changes}
     if caller.owner is None:
+        # The request that caused it says more.
+        found |= {change.id: None for change in changes if change.payload.get("state") in _UNDER_WAY}
         target = f"instance/{instance.entry.name}"
         for entry in await audit.list_page(database, target=target, before=before, page_size=limit):
             # Other instances have, or had, the same name.
-            found[entry.id] = _request(entry, caller) if entry.details.get("instance_id") == instance_id else None
+            is_own = instance_id in (entry.details.get("instance_id"), entry.details.get("instance"))
+            found[entry.id] = _request(entry, caller) if is_own else None
     ids = sorted(found, reverse=True)[:limit]
     return Page(items=[item for key in ids if (item := found[key])], next=ids[-1] if len(ids) == limit else None)
 
@@ -113,10 +127,10 @@ def _change(change: Change) -> TimelineEntry:
 
 
 def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
+    request = _REQUESTS.get(entry.action) if entry.outcome == "done" else None
+    text = f"{entry.actor} {request}" if request else describe_entry(entry)
     details = details_for(entry, caller) or {}
-    return TimelineEntry(
-        at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=describe_entry(entry), details=details
-    )
+    return TimelineEntry(at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=text, details=details)
 
 
 def _row(listed: Listed) -> _Row:

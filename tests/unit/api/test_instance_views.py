@@ -125,9 +125,9 @@ async def test_a_timeline_is_of_one_instance_and_a_customers_has_no_audit_entrie
     for limit in (1, 100):
         assert await texts(clients["viewer"], limit) == [
             "running",
-            "for-a: instance.start",
+            "for-a asked to start it",
             "stopped",
-            "for-a: instance.stop",
+            "for-a asked to stop it",
         ]
     customer = await scoped(clients, "acme", owner="acme")
     assert await texts(customer, 100) == ["running", "stopped"]

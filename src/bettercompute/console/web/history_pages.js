@@ -48,8 +48,10 @@ const moment = (name) =>
     }),
   );
 
-/** A target leads to its node or run, or else narrows the list. @param {{target: string}} entry */
-function targetLink({ target }) {
+/** A target leads to its node, instance or run, or else narrows the list. @param {{target: string, details: any}} entry */
+function targetLink({ target, details }) {
+  const id = target.startsWith("instance/") && details?.instance_id;
+  if (id) return h("a", { class: "link", href: `/console/instances/${encodeURIComponent(id)}` }, target);
   const [noun, name] = target.split("/");
   const page = noun === "node" ? "nodes" : ["batch", "rollout"].includes(noun) && "runs";
   const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });

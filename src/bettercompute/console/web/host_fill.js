@@ -17,7 +17,7 @@ import { clock, counted, listed, number, size } from "./words.js";
 
 /** @type {Record<string, Measure>} */
 const MEASURES = { memory: "memory_bytes", disk: "disk_bytes", vCPUs: "vcpus" };
-const HEIGHT_SHARE = 0.34, PROPOSAL_MIN_PX = 6, NODE_HEIGHT_PX = 132;
+const HEIGHT_SHARE = 0.34, PROPOSAL_MIN_PX = 6, NAME_MIN_PX = 14, NODE_HEIGHT_PX = 132;
 
 /** The measure that the address names. */
 export function measured() {
@@ -25,8 +25,9 @@ export function measured() {
   return { name, measure: MEASURES[name] };
 }
 
-/** @param {number} value @param {Measure} measure */
-export const amount = (value, measure) => measure === "vcpus" ? counted(value, "vCPU") : size(value);
+/** @param {number} free @param {number} total @param {Measure} measure */
+export const freeOf = (free, total, measure) =>
+  measure === "vcpus" ? `${number(free)} of ${counted(total, "vCPU")} free` : `${size(free)} of ${size(total)} free`;
 
 /** What is laid out once for each change, and not for each drawing. @type {ReturnType<typeof layout> | null} */
 let drawn = null;
@@ -116,7 +117,7 @@ function observe(element) {
 
 /** @param {Column} column @param {ReturnType<typeof layout>} picture @param {Wish} wish @param {boolean} isTabStop */
 function button(column, picture, { proposal, pick }, isTabStop) {
-  const { top, style } = /** @type {ReturnType<typeof filled>} */ (picture.fills.get(column));
+  const { top, style, slabs } = /** @type {ReturnType<typeof filled>} */ (picture.fills.get(column));
   const some = (/** @type {(host: import("./instances.js").Host) => unknown} */ test) => column.hosts.some(test);
   const isLit = some(({ node_id }) => proposal?.lit?.has(node_id));
   const classes = [
@@ -145,9 +146,17 @@ function button(column, picture, { proposal, pick }, isTabStop) {
       onmouseleave: () => point("", -1),
       onfocus: () => point(column.find, -1),
     },
+    picture.width >= NAMED_FROM_PX && slabs.map(slabName),
     some(({ node_id }) => node_id === proposal?.node_id) &&
       h("span", { class: "proposed", style: { bottom: `${top}px`, height: `${height}px` } }),
   );
+}
+
+/** The name of a slab that is one instance and has room for it.
+ * @param {import("./host_columns.js").Slab} slab @param {number} index @param {import("./host_columns.js").Slab[]} slabs */
+function slabName({ top, kind, instances }, index, slabs) {
+  const height = top - (slabs[index - 1]?.top ?? 0), style = { bottom: `${top - height}px`, lineHeight: `${height}px` };
+  return instances.length === 1 && height >= NAME_MIN_PX && h("small", { class: kind, style }, instances[0].name);
 }
 
 /** The picture is one stop of the Tab key, and arrows move within it. @param {KeyboardEvent} event */
@@ -173,7 +182,7 @@ function summary(column, picture) {
   return `${name}: ` + [
     hosts.length > 1 && counted(hosts.length, "host"),
     counted(picture.fills.get(column)?.count ?? 0, "instance"),
-    `${amount(Math.max(0, total - used), measure)} of ${amount(total, measure)} free`,
+    freeOf(total - used, total, measure),
     hosts.length > 1 ? away && `${number(away)} away` : hindrance(host),
   ].filter(Boolean).join(", ");
 }

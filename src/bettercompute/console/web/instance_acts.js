@@ -205,7 +205,7 @@ function changeDialog(instance) {
             checkbox(`Remove ${id} with its data`, values, `remove ${id}`),
           )
         ),
-        field("Add volumes", values, "volumes", { placeholder: "100GiB, 1TiB" }),
+        field("Add volumes", values, "volumes", { placeholder: "e.g. 100GiB, 1TiB" }),
       ],
       limitFields(values),
       ruleFields(values),

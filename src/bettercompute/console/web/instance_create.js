@@ -91,7 +91,7 @@ class CreateForm {
       h("details", null, h("summary", null, title), h("div", { class: "part" }, content));
     return [
       fields(
-        field("Name", values, "name", { required: true, maxlength: 63, placeholder: "web-1" }),
+        field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
         field("Owner", values, "owner", { placeholder: "a customer, or none" }),
       ),
       fields(imageChoice(values, values.owner.trim()), choice("Network", values, "network", networks)),
@@ -104,13 +104,13 @@ class CreateForm {
         null,
         fold(
           "Volumes and user data",
-          field("Volumes", values, "volumes", { placeholder: "100GiB, 1TiB" }),
+          field("Volumes", values, "volumes", { placeholder: "e.g. 100GiB, 1TiB" }),
           userDataField(values, "#cloud-config"),
         ),
         fold("Firewall and limits", ruleFields(values), limitFields(values)),
         fold(
           "Placement and protection",
-          field("Only hosts with", values, "selector", { placeholder: "rack=7,site!=ams1" }),
+          field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
           checkbox("Processors of its own", values, "dedicated"),
           checkbox("Memory in huge pages", values, "huge_pages"),
           checkbox("Protected from delete and rebuild", values, "protected"),

@@ -37,15 +37,15 @@ export const userDataField = (values, placeholder) => field("User data", values,
 
 /** @param {Values} values */
 export const ruleFields = (values) => [
-  field("Allow in", values, "allow", { placeholder: "tcp/80, tcp/22@203.0.113.0/24; empty: the default" }),
-  field("Deny out", values, "deny_out", { placeholder: "tcp/25" }),
+  field("Allow in", values, "allow", { placeholder: "e.g. tcp/80, tcp/22@203.0.113.0/24" }),
+  field("Deny out", values, "deny_out", { placeholder: "e.g. tcp/25" }),
   checkbox("SSH only through the host", values, "ssh_host_only"),
 ];
 
 /** @param {Values} values */
 export const limitFields = (values) =>
   fields(
-    field("Bandwidth", values, "bandwidth_bits_per_second", { placeholder: "100Mbit" }),
-    field("Disk IOPS", values, "disk_iops", { placeholder: "no limit", inputmode: "numeric" }),
-    field("Disk rate", values, "disk_bytes_per_second", { placeholder: "200MiB" }),
+    field("Bandwidth", values, "bandwidth_bits_per_second", { placeholder: "e.g. 100Mbit" }),
+    field("Disk IOPS", values, "disk_iops", { placeholder: "e.g. 3000", inputmode: "numeric" }),
+    field("Disk rate", values, "disk_bytes_per_second", { placeholder: "e.g. 200MiB" }),
   );

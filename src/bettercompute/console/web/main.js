@@ -97,13 +97,17 @@ const links = (current) =>
  * @param {import("./api.js").Reading | null} instance */
 function oldest(instance) {
   const own_s = instance?.failure && instance.value ? staleness_s(instance.heard_ms, 0) : 0;
-  return Math.max(fleet.age_s, instances.age_s, hosts.age_s, own_s);
+  return Math.max(customer() ? 0 : fleet.age_s, instances.age_s, hosts.age_s, own_s);
 }
 
 /** @param {number} age_s */
 function connection(age_s) {
   const trouble = hasEnded ? "signed out" : age_s && `no connection: this is ${age_s} s old`;
-  return h("span", { role: "status", class: trouble ? "alarm" : "quiet" }, trouble || (fleet.isRead ? "live" : "…"));
+  return h(
+    "span",
+    { role: "status", class: trouble ? "alarm" : "quiet" },
+    trouble || (fleet.isRead || customer() ? "live" : "…"),
+  );
 }
 
 /** @param {import("./api.js").Me} me */
@@ -135,7 +139,7 @@ async function start() {
   firstName ||= frame.me?.name ?? "";
   // Nothing that one token was shown may stay for another.
   if (frame.me && frame.me.name !== firstName) return location.reload();
-  await fleet.read();
+  if (!customer()) await fleet.read();
   hasEnded = false;
   reread();
 }
@@ -189,4 +193,5 @@ if (session.token) frame.me = await ask("/v1/me").catch(() => null);
 if (!frame.me && given) await signIn(given);
 firstName = frame.me?.name ?? "";
 draw();
-await fleet.follow(() => frame.me !== null && !hasEnded);
+// A customer sees no node.
+await fleet.follow(() => frame.me !== null && !hasEnded && !customer());

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { go, offer } from "./frame.js";
-import { amount, hostColumn } from "./host_fill.js";
+import { freeOf, hostColumn } from "./host_fill.js";
 import { openCreate, PROVIDER } from "./instance_create.js";
 import { guestsOf, hosts, instances } from "./instances.js";
 import { instanceTable } from "./instances_page.js";
@@ -20,7 +20,7 @@ export function hostOf(id) {
 export function roomView(host) {
   instances.watch();
   const free = (/** @type {import("./host_columns.js").Measure} */ measure) =>
-    `${amount(Math.max(0, host.free[measure]), measure)} of ${amount(host.total[measure], measure)} free`;
+    freeOf(host.free[measure], host.total[measure], measure);
   return h(
     "div",
     { class: "room" },
@@ -29,7 +29,8 @@ export function roomView(host) {
       instances: number(host.instances) + (host.reason && `; takes no more: ${host.reason}`),
       memory: free("memory_bytes"),
       disk: free("disk_bytes"),
-      vCPUs: `${free("vcpus")}, ${host.vcpu_factor} for each processor`,
+      processors: free("vcpus"),
+      oversold: host.vcpu_factor > 1 && `up to ${host.vcpu_factor} vCPUs on each`,
     }),
   );
 }

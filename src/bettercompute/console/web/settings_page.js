@@ -157,7 +157,10 @@ const tunnels = () => [
   pages("/v1/tunnels?open=true", "No tunnel is open.", (all) =>
     table(all, "tunnel_id", {
       node: ({ node_id }) => nodeLink(node_id),
-      what: ({ op, root }) => root ? `${op} as root` : op,
+      what: ({ op, root, instance_id }) => [
+        root ? `${op} as root` : op,
+        instance_id && [" into ", h("a", { class: "link", href: `/console/instances/${instance_id}` }, "an instance")],
+      ],
       opened: ({ started_at, opened_by }) => [time(started_at), ` by ${opened_by}`],
       why: ({ why }) => why,
       "": ({ tunnel_id, node_id, opened_by }) =>
