@@ -1,4 +1,4 @@
-"""A scriptable daemon without a host.
+"""A scriptable daemon that needs no machine.
 
 It speaks the protocol as bcd does, follows its `FakeBehaviour`, and is small enough to run thousands in one process.
 
@@ -18,6 +18,8 @@ and memory. This table lists all differences from bcd.
 | certificate | renewed | used as given |
 | inventory | collected | `sections` as given |
 | tunnels | programs and sockets | `levers.tunnel`, if `node_key` is given: see `fake_tunnels` |
+| instances | a runtime, disks and taps | the same worker on `host`, if given: see `fake_host` |
+| status reports | signed | signed only with `host` |
 | secrets, tokens | asked for and answered | ignored |
 | load, conditions, pressure | measured and reported | none |
 | a frame that does not decode | ends the session | raises: a test has found a bug |
@@ -66,8 +68,10 @@ from bettercompute.session.node.state import Advertised, DaemonFacts, DaemonSess
 from bettercompute.testing.fake_commands import FakeCommands
 from bettercompute.testing.fake_dial import Dial
 from bettercompute.testing.fake_holdings import FakeEvents, empty_journal, hashes_of, read_desired, section_of
+from bettercompute.testing.fake_host import FakeHost
 from bettercompute.testing.fake_outgoing import FakeOutgoing
 from bettercompute.testing.fake_tunnels import FakeTunnels
+from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.profiles import CURRENT, FakeBehaviour, Profile
 from bettercompute.transport.streams import ClientCall, Connection
 from bettercompute.world import World
@@ -107,6 +111,7 @@ class FakeDaemon:
         boot_id: str = "",
         journal_id: str = "",
         node_key: ec.EllipticCurvePrivateKey | None = None,
+        host: MemoryHost | None = None,
     ) -> None:
         self.node_id = node_id
         self.dial = dial
@@ -147,6 +152,13 @@ class FakeDaemon:
                 time_ms=self._session_time_ms,
                 world=world,
             )
+        self.instances: FakeHost | None = None
+        """None without a `host`, and if the profile lacks the section."""
+        self._report = messages.StatusReport()
+        if host is not None and "instances" not in profile.lacks_sections:
+            if node_key is None:
+                raise ValueError("a host signs its reports: give a node_key too")
+            self.instances = FakeHost(host, node_key=node_key, clock=world.clock, report_soon=self._report_status)
         self.state = self._initial_state(boot_id or world.ids.uuid7(), journal_id or world.ids.uuid7())
 
     # State that tests inspect and wait for
@@ -220,6 +232,8 @@ class FakeDaemon:
         wait: WaitThenDial | None = WaitThenDial(0, Redial.NEW_CONNECTION, 0)
         try:
             while wait is not None:
+                if self.instances is not None:
+                    await self.instances.start(self.state.facts.boot_id)
                 if wait.delay_ms and self.levers.obeys_waits:
                     await asyncio.sleep(wait.delay_ms / 1000)
                 wait = self._on_stream_ended(await self._stream(wait))
@@ -227,6 +241,8 @@ class FakeDaemon:
             self.hang_up()
             if self.tunnels is not None:
                 self.tunnels.stop()
+            if self.instances is not None:
+                await self.instances.close()
 
     async def _stream(self, wait: WaitThenDial) -> StreamResult:
         """Run one stream from dial to end."""
@@ -354,6 +370,8 @@ class FakeDaemon:
     def _run_effect(self, effect: DaemonEffect) -> None:
         match effect:
             case node_effects.SendAgentFrame(frame):
+                if self.instances is not None and frame.HasField("status"):
+                    self.instances.complete(frame.status, self.state, at_ms=self._session_time_ms())
                 self._outgoing.send(frame)
             case node_effects.SendEvents():
                 self._send_events(effect)
@@ -369,11 +387,7 @@ class FakeDaemon:
             case node_effects.ApplyTrust(bundle):
                 self._step(TrustHeld(messages.TrustBundle.FromString(bundle.body).version, UNRESTRICTED))
             case node_effects.ApplyDesired(desired):
-                if self.tunnels is not None:
-                    self.tunnels.take_spec(desired)
-                spec_held, report = read_desired(desired, self.profile, before=self.state.advertised.applied_generation)
-                self._step(spec_held)
-                self._step(StatusChanged(report))
+                self._take_spec(desired)
             case node_effects.OpenTunnel(opening) if self.tunnels is not None and self._connection is not None:
                 self.tunnels.take(opening, self._connection)
             case node_effects.SetCondition():
@@ -385,6 +399,17 @@ class FakeDaemon:
                 self._outgoing.end()
             case _:
                 pass  # ignore journal writes and unsolicited answers
+
+    def _take_spec(self, desired: messages.DesiredState) -> None:
+        for part in (self.tunnels, self.instances):
+            if part is not None:
+                part.take_spec(desired)
+        spec_held, self._report = read_desired(desired, self.profile, before=self.state.advertised.applied_generation)
+        self._step(spec_held)
+        self._report_status()
+
+    def _report_status(self) -> None:
+        self._step(StatusChanged(self._report))
 
     def _send_updates(self, updates: Iterable[messages.CommandUpdate]) -> None:
         if self.live:
@@ -415,7 +440,8 @@ class FakeDaemon:
 
     def _advertised(self, before: Advertised) -> Advertised:
         capabilities = self.profile.capabilities if self.tunnels is None else (*self.profile.capabilities, TUNNEL)
-        return replace(before, capabilities=capabilities, inventory_hashes=hashes_of(self.sections))
+        advertised = replace(before, capabilities=capabilities, inventory_hashes=hashes_of(self.sections))
+        return advertised if self.instances is None else self.instances.advertise(advertised)
 
     def _session_time_ms(self) -> int:
         return clock.session_time(self.state.clock, now_ms=self._world.clock.monotonic_ms())
