@@ -18,6 +18,7 @@ from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed, load_handlers
 from bettercompute.daemon.identity.join import JoinSettings, join
 from bettercompute.daemon.identity.store import IdentityStore
+from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.node import CurrentConfig, NodeParts
 from bettercompute.daemon.status.systemd import SystemdNotifier
@@ -67,12 +68,17 @@ class GuardedFleet:
         await join(IdentityStore(state_dir), JoinSettings(token=join_token, daemon_version="0.1.0"), world=WORLD)
         return state_dir
 
-    async def start(self, node_id, access=None):
+    async def start(self, node_id, access=None, *, runtime="none"):
         root = self.site.folder / node_id
         for name, content in {"proc/sys/kernel/random/boot_id": node_id, PAGES_FILE: "0"}.items():
             (root / name).parent.mkdir(parents=True)
             (root / name).write_text(f"{content}\n")
-        config = DaemonConfig(state_dir=await self.join(node_id), host_root=root, access=access or AccessSettings())
+        config = DaemonConfig(
+            state_dir=await self.join(node_id),
+            host_root=root,
+            access=access or AccessSettings(),
+            instances=InstancesSettings(runtime=runtime),
+        )
         parts = NodeParts(
             world=WORLD,
             config=CurrentConfig(config),
@@ -99,6 +105,23 @@ class GuardedFleet:
                 "POST", f"/v1/approvals/{batch_id}/signatures", approve._signature(review, self.keys[name])
             )
         return batch
+
+    async def start_guest(self, node_id):
+        """Start a host, have it approved, and run the instance `guest` there. Return the host."""
+        node = await self.start(node_id, runtime="files")
+        await self.sign((await self.ask("POST", "/v1/capacity/enable", {"node_ids": [node_id]}))["approval_batch_id"])
+        image = {"name": "demo", "url": "https://images.invalid/demo", "sha256": "0" * 64, "format": "raw"}
+        await self.ask("POST", "/v1/images", image)
+
+        async def created():
+            return (await self.call("POST", "/v1/instances", {"name": "guest", "image": "demo"})).is_success
+
+        async def running():
+            return (await self.ask("GET", "/v1/instances/guest"))["state"] == "running"
+
+        await eventually(created)
+        await eventually(running)
+        return node
 
     async def settled(self, node_id):
         """Return the node's spec once the node has reported on its newest generation."""

@@ -6,7 +6,7 @@ import base64
 import itertools
 import json
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 from google.protobuf.json_format import ParseDict
@@ -15,12 +15,14 @@ from websockets.asyncio.client import connect
 from bettercompute.daemon.access import OPS, AccessSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.powers import POWERS, Consent, Token, Way
+from bettercompute.protocol.powers import HOST_INSTANCES, POWERS, Consent, Token, Way
 from bettercompute.server.keys import worker_signing
 from bettercompute.services import specs
 from bettercompute.services.context import ServiceContext
+from bettercompute.store import specs as stored_specs
 from tests.e2e.guarded_fleet import APPROVER_NAMES, PAGES_FILE, eventually, guarded_fleet
 from tests.e2e.in_process import WORLD, in_process_site
+from tests.unit.daemon.instances.worker_bench import entry
 from tests.unit.daemon.unit_peers import JOIN, TOKEN
 
 __all__ = ["in_process_site"]
@@ -102,6 +104,8 @@ class Thief:
         return (await eventually(ended))["reason"] not in REFUSALS
 
     async def spec(self, name):
+        if name == HOST_INSTANCES:
+            return await self.host_instances()
         number = next(self.numbers)
         value = {
             "daemon": {"status_interval_ms": 3_600_000 + number},
@@ -131,14 +135,30 @@ class Thief:
             return bool(self.node.running[0].node.spec.instances().instances)
         return state["reason"] not in REFUSALS
 
+    async def host_instances(self):
+        if self.credential.forges:
+            forged = messages.NodeSpec(instances={"instances": [entry()]})
+            async with self.context.database.transaction() as transaction:
+                locked = await stored_specs.lock(transaction, node_id="host")
+                author = {"signing": self.context.signing, "issued_by": specs.CONTROLLER, "why": ""}
+                await specs.publish(transaction, locked, forged, node_id="host", trust_domain="bc.local", **author)
+            await self.fleet.settled("host")
+        elif answer := await self.call("POST", "/v1/capacity/enable", {"node_ids": ["host"]}):
+            await self.fleet.sign(answer["approval_batch_id"], APPROVER_NAMES[:1])
+            await self.fleet.ask("POST", "/v1/capacity/disable", {"node_ids": ["host"]})
+        return self.node.running[0].node.spec.instances_refusal() is None
+
     async def tunnel(self, name):
         request = {
             "exec": {"op": "exec", "argv": ["true"]},
             "exec.root": {"op": "exec", "argv": ["true"], "root": True},
             "ssh": {"op": "ssh"},
             "tcp": {"op": "tcp", "host": "127.0.0.1", "port": self.port},
+            "console": {"op": "console", "name": "log"},
+            "instances.ssh": {"op": "ssh"},
+            "instances.tcp": {"op": "tcp", "port": 80},
         }[name]
-        path = "/v1/nodes/host/tunnel"
+        path = "/v1/instances/guest/tunnel" if name.startswith(("console", "instances.")) else "/v1/nodes/host/tunnel"
         if (await self.fleet.call("GET", path, token=self.token)).status_code == 403:
             return False
         async with connect(
@@ -151,7 +171,7 @@ class Thief:
             async for message in link:
                 if (frame := messages.TunnelFrame.FromString(message)).HasField("closed"):
                     break
-        assert frame.closed.reason in {*REFUSALS, "login-denied", "", "connect-refused"}, frame
+        assert frame.closed.reason in {*REFUSALS, "login-denied", "", "connect-refused", "unreachable"}, frame
         return frame.closed.reason not in {*REFUSALS, "login-denied"}
 
     async def identity(self, name):
@@ -193,8 +213,11 @@ async def test_no_single_credential_can_do_more_or_less_than_the_table_says(
             nobody_listens.bind(("127.0.0.1", 0))
             port = nobody_listens.getsockname()[1]
             node = await fleet.start(
-                "host", AccessSettings(ops=() if closed else OPS, root=True, ssh=f"127.0.0.1:{port}")
+                "host", AccessSettings(ops=() if closed else OPS, root=True, ssh=f"127.0.0.1:{port}"), runtime="files"
             )
+            approved = await fleet.start_guest("approved")
+            config = approved.running[0]._parts.config
+            config.value = replace(config.value, access=node.config.access)
             await fleet.ask("PUT", "/v1/secrets/k8s", {"value": base64.b64encode(TOKEN.encode()).decode()})
             wrong = []
             for name, credential in CREDENTIALS.items():
@@ -209,3 +232,19 @@ async def test_no_single_credential_can_do_more_or_less_than_the_table_says(
             await node.stop()
     assert wrong == []
     assert (node.root / PAGES_FILE).read_text() == "0\n"
+
+
+async def test_approvers_are_asked_once_for_each_host_of_instances(in_process_site, monkeypatch):
+    async with guarded_fleet(in_process_site, monkeypatch) as fleet:
+
+        async def enable(*node_ids):
+            return (await fleet.ask("POST", "/v1/capacity/enable", {"node_ids": node_ids}))["approval_batch_id"]
+
+        await fleet.start_guest("approved")
+        assert await enable("approved") is None
+        await fleet.start("new", runtime="files")
+        batch_id = await enable("approved", "new")
+        assert await enable("new") == batch_id
+        assert [one["node_id"] for one in (await fleet.ask("GET", f"/v1/batches/{batch_id}"))["items"]] == ["new"]
+        refused = await fleet.call("POST", "/v1/instances", {"name": "b", "image": "demo", "node_id": "new"})
+        assert (refused.status_code, "approvers" in refused.text) == (409, True)
