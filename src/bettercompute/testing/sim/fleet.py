@@ -209,10 +209,11 @@ class Registrar:
             )
         query(
             "INSERT INTO node_certs (serial, node_id, identity_generation, csr_sha256, chain, not_before, not_after)"
-            " VALUES ($1, $2, $3, sha256($1::text::bytea), '', compute_now() - interval '1 hour',"
+            " VALUES ($1, $2, $3, sha256($1::text::bytea), $5, compute_now() - interval '1 hour',"
             " compute_now() + $4 * interval '1 millisecond')",
             joined.serial,
             joined.node_id,
             generation,
             life_ms,
+            b"".join(certificates.load_certificate(der).public_bytes(Encoding.PEM) for der in joined.chain),
         )
