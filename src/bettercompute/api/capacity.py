@@ -121,7 +121,7 @@ class ChangedHosts(BaseModel):
     """The batch that approvers must sign before the hosts take instances."""
 
 
-class ReasonShape(BaseModel):
+class RefusedHostsShape(BaseModel):
     """The nodes that one reason speaks against."""
 
     count: int
@@ -138,7 +138,7 @@ class PlacementPreview(BaseModel):
     """The choice or the refusal in one line."""
     fits: int
     """How many hosts have room for it."""
-    reasons: dict[str, ReasonShape]
+    reasons: dict[str, RefusedHostsShape]
     """The other nodes, by the first reason against them."""
 
 
@@ -264,7 +264,7 @@ async def preview_placement(
         text=exhausted or outcome.text,
         fits=len(outcome.fits),
         reasons={
-            reason: ReasonShape(count=len(against), node_ids=[host.node_id for host in against[:_NAMED_MAX]])
+            reason: RefusedHostsShape(count=len(against), node_ids=[host.node_id for host in against[:_NAMED_MAX]])
             for reason, against in outcome.against.items()
         },
     )
