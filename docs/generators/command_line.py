@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import inspect
 from collections.abc import Iterator
 from typing import Any
 
@@ -72,7 +73,10 @@ def _typer_command(names: tuple[str, ...], command: Any) -> Iterator[str]:
     if isinstance(command, ProgramCommand):
         optional += ["[NODE]...", "-- PROGRAM [ARGUMENT]..."]
     yield "\n".join(("```text", " ".join((path, *needed, *optional)), "```"))
-    yield (command.help or "").strip()
+    text, _, examples = (command.help or "").partition("\b")
+    yield text.strip()
+    if examples:
+        yield f"```text\n{inspect.cleandoc(examples)}\n```"
     rows = [
         (_typer_name(parameter), getattr(parameter, "help", None) or "", _typer_default(parameter))
         for parameter in parameters

@@ -76,6 +76,7 @@ WHAT_TO_DO = {
     Reason.UNKNOWN_METHOD: "check the path and the versions of both sides",
     Reason.NOT_FOUND: "check the id; listings show what there is",
     Reason.CONFLICT: "the message names what stands in the way",
+    Reason.NO_ROOM: "the message counts the reasons against the hosts; `capacity show` has their free room",
     Reason.SUPERSEDED: "find the second machine, or the second `bcd`, with this identity",
     Reason.BUG: "report it, with the log of the control plane",
 }
@@ -92,6 +93,7 @@ EVENTS = {
     telemetry.EVENT_ROLLOUT_STARTED: "a rollout began, or was resumed",
     telemetry.EVENT_ROLLOUT_HALTED: "a rollout asks no further node until a person resumes it, with the reason",
     telemetry.EVENT_ROLLOUT_ENDED: "a rollout is over",
+    telemetry.EVENT_INSTANCE_CHANGED: "the state of an instance has changed, with the reason",
     telemetry.EVENT_COMMAND_FINISHED: "a command ended",
     telemetry.EVENT_DUPLICATE_SESSION: "two machines may have one identity",
     telemetry.EVENT_NODE_QUARANTINED: "two machines had one identity, which was revoked",

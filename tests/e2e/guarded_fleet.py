@@ -18,7 +18,7 @@ from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed, load_handlers
 from bettercompute.daemon.identity.join import JoinSettings, join
 from bettercompute.daemon.identity.store import IdentityStore
-from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.node import CurrentConfig, NodeParts
 from bettercompute.daemon.status.systemd import SystemdNotifier

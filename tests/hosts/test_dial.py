@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances import dial
 from bettercompute.daemon.instances.network import HostNetwork, tap_name
 from bettercompute.daemon.instances.runtime import InstanceFailed
-from bettercompute.daemon.instances.settings import InstancesSettings
 from tests.hosts.namespaces import FAR, HOST, HOST6, site
 from tests.hosts.pretended_guests import PretendedGuest, entry, family_of
 

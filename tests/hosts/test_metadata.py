@@ -3,8 +3,8 @@
 import asyncio
 import json
 
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.network import HostNetwork
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.daemon.metadata import PATH, MetadataService
 from bettercompute.daemon.session.workload_tokens import WorkloadToken
 from bettercompute.daemon.spec.instances import instance_at

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.network import HostNetwork, neighbours, tap_name
 from bettercompute.daemon.instances.network import host as host_module
 from bettercompute.daemon.instances.runtime import InstanceFailed
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.protocol import messages
 from tests.hosts.namespaces import FAR, FAR6, HOST, HOST6, ROUTED, ROUTER, ROUTER6, UPLINK, Namespace, site
 from tests.hosts.pretended_guests import PATIENCE_S, Attempt, PretendedGuest, entry, passes, rule

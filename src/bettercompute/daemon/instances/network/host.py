@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 
 from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, card_of, tap_name
 from bettercompute.daemon.instances.network.firewalls import find_obstacle
@@ -35,7 +36,6 @@ from bettercompute.daemon.instances.network.routing import (
 from bettercompute.daemon.instances.ports import Traffic
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed, Tap
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAMESERVERS
