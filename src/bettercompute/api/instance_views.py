@@ -38,8 +38,6 @@ _REQUESTS: Final = {
     "instance.create": "created it",
     "instance.set": "changed its settings",
     "instance.password": "set a new password",
-    "instance.rescue": "began or ended a rescue",
-    "tunnel.open": "opened a tunnel into it",
 }
 
 _Row = tuple[str, str, str, str, str, str, list[str], str, int, int, int, bool]
@@ -127,9 +125,17 @@ def _change(change: Change) -> TimelineEntry:
 
 
 def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
-    request = _REQUESTS.get(entry.action) if entry.outcome == "done" else None
-    text = f"{entry.actor} {request}" if request else describe_entry(entry)
     details = details_for(entry, caller) or {}
+    if entry.action == "instance.rescue":
+        request: str | None = (
+            "ended the rescue" if details.get("off") else f"began a rescue with {details.get('image')}"
+        )
+    elif entry.action == "tunnel.open":
+        kind = details.get("name") or details.get("op")
+        request = f"opened a tunnel ({kind})" if kind else "opened a tunnel"
+    else:
+        request = _REQUESTS.get(entry.action)
+    text = f"{entry.actor} {request}" if request and entry.outcome == "done" else describe_entry(entry)
     return TimelineEntry(at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=text, details=details)
 
 

@@ -60,6 +60,7 @@ def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_
 
     form(page).get_by_label("Memory", exact=True).fill("1TiB")
     expect(form(page)).to_contain_text("fits nowhere")
+    expect(form(page)).to_contain_text("most memory: node-2 has")
     button(form(page), "no-memory 1").click()
     expect(page.locator(".column.lit")).to_have_accessible_name(re.compile("^node-2:"))
     expect(page.locator(".proposed")).to_have_count(0)
@@ -85,6 +86,7 @@ def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_
     expect(page.get_by_text("Connected.")).to_be_visible()
     link(page, "Timeline").click()
     expect(page.get_by_role("listitem").filter(has_text="restart")).to_have_count(1)
+    expect(page.get_by_text("opened a tunnel (serial)").first).to_be_visible()
     until(lambda: not open_tunnels(), what="the console's end")
 
     more(page, "Delete…")
@@ -170,12 +172,16 @@ def test_copied_commands_do_what_the_forms_say(stack, signed_in):
     paste(dialog)
     expect(headline(page)).to_contain_text("copied stopped")
     more(page, "Change…")
+    dialog.get_by_label("Protected").uncheck()
+    submit(page, "Save")
+    expect(page.get_by_role("main")).not_to_contain_text("; protected")
+    expect(headline(page)).to_contain_text("copied stopped")
+    more(page, "Change…")
     first, second = (volume["volume_id"] for volume in made["volumes"])
     typed = {"vCPUs": "2", f"Volume {second}": "3", "Add volumes": "4", "Allow in": "", "Bandwidth": ""}
     for label, text in typed.items():
         dialog.get_by_role("textbox", name=label, exact=True).fill(text)
     dialog.get_by_label(f"Remove {first}").check()
-    dialog.get_by_label("Protected").uncheck()
     expect(button(dialog, "Save")).to_be_disabled()
     changed = paste(dialog)
     assert [volume["size_bytes"] for volume in changed["volumes"]] == [3 << 30, 4 << 30]

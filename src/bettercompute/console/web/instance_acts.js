@@ -202,7 +202,9 @@ function changeDialog(instance) {
         ids.map((/** @type {string} */ id) =>
           fields(
             field(`Volume ${id}`, values, `size of ${id}`),
-            checkbox(`Remove ${id} with its data`, values, `remove ${id}`),
+            instance.protected
+              ? quiet("Protected from removal.")
+              : checkbox(`Remove ${id} with its data`, values, `remove ${id}`),
           )
         ),
         field("Add volumes", values, "volumes", { placeholder: "e.g. 100GiB, 1TiB" }),

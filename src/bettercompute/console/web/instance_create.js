@@ -135,8 +135,10 @@ class CreateForm {
       const props = { key: name, type: "button", "aria-pressed": String(this.#pressed === name), ...marks };
       return h("button", props, `${name} ${number(count)}`);
     });
-    // The API's sentence names the host that comes closest.
-    const closest = /\(([^()]+ free)\)/.exec(preview.text)?.[1];
+    // The API's sentence names the hosts that come closest.
+    const closest = [...preview.text.matchAll(/no-(\w+) [\d,]+ \(([^()]+ free)\)/g)].map(([, what, host]) =>
+      `most ${what}: ${host}`
+    ).join("; ");
     if (!preview.node_id) {
       return [h("b", { class: "alarm" }, "fits nowhere: "), reasons, closest && h("span", { class: "quiet" }, closest)];
     }

@@ -196,10 +196,10 @@ class RunForm {
     const away = nodes.filter(({ flags, state }) => !(flags & LOCKED) && state !== "connected").length;
     const fate = this.#leavesOutAway ? "will be left out" : "will wait";
     const text = [
-      this.values.what === "node.reboot" && interruption(this.ids),
       locked && `${are(locked)} locked and ${fate}.`,
       away && `${are(away)} away and ${fate}.`,
       this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
+      this.values.what === "node.reboot" && interruption(this.ids),
     ].filter(Boolean).join(" ");
     return text && h("p", null, h("b", null, text));
   }

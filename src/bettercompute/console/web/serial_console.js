@@ -125,6 +125,7 @@ class SerialConsole {
     if (this.#isClosed) return screen?.close();
     this.#screen = screen;
     screen?.begin();
+    document.querySelector(".line")?.scrollIntoView({ block: "nearest" });
     draw();
   }
 
