@@ -95,6 +95,7 @@ def test_an_instance_is_created_from_the_picture_and_its_serial_console_takes_a_
     expect(headline(page)).to_contain_text("first deleted")
 
 
+@pytest.mark.long
 def test_a_customer_and_a_viewer_see_only_what_they_may_use(stack, page, new_page):
     running(stack, "shop", owner="acme", node_id="node-1")
     theirs = running(stack, "theirs", owner="globex", node_id="node-1")
