@@ -179,6 +179,10 @@ class MemoryHost:
         await self._call("rebuilds_of", allocation_id)
         return disk.rebuilds if (disk := self.disks.get(allocation_id)) else None
 
+    async def fetch(self, entry: messages.InstanceSpec) -> None:
+        """Download nothing, which may still fail or take time."""
+        await self._call("fetch", entry.allocation_id)
+
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
         """Make the root disk if it is missing or of an earlier rebuild. That counts as a further call, `copy`."""
         key = entry.allocation_id

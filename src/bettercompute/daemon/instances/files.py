@@ -162,6 +162,9 @@ class _Disks:
         except (FileNotFoundError, ValueError):
             return None
 
+    async def fetch(self, entry: messages.InstanceSpec) -> None:
+        """Download nothing."""
+
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:  # noqa: ARG002
         disks, rebuilds = self.attached(entry), await self.rebuilds_of(entry.allocation_id)
         if rebuilds is None or rebuilds < entry.rebuilds:

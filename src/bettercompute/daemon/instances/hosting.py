@@ -154,7 +154,8 @@ class LocalHosting:
         room = messages.HostRoom(
             runtimes=[self.runtime_name],
             memory_bytes=min(found.total_bytes, found.cgroup_limit_bytes or found.total_bytes),
-            disk_bytes=space.f_blocks * space.f_frsize,
+            # Without the blocks that are reserved for root: QEMU runs as another user.
+            disk_bytes=(space.f_blocks - (space.f_bfree - space.f_bavail)) * space.f_frsize,
         )
         online = Findings(root).optional("sys/devices/system/cpu/online")
         for node in found.numa_nodes or [messages.NumaNode(cpus=online, huge_pages=found.huge_pages)]:

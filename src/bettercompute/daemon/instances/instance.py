@@ -211,15 +211,13 @@ class Instance:
         self.situation.prepared = True
 
     async def _make_disks(self) -> tuple[Disk, ...]:
-        entry, places = self._entry_for_disks(), self._around.places
+        entry, places = self._record.entry, self._around.places
         rebuilds = await self._require_disk(made=self._record.made or self.situation.entry.made)
         seed = replace(await self._seed(), nameservers=await self._nameservers())
-        place: contextlib.AbstractAsyncContextManager[None] = places.quick
-        if rebuilds is None or rebuilds < entry.rebuilds:
-            place = places.copying(entry.image.sha256)
-        elif entry.HasField("rescue_image"):
-            place = places.copying(entry.rescue_image.sha256)
-        async with place:
+        copies = rebuilds is None or rebuilds < entry.rebuilds or entry.HasField("rescue_image")
+        if copies:
+            await self._ports.disks.fetch(entry)  # without a place: a customer's slow server must hold nobody else up
+        async with places.copying() if copies else places.quick:
             return await self._ports.disks.prepare(entry, seed)
 
     async def _start(self) -> None:
@@ -239,7 +237,7 @@ class Instance:
         async with self._around.places.quick:
             tap = await self._attach()
             if record.done_ms != record.entry.changed_at_ms:
-                disks = self._ports.disks.attached(self._entry_for_disks())
+                disks = self._ports.disks.attached(record.entry)
                 await self._ports.runtime.limit(Plan(entry=record.entry, disks=disks, tap=tap))
             if record.phase is not Phase.UP or record.done_ms != record.entry.changed_at_ms:
                 await self._store(phase=Phase.UP, done_ms=record.entry.changed_at_ms, made=True, turned_off=False)
@@ -349,9 +347,6 @@ class Instance:
             cure = "mount the file system that holds it, or delete the instance"
             raise InstanceFailed(rules.LOST, f"the host has no disk of this instance, and makes no new one: {cure}")
         return rebuilds
-
-    def _entry_for_disks(self) -> messages.InstanceSpec:
-        return rules.changed(self._record.entry, rebuilds=self._record.entry.rebuilds + self._record.forgotten_rebuilds)
 
     async def _seed(self) -> Seed:
         """Return user data and password. Each is fetched once and kept, so that a boot needs no control plane."""

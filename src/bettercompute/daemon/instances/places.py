@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
-from weakref import WeakValueDictionary
 
 __all__ = ["Places"]
 
@@ -21,17 +20,9 @@ class Places:
         self.secrets = asyncio.Semaphore(_PLACES)
         """Apart from the others, because a control plane that is away must not keep guests from starting."""
         self._slow = asyncio.Semaphore(_PLACES - 1)
-        self._downloads = WeakValueDictionary[bytes, asyncio.Lock]()
-        self._copied = b""
 
     @contextlib.asynccontextmanager
-    async def copying(self, image_sha256: bytes) -> AsyncIterator[None]:
-        """Take a place to copy an image. One place stays free of copies, and waiting for a download takes none."""
-        async with self._downloads.setdefault(image_sha256, asyncio.Lock()):
-            if image_sha256 != self._copied:
-                async with self._slow, self.quick:
-                    yield
-                self._copied = image_sha256
-                return
+    async def copying(self) -> AsyncIterator[None]:
+        """Take a place to copy an image. One place stays free of copies."""
         async with self._slow, self.quick:
             yield

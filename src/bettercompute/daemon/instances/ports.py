@@ -38,6 +38,10 @@ class Disks(Protocol):
         """Return the `rebuilds` of the entry for which the root disk was made. None: there is no root disk."""
         ...
 
+    async def fetch(self, entry: messages.InstanceSpec) -> None:
+        """Download the images that `prepare` would need and the host lacks."""
+        ...
+
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
         """Make the disks of a guest that does not run as its entry says, and return them in the order of booting.
 

@@ -100,8 +100,6 @@ class Record:
     made: bool = False
     done_ms: int = 0
     """`changed_at_ms` of the last entry that was carried out."""
-    forgotten_rebuilds: int = 0
-    """By how much `rebuilds` has fallen, as after a restore of the database. The disk's own count never falls."""
     meter: Meter = field(default_factory=Meter)
 
     @property
@@ -167,7 +165,6 @@ def accept(record: Record, entry: messages.InstanceSpec) -> Record:
         entry=entry,
         phase=Phase.STOPPING if ends and record.phase is not Phase.DOWN else record.phase,
         turned_off=record.turned_off and not ends,
-        forgotten_rebuilds=record.forgotten_rebuilds + max(0, before.rebuilds - entry.rebuilds),
     )
 
 
@@ -253,7 +250,11 @@ def _step_of_down(situation: Situation, record: Record) -> Step | None:
 
 def failure_after(earlier: Failure | None, step: Step, *, reason: str, message: str, now_ms: int) -> Failure:
     """Return a failure whose pause is twice that of the earlier one: from 1 s to 5 minutes."""
-    count = 1 if earlier is None or now_ms - earlier.retry_at_ms > _HEALTHY_MS else earlier.count + 1
+    # A download may take longer than that to fail, and has not been healthy meanwhile.
+    if earlier is not None and (earlier.step is step is Step.PREPARE or now_ms - earlier.retry_at_ms <= _HEALTHY_MS):
+        count = earlier.count + 1
+    else:
+        count = 1
     pause_ms = min(_PAUSE_MS_MIN << min(count - 1, 16), _PAUSE_MS_MAX)
     if reason.startswith("image-"):
         pause_ms *= _BAD_IMAGE_FACTOR

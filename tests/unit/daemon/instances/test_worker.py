@@ -227,19 +227,19 @@ async def test_a_guest_that_missed_the_power_button_while_booting_gets_it_again(
 
 
 @on_bench
-async def test_slow_downloads_hold_up_neither_other_images_nor_starts_nor_deletes(bench):
+async def test_slow_downloads_hold_up_no_copy_and_slow_copies_neither_starts_nor_deletes(bench):
     await bench.put(entry(1))
     slow = {allocation(number) for number in range(10, 20)}
 
     async def on_call(method, allocation_id):
-        if method == "copy" and allocation_id in slow:
+        if allocation_id in slow and method == ("fetch" if allocation_id < allocation(15) else "copy"):
             await asyncio.sleep(3600)
 
     bench.host.on_call = on_call
-    await bench.put(*(entry(number, image=image("b")) for number in range(10, 15)))
+    await bench.put(*(entry(number, image=image(str(number - 10))) for number in range(10, 15)))
     await bench.put(entry(2))
     assert bench.state(B) == RUNNING
-    await bench.put(*(entry(number, image=image(str(number - 15))) for number in range(15, 20)))
+    await bench.put(*(entry(number) for number in range(15, 20)))
     await bench.change(A, boots=1)
     await bench.change(B, state=DELETED)
     await bench.change(allocation(10), state=DELETED)
@@ -307,12 +307,25 @@ async def test_a_rebuild_that_fails_keeps_the_old_disk(bench):
 
 
 @on_bench
-async def test_counters_that_a_restored_database_lowers_do_nothing_and_their_next_rise_acts(bench):
+async def test_counters_that_a_restored_database_lowers_do_nothing_and_a_rebuild_is_done_once(bench):
     await bench.put(entry(boots=5, rebuilds=3))
     await bench.change(boots=1, rebuilds=0)
     assert (bench.state(), bench.host.starts[A], len(bench.host.made)) == (RUNNING, 1, 1)
-    await bench.change(boots=2, rebuilds=1)
-    assert (bench.state(), bench.host.starts[A], len(bench.host.made)) == (RUNNING, 2, 2)
+    await bench.change(boots=5, rebuilds=3)  # a newer backup is restored
+    assert (bench.state(), len(bench.host.made)) == (RUNNING, 1)
+    await bench.change(boots=6, rebuilds=4)
+    assert (bench.state(), len(bench.host.made)) == (RUNNING, 2)
+
+
+@on_bench
+async def test_the_pause_grows_although_each_download_fails_only_after_a_long_time(bench):
+    bench.host.delays_s["fetch"] = 1200
+    bench.host.failures["fetch"] = InstanceFailed("image-hash", "the image has another hash")
+    await bench.put(entry(1))
+    await asyncio.sleep(86_400)
+    calls = record_calls(bench, "fetch")
+    await asyncio.sleep(86_400)
+    assert len(calls) <= 5
 
 
 @on_bench

@@ -1615,7 +1615,9 @@ class InstanceSpec(_message.Message):
     boots: _builtins.int
     """When it rises, the host starts the guest once more, and stops it first if it runs."""
     rebuilds: _builtins.int
-    """When it rises, the host makes the root disk from the image once more."""
+    """When it is higher than at the making of the root disk, the host makes that from the image once more. The control
+    plane raises both numbers to at least the Unix time in seconds, so that a restored database repeats none.
+    """
     name: _builtins.str
     """The guest's host name."""
     owner: _builtins.str
