@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.daemon.instance_settings import InstancesSettings
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, READY_S, dev_stack
 from tests.e2e.test_roles import connected
 

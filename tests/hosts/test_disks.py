@@ -13,10 +13,11 @@ import sys
 import pytest
 
 from bettercompute.capacity.image_header import HEADER_BYTES, Header, read_header
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.disks import FileDisks
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed
-from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.daemon.instances.trash import Trash
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -273,6 +274,41 @@ async def test_the_trash_gives_way_to_new_disks_unless_approvers_guard_it(machin
         host.keeps_trash = False
         await host.prepare(image, "d")
         assert names(host.folder / "trash") == ["20270115T080002Z_b_root-0.qcow2"]
+        assert "no-disk" in await host.failure(image, allocation_id="d", rescue_image=image), "it may grow to 2 GiB"
+
+
+def test_a_loop_of_rebuilds_pushes_out_its_own_disks_first(host):
+    trash = Trash(host.folder, host)
+    for allocation_id, name, life_s, used_kib in (
+        ("deleted", "root-0", 0, 12),
+        ("loop", "root-0", 1, 8),
+        ("loop", "root-1", 3600, 8),
+        ("loop", "root-2", 60, 8),
+        ("loop", "volume-v1", 0, 4),
+        ("loop", "root-3", 60, 4),
+    ):
+        (disk := host.folder / allocation_id / f"{name}.qcow2").parent.mkdir(parents=True, exist_ok=True)
+        disk.write_bytes(os.urandom(used_kib << 10))
+        host.time_ms += life_s * 1000
+        trash.put(disk)
+
+    def order(*, guarded):
+        return [path.stem.partition("_")[2] for path in trash.giving_way(guarded=guarded)]
+
+    assert order(guarded=True) == ["loop_root-2", "loop_root-1"]
+    assert order(guarded=False)[2:] == ["loop_root-0", "deleted_root-0", "loop_volume-v1", "loop_root-3"]
+
+
+async def test_a_fetch_downloads_only_what_is_to_be_copied_and_makes_no_disk(host, server):
+    image, rescue = server.add(SECTOR), server.add(b"rescue".ljust(512))
+    entry = messages.InstanceSpec(allocation_id="a", image=image, root_disk_bytes=4 * MIB, rescue_image=rescue)
+    server.asked.clear()
+    await host.disks.fetch(entry)
+    assert (len(server.asked), names(host.folder)) == (2, ["images"])
+    await host.disks.prepare(entry, Seed())
+    shutil.rmtree(host.folder / "images")
+    await host.disks.fetch(entry)
+    assert len(server.asked) == 2
 
 
 KILLED_REBUILD = """

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances import libvirt_kvm
 from bettercompute.daemon.instances.disks import FileDisks
 from bettercompute.daemon.instances.domain import domain_xml
 from bettercompute.daemon.instances.libvirt_kvm import LibvirtKvm
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import GuestState, InstanceFailed, Plan, RuntimeDown
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.daemon.tasks import cancel_all
 from bettercompute.protocol import messages

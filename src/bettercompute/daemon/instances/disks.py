@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bettercompute.capacity.image_header import HEADER_BYTES, Header, check_fits, read_header
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.cloud_init import cidata_disk
 from bettercompute.daemon.instances.folders import (
     checked_id,
@@ -28,7 +29,6 @@ from bettercompute.daemon.instances.images import ImageCache
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import Disk, InstanceFailed
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.daemon.instances.space import Space, size_of
 from bettercompute.daemon.instances.trash import Trash
 from bettercompute.daemon.log_sources import LogsSettings
@@ -91,6 +91,17 @@ class FileDisks:
         ]
         return (*disks, Disk(path=folder / _CIDATA, format="raw", serial="cidata", read_only=True))
 
+    async def fetch(self, entry: messages.InstanceSpec) -> None:
+        """Download the images that `prepare` would copy, unless the cache has them."""
+        folder = self._folder(entry.allocation_id)
+        with file_errors():
+            wanted = [] if _root_disk(folder, entry).exists() else [(entry.image, entry.root_disk_bytes)]
+            if entry.HasField("rescue_image") and not _rescue_disk(folder, entry).exists():
+                wanted.append((entry.rescue_image, _RESCUE_IMAGE_BYTES_MAX))
+            for image, disk_bytes in wanted:
+                async with self._images.use(image, file_bytes_max=_file_bytes_max(disk_bytes)):
+                    pass
+
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
         """Make the disks as the entry says, and return them in the order of booting."""
         folder = self._folder(entry.allocation_id)
@@ -150,16 +161,16 @@ class FileDisks:
     async def _copy(self, image: messages.InstanceImage, disk: Path, *, disk_bytes: int | None) -> None:
         """Make a whole copy of an image, which needs no other file. Without `disk_bytes` it is a rescue disk."""
         image_bytes_max = _RESCUE_IMAGE_BYTES_MAX if disk_bytes is None else disk_bytes
-        # A full qcow2 file is larger than its disk by its tables.
-        file_bytes_max = image_bytes_max + image_bytes_max // 50 + HEADER_BYTES
-        async with self._images.use(image, file_bytes_max=file_bytes_max) as source:
+        async with self._images.use(image, file_bytes_max=_file_bytes_max(image_bytes_max)) as source:
             header = await asyncio.to_thread(_checked_header, source, image.format, image_bytes_max)
             size_bytes = header.disk_bytes + _RESCUE_SPARE_BYTES if disk_bytes is None else disk_bytes
             formats = ("-f", header.format, "-O", "qcow2")
             if header.format == "qcow2":
                 await _check_tables(source)
             required_bytes = json.loads(await _qemu_img("measure", "--output=json", *formats, source))["required"]
-            async with self._space.claim(write_bytes=required_bytes, disk_bytes=size_bytes):
+            async with self._space.claim(
+                write_bytes=required_bytes, disk_bytes=size_bytes, counted=disk_bytes is not None
+            ):
                 with partial_file(disk) as partial:
                     await _qemu_img("convert", *formats, source, partial)
                     await _resize(partial, size_bytes)
@@ -198,6 +209,11 @@ def _rescue_disk(folder: Path, entry: messages.InstanceSpec) -> Path:
 
 def _volume(folder: Path, volume: messages.InstanceVolume) -> Path:
     return folder / f"volume-{checked_id(volume.volume_id)}.qcow2"
+
+
+def _file_bytes_max(disk_bytes: int) -> int:
+    """A full qcow2 file is larger than its disk by its tables."""
+    return disk_bytes + disk_bytes // 50 + HEADER_BYTES
 
 
 def _checked_header(image: Path, stated_format: str, disk_bytes: int) -> Header:

@@ -27,7 +27,7 @@ __all__ = [
 IMAGES = "images"
 TRASH = "trash"
 
-_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,63}")
 
 
 def checked_id(text: str) -> str:

@@ -18,11 +18,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Literal
 
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.domain import NAME_PREFIX, domain_uuid, domain_xml
 from bettercompute.daemon.instances.folders import checked_id, file_errors, folder_of, make_folder
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import Guest, GuestState, InstanceFailed, Plan, RuntimeDown
-from bettercompute.daemon.instances.settings import InstancesSettings
 from bettercompute.pki.durable_files import LocalFiles
 
 __all__ = ["LibvirtKvm"]

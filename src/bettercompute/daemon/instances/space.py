@@ -36,7 +36,7 @@ def size_of(disk: Path) -> int | None:
 
 
 class Space:
-    """Frees space by removing unused images first, and then the oldest disks of the trash, unless `keeps_trash`."""
+    """Frees space by removing unused images first, and then what gives way in the trash."""
 
     def __init__(self, root: Path, *, images: ImageCache, trash: Trash, keeps_trash: Callable[[], bool]) -> None:
         self._root = root
@@ -49,12 +49,16 @@ class Space:
         """Of disks that are being made."""
 
     @contextlib.asynccontextmanager
-    async def claim(self, *, write_bytes: int, disk_bytes: int) -> AsyncIterator[None]:
-        """Hold room for `write_bytes` at once and `disk_bytes` in the end, or fail with `no-disk`."""
+    async def claim(self, *, write_bytes: int, disk_bytes: int, counted: bool = True) -> AsyncIterator[None]:
+        """Hold room for `write_bytes` at once and `disk_bytes` in the end, or fail with `no-disk`.
+
+        A disk that is not `counted` in its instance's room gets no space that is owed to other disks.
+        """
         async with self._lock:
             unwritten_bytes = sum(max(size - used, 0) for size, used in await asyncio.to_thread(self._disks))
             owed_bytes = unwritten_bytes + self._promised_bytes + max(disk_bytes, write_bytes)
-            await self._make_room(needed_bytes=self._writing_bytes + write_bytes, owed_bytes=owed_bytes)
+            needed_bytes = self._writing_bytes + write_bytes if counted else owed_bytes
+            await self._make_room(needed_bytes=needed_bytes, owed_bytes=owed_bytes)
             self._writing_bytes += write_bytes
             self._promised_bytes += disk_bytes
         try:
@@ -65,7 +69,7 @@ class Space:
 
     async def _make_room(self, *, needed_bytes: int, owed_bytes: int) -> None:
         removable = self._removable()
-        kept = [disk for disk in self._trash.disks() if disk not in removable]
+        kept = set(self._trash.disks()) - set(removable)
         at_most_bytes = self._free_bytes() + sum(map(_used_bytes, removable))
         # What other files of the host take is the operator's to judge, by `--keep-disk`.
         if at_most_bytes < (wanted_bytes := max(owed_bytes, needed_bytes) if kept else needed_bytes):
@@ -94,7 +98,7 @@ class Space:
         )
 
     def _removable(self) -> list[Path]:
-        return self._images.unused() + ([] if self._keeps_trash() else self._trash.disks())
+        return self._images.unused() + self._trash.giving_way(guarded=self._keeps_trash())
 
     async def _free(self, wanted_bytes: int, removable: list[Path]) -> None:
         # Counted, not measured again: XFS and Btrfs show freed space only later.

@@ -7,12 +7,22 @@ from __future__ import annotations
 
 import contextlib
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from bettercompute.daemon.instances.folders import TRASH, make_folder, move
 from bettercompute.world import Clock
 
 __all__ = ["Trash"]
+
+
+class _Disk(NamedTuple):
+    path: Path
+    since_s: float
+    allocation_id: str
+    is_root: bool
+    used_bytes: int
 
 
 class Trash:
@@ -30,10 +40,37 @@ class Trash:
 
     def disks(self, *, older_than_s: int | None = None) -> list[Path]:
         """Return the disks, the oldest first. A file that somebody else has put there is none."""
-        found = []
-        for path in sorted(self.folder.glob("*_*_*.qcow2")):
-            with contextlib.suppress(ValueError):
-                since_s = datetime.fromisoformat(path.name.partition("_")[0]).timestamp()
-                if older_than_s is None or self._clock.now_ms() / 1000 - since_s >= older_than_s:
-                    found.append(path)
-        return found
+        now_s = self._clock.now_ms() / 1000
+        return [disk.path for disk in self._read() if older_than_s is None or now_s - disk.since_s >= older_than_s]
+
+    def giving_way(self, *, guarded: bool) -> list[Path]:
+        """Return the disks that may go early, in the order in which they do.
+
+        A customer who rebuilds again and again must neither push out the disks of others nor fill the host. So the
+        root disks between an allocation's oldest and newest go first, those of the shortest life before the others.
+        Nothing else leaves a `guarded` trash. Otherwise the allocation that has most in the trash gives its oldest.
+        """
+        allocations: dict[str, list[_Disk]] = {}
+        for disk in self._read():
+            allocations.setdefault(disk.allocation_id, []).append(disk)
+        between: list[tuple[float, Path]] = []
+        others: list[tuple[int, float, Path]] = []
+        for disks in allocations.values():
+            roots = [disk for disk in disks if disk.is_root]
+            lives_s = {disk.path: disk.since_s - before.since_s for before, disk in pairwise(roots[:-1])}
+            between += [(life_s, path) for path, life_s in lives_s.items()]
+            held_bytes = 0
+            for disk in reversed([disk for disk in disks if disk.path not in lives_s]):
+                held_bytes += disk.used_bytes
+                others.append((-held_bytes, disk.since_s, disk.path))
+        return [path for _, path in sorted(between)] + [path for _, _, path in sorted(others) if not guarded]
+
+    def _read(self) -> list[_Disk]:
+        disks = []
+        for path in self.folder.glob("*_*_*.qcow2"):
+            time, allocation_id, name = path.name.split("_", 2)
+            with contextlib.suppress(ValueError, FileNotFoundError):
+                since_s, used_bytes = datetime.fromisoformat(time).timestamp(), path.stat().st_blocks * 512
+                disks.append(_Disk(path, since_s, allocation_id, name.startswith("root-"), used_bytes))
+        # Within one second, root-9 comes before root-10.
+        return sorted(disks, key=lambda disk: (disk.since_s, len(disk.path.name), disk.path))
