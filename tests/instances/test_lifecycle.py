@@ -72,10 +72,10 @@ async def test_an_instance_from_create_to_delete(only_notifications, hosting):
     assert "--no-protected" in await hosting.refused("DELETE", "instances/web")
     await hosting.do(web, "set", "stopped", {"protected": False, "allow": []})
     rebuilt = await hosting.do(web, "rebuild", "stopped", {"image": "other", "user_data": ""})
-    assert (rebuilt["image"], rebuilt["rebuilds"], rebuilt["volumes"]) == ("other", 1, grown["volumes"])
+    assert (rebuilt["image"], rebuilt["volumes"]) == ("other", grown["volumes"])
     assert await secrets_of(hosting) == []
     await hosting.do(web, "password", "running")
-    assert (hosting.folder(web) / "root.disk").read_text() == "1\n"
+    assert (hosting.folder(web) / "root.disk").read_text() == f"{rebuilt['rebuilds']}\n" != "0\n"
 
     assert (await hosting.do(web, "delete", "deleted"))["state"] == "deleting"
     assert (await hosting.host("h1"))["free"] == empty
@@ -156,10 +156,11 @@ async def test_what_is_refused_and_who_sees_what(hosting, monkeypatch):
     assert (await hosting.refused("POST", "instances/web/rebuild", token=acme)).startswith("access-denied")
     assert "--no-suspended" in await hosting.refused("POST", f"instances/{ours}/start")
 
-    # A full spec takes nothing more, but lets go.
-    monkeypatch.setattr(sections, "HOST_BYTES_MAX", 0)
+    # A full spec takes nothing more, but lets people in and lets go.
+    monkeypatch.setattr(sections, "HOST_BYTES_MAX", 128 << 10)
     assert "capacity disable h1" in await hosting.refused("POST", "instances", request | {"name": "more"})
     assert (await hosting.host("h1"))["instances"] == 1
+    await hosting.ask("POST", f"instances/{theirs['instance_id']}/password")
     await hosting.do({"instance_id": ours}, "delete", "deleted")
 
 

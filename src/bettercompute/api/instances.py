@@ -202,6 +202,7 @@ class InstanceShape(BaseModel):
     protected: bool
     suspended: bool
     rebuilds: int
+    """It rises with each rebuild, by any amount."""
     changed_at: str | None
     created_at: str | None
     created_by: str | None

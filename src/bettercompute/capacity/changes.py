@@ -1,12 +1,13 @@
 """What each request does to an instance's entry, and when it is refused.
 
-Every function edits the entry that it is given. The caller passes a copy, and gives it a new time if it differs.
+Every function edits the entry that it is given. The caller passes a copy with the time of the change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from bettercompute.capacity import entries, rules
 from bettercompute.capacity.states import State
@@ -18,6 +19,9 @@ from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
 
 __all__ = ["Settings", "apply", "delete", "end_rescue", "rebuild", "rescue", "restart", "start", "stop"]
+
+# 2020-01-01. Seconds since then stay within the protocol's limit for a uint32 until 2088.
+_EPOCH_S: Final = 1_577_836_800
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +56,7 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
     if entry.suspended:
         raise _conflict(entry, f"is suspended: first run `better-compute instances set {entry.name} --no-suspended`")
     entry.state = messages.INSTANCE_STATE_RUNNING
-    entry.boots += 1
+    entry.boots = _risen(entry.boots, entry)
 
 
 def stop(entry: messages.InstanceSpec, state: State) -> None:
@@ -80,8 +84,8 @@ def rebuild(
         entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
     entry.ClearField("rescue_image")
     entry.password_ref = ""
-    entry.rebuilds += 1
-    entry.boots += 1
+    entry.rebuilds = _risen(entry.rebuilds, entry)
+    entry.boots = _risen(entry.boots, entry)
 
 
 def rescue(entry: messages.InstanceSpec, state: State, *, image: messages.InstanceImage) -> None:
@@ -102,13 +106,14 @@ def end_rescue(entry: messages.InstanceSpec, state: State) -> None:
     if entry.HasField("rescue_image"):
         entry.ClearField("rescue_image")
         entry.password_ref = ""
-        entry.boots += 1
+        entry.boots = _risen(entry.boots, entry)
 
 
 def apply(entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]) -> None:
     """Set sizes, rules, limits and marks. `volume_id` draws the id of a new volume."""
     if state in {State.DELETING, State.DELETED}:
         _check_usable(entry, state)
+    before = entry.SerializeToString(deterministic=True)
     _resize(entry, state, settings, volume_id=volume_id)
     policy = messages.NetworkPolicy(
         ingress=entry.network_policy.ingress if settings.allow is None else rules.ingress(settings.allow),
@@ -128,7 +133,8 @@ def apply(entry: messages.InstanceSpec, state: State, settings: Settings, *, vol
     entry.ssh_host_only = bool(_or(settings.ssh_host_only, entry.ssh_host_only))
     entry.protected = bool(_or(settings.protected, entry.protected))
     entry.suspended = bool(_or(settings.suspended, entry.suspended))
-    if entry.suspended:
+    # A guest that is off would otherwise show `starting` until its host answers, and a start would do nothing.
+    if entry.suspended or (state is State.OFF and entry.SerializeToString(deterministic=True) != before):
         entry.state = messages.INSTANCE_STATE_STOPPED
 
 
@@ -149,7 +155,6 @@ def _resize(entry: messages.InstanceSpec, state: State, settings: Settings, *, v
             f"is {state}, and its size changes only while it is stopped: first run "
             f"`better-compute instances stop {entry.name} --wait 2m`",
         )
-    entry.state = messages.INSTANCE_STATE_STOPPED
     entry.vcpus, entry.memory_bytes, entry.root_disk_bytes = sizes
     if volumes is not None:
         del entry.volumes[:]
@@ -191,6 +196,11 @@ def _grown(before_bytes: int, asked_bytes: int, *, option: str) -> int:
             "grow: give a larger size, or create a smaller instance and copy the data",
         )
     return size_bytes
+
+
+def _risen(number: int, entry: messages.InstanceSpec) -> int:
+    """Return the next `boots` or `rebuilds`. It follows the clock: a restored database would count to a used number."""
+    return max(number + 1, entry.changed_at_ms // 1000 - _EPOCH_S)
 
 
 def _or(value: int | None, otherwise: int) -> int:

@@ -44,9 +44,6 @@ class Locked:
     node_id: str
     enabled: bool
     marked: bool
-    reported_at_ms: int | None
-    """When the last report that was taken into the rows was signed."""
-    reported_session_id: str | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,9 +87,9 @@ async def unmark(transaction: Transaction, *, node_ids: Sequence[str]) -> None:
     await transaction.execute("capacity.set_marked", node_ids=list(node_ids), marked=False)
 
 
-async def marked(queries: Queries, *, after: str = "", page_size: int) -> list[str]:
-    """Return the next marked nodes after the id `after`."""
-    return [row["node_id"] for row in await queries.fetch("capacity.marked", after=after, page_size=page_size)]
+async def marked(queries: Queries, *, page_size: int) -> list[str]:
+    """Return the marked nodes, by id."""
+    return [row["node_id"] for row in await queries.fetch("capacity.marked", page_size=page_size)]
 
 
 async def configure(

@@ -174,6 +174,21 @@ def test_what_each_request_does_in_each_state():
         assert found == letters
 
 
+def test_a_guest_that_is_off_can_be_started_right_after_a_setting():
+    assert applied(entry(), State.OFF, vcpus=2).state == RUNNING
+    one = applied(entry(), State.OFF, allow=["icmp"])
+    changes.start(one, state_of(wanted=one.state, reported=messages.INSTANCE_STATE_UNSPECIFIED))
+    assert (one.state, one.boots) == (RUNNING, 1)
+
+
+def test_a_rebuild_after_a_restore_has_a_higher_number_than_the_forgotten_one():
+    forgotten, restored = entry(changed_at_ms=1_800_000_000_000), entry(changed_at_ms=1_800_000_060_000)
+    for one in (forgotten, forgotten, restored):
+        changes.rebuild(one, State.RUNNING, image=None, ssh_keys=None)
+    assert 1 < forgotten.rebuilds < restored.rebuilds < 1 << 31
+    assert 1 < forgotten.boots < restored.boots
+
+
 def test_protection_and_suspension():
     one = applied(entry(state=STOPPED), State.STOPPED, protected=True, add_volumes=[GIB])
     assert "--no-protected" in refusal(changes.delete, one, State.STOPPED)

@@ -6,6 +6,7 @@ take it before an instance's row is changed, a spec is published or an address i
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -64,10 +65,10 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
             transaction, demand.requirements, dedicated=demand.dedicated, page_size=FIRST_HOSTS
         )
         first = await capacity.hosts(transaction, node_ids=node_ids, label_keys=demand.label_keys)
-        found = await _lock_best(transaction, first, demand)
+        found = await _lock_best(transaction, first, demand, seed=allocation_id)
     if not isinstance(found, Fit):
         everyone = await _candidates(transaction, demand)
-        found = await _lock_best(transaction, everyone, demand)
+        found = await _lock_best(transaction, everyone, demand, seed=allocation_id)
     if not isinstance(found, Fit):
         raise found.refusal()
     await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=found.node_id, share=found.share)
@@ -144,9 +145,9 @@ async def mark(transaction: Transaction, node_ids: Sequence[str]) -> None:
     await capacity.mark(transaction, node_ids=node_ids)
 
 
-async def marked(queries: Queries, *, after: str = "", limit: int = 500) -> list[str]:
-    """Return the next nodes that the controller must look at, by id."""
-    return await capacity.marked(queries, after=after, page_size=limit)
+async def marked(queries: Queries, *, limit: int = 500) -> list[str]:
+    """Return nodes that the controller must look at, by id."""
+    return await capacity.marked(queries, page_size=limit)
 
 
 async def unmark(transaction: Transaction, node_id: str) -> None:
@@ -190,7 +191,7 @@ async def _candidates(queries: Queries, demand: Demand) -> list[Host]:
     return hosts + [Host(node_id=node_id, enabled=False) for node_id in others]
 
 
-async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: Demand) -> Fit | Outcome:
+async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: Demand, *, seed: str) -> Fit | Outcome:
     """Lock the best host that still has room under its lock, or return why none has.
 
     At most one lock is held at a time, so placements cannot deadlock, whatever order they try hosts in.
@@ -206,11 +207,15 @@ async def _lock_best(transaction: Transaction, hosts: Sequence[Host], demand: De
         host = fresh[0] if locked else Host(node_id=node_id, enabled=False)
         found = placement.fit(host, demand)
         if isinstance(found, Fit):
-            # Requests that come together all see the same best host. Each host is passed over once, which spreads them.
-            if node_id in seen or not waiting or found.free_memory_bytes >= waiting[-1].free_memory_bytes:
+            better = [one for one in waiting if one.free_memory_bytes > found.free_memory_bytes]
+            if seen or not better:
                 await capacity.end_attempt(transaction, keep=True)
                 return found
-            waiting = sorted([*waiting, found], key=lambda one: one.rank, reverse=True)
+            # Requests that come together all see the same best host. If all went on to the second best, they would
+            # queue there too. So each draws one of the hosts that are now better, and takes it.
+            drawn = better[zlib.crc32(seed.encode()) % len(better)]
+            waiting = [*sorted([*waiting, found], key=lambda one: one.rank, reverse=True), drawn]
+            waiting.remove(drawn)
         seen[node_id] = host
         await capacity.end_attempt(transaction, keep=False)
     return placement.choose([seen.get(host.node_id, host) for host in hosts], demand) if seen else outcome

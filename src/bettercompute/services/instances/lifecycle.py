@@ -48,6 +48,8 @@ _SIMPLE: Final[Mapping[str, Callable[[messages.InstanceSpec, State], None]]] = {
 }
 # A full spec must not keep anybody from starting, protecting or suspending an instance, which adds a few bytes.
 _GROWTH_BYTES_FREE: Final = 8
+# Creates, keys and rules leave this much of it, so that every customer of the host can still get into an instance.
+_KEPT_FOR_ACCESS_BYTES: Final = 128 << 10
 
 _Edit = Callable[[Transaction, messages.InstanceSpec, Instance], Awaitable[None]]
 
@@ -254,7 +256,8 @@ async def _store(
     )
     free_bytes = 0 if verb == "rebuild" else _GROWTH_BYTES_FREE  # a customer could add keys a few bytes at a time
     grows = before is None or entry.ByteSize() > before.entry.ByteSize() + free_bytes
-    if grows and await instances.weight_of_host(transaction, node_id) > sections.HOST_BYTES_MAX:
+    bytes_max = sections.HOST_BYTES_MAX - (0 if verb in {"password", "rescue"} else _KEPT_FOR_ACCESS_BYTES)
+    if grows and await instances.weight_of_host(transaction, node_id) > bytes_max:
         raise refuse(
             Reason.NO_ROOM,
             f"the spec of node {node_id} holds no more instances, keys or rules: use fewer keys or rules, or let new "

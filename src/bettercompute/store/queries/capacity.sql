@@ -10,7 +10,7 @@ ON CONFLICT (node_id) DO NOTHING;
 
 -- name: capacity.lock
 -- other: the one lock; sums are read by a later statement, whose snapshot has what the last holder wrote
-SELECT node_id, enabled, marked, to_ms(reported_at) AS reported_at_ms, reported_session_id
+SELECT node_id, enabled, marked
   FROM capacity WHERE node_id = ANY (:node_ids::text[])
  ORDER BY node_id
    FOR NO KEY UPDATE;
@@ -23,7 +23,7 @@ UPDATE capacity c SET marked = :marked FROM held WHERE c.node_id = held.node_id 
 
 -- name: capacity.marked
 -- other: read by the controller
-SELECT node_id FROM capacity WHERE marked AND node_id > :after ORDER BY node_id LIMIT :page_size;
+SELECT node_id FROM capacity WHERE marked ORDER BY node_id LIMIT :page_size;
 
 -- name: capacity.configure
 -- other: an operator's request
