@@ -53,7 +53,7 @@ _RESCUE_IMAGE_BYTES_MAX = 16 << 30
 class FileDisks:
     """The images, disks and trash below `[instances] folder`. See `Disks`.
 
-    `downloads` gives the address rules. While `keeps_trash` is true, the trash is not emptied early.
+    `downloads` gives the address rules. While `keeps_trash` is true, the trash is guarded: see `Trash`.
     """
 
     def __init__(
