@@ -118,6 +118,7 @@ def test_a_rescue_leaves_the_disk_as_it_is_and_the_trash_undoes_a_rebuild(provid
     assert boots_after("rebuild", "web-1") == ["1"]
     provider.run("instances", "stop", "web-1", *WAIT)
     (old,) = provider.path("trash").iterdir()
-    old.rename(provider.path(guest.allocation_id, "root-1.qcow2"))
+    (new,) = provider.path(guest.allocation_id).glob("root-*.qcow2")
+    old.rename(new)
     assert boots_after("start", "web-1") == ["3"]
     provider.run("instances", "delete", "web-1", *WAIT)
