@@ -369,6 +369,8 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
     if reason == NO_VCPUS:
         if demand.dedicated and host.terms.vcpu_factor > 1:
             return f" ({host.node_id} shares its processors: dedicated ones need --vcpu-factor 1)"
+        if demand.vcpus > host.processors:
+            return f" ({host.node_id} has {host.processors} processors, and no guest may have more)"
         beside = " beside its huge pages" if demand.huge_pages and amount >= demand.vcpus else ""
         return f" ({host.node_id} has {'too few' if beside else amount} {free}{beside})"
     what, total = ("disk", host.total.disk_bytes) if reason == NO_DISK else ("memory", host.total.memory_bytes)

@@ -152,7 +152,7 @@ async def not_told(queries: Queries, *, urls: Sequence[str]) -> list[AffectedNod
 
 
 async def hosts_away(queries: Queries) -> list[AffectedNode]:
-    """Return the nodes that have allocations and no session."""
+    """Return the nodes that have no session, and instances that are not given up."""
     rows = await queries.fetch("doctor.hosts_away", named_max=NAMED_MAX + 1)
     return [AffectedNode(node_id=row["node_id"]) for row in rows]
 
@@ -164,7 +164,10 @@ async def hosts_without_room(queries: Queries, *, connected_ms: int) -> list[Aff
 
 
 async def hosts_of_instances(queries: Queries, *, states: Sequence[str], for_ms: int) -> list[AffectedNode]:
-    """Return the connected nodes with instances that have been in one of these states for this long."""
+    """Return the nodes with instances that have been in one of these states for this long.
+
+    Of a node that is offline, only lost instances count: `hosts_away` covers the others.
+    """
     rows = await queries.fetch("doctor.hosts_of_instances", states=list(states), for_ms=for_ms, named_max=NAMED_MAX + 1)
     return [
         AffectedNode(node_id=row["node_id"], about=row["name"] + (f" and {row['more']} more" if row["more"] else ""))

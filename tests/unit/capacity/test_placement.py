@@ -118,7 +118,7 @@ def test_a_refusal_counts_the_reasons_and_names_the_nearest_host():
             "(h1 keeps all its memory for itself: lower it with `capacity enable --keep-memory`)",
         ),
         (host(disk_gib=0), {}, "`capacity enable --keep-disk`"),
-        (host(), {"vcpus": 9}, "no-vcpus 1 (h1 has 8 free)"),
+        (host(), {"vcpus": 9}, "no-vcpus 1 (h1 has 8 processors, and no guest may have more)"),
         (host(), {"dedicated": True}, "(h1 shares its processors: dedicated ones need --vcpu-factor 1)"),
         (host(factor=1, labels={}), {}, "capability:instance.placement 1"),
         (host(), {"huge_pages": True}, "no-memory 1 (h1 has 0 B free in huge pages)"),

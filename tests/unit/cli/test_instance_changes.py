@@ -18,6 +18,7 @@ def instance(state, **fields):
         "name": "a",
         "owner": "acme",
         "node_id": "host-1",
+        "volumes": [],
         "addresses": [],
         "state": state,
         "reason": "",

@@ -251,7 +251,8 @@ INSERT INTO capacity (node_id, enabled, vcpu_factor, keep_memory_bytes, keep_dis
          ('host', true, 4, 0, 0, '', 's');
 UPDATE node_sessions SET connected_at = compute_now() - interval '2 minutes';
 INSERT INTO allocations (allocation_id, node_id, vcpus, memory_bytes, disk_bytes)
-  SELECT id, CASE id WHEN 'a' THEN 'away' ELSE 'host' END, 1, 1, 1 FROM unnest('{a,b,c,d,e,f}'::text[]) id;
+  SELECT id, CASE id WHEN 'a' THEN 'away' WHEN 'd' THEN 'empty' ELSE 'host' END, 1, 1, 1
+    FROM unnest('{a,b,c,d,e,f}'::text[]) id;
 INSERT INTO instances (instance_id, allocation_id, entry, name, owner, created_by, state, state_since)
   SELECT id, id, '', id, '', '', state, compute_now() - age::interval FROM (VALUES ('a', 'deleting', '1 day'),
     ('b', 'failed', '0'), ('c', 'failed', '0'), ('d', 'lost', '0'), ('e', 'starting', '1 hour'), ('f', 'starting', '0'))
@@ -280,6 +281,6 @@ async def test_hosts_are_found_by_what_is_wrong_with_them_or_their_instances(dat
         "hosts.room": ["empty CapacityShort"],
         "hosts.in-step": ["away InstancesOutOfStep"],
         "instances.failed": ["host b and 1 more"],
-        "instances.lost": ["host d"],
+        "instances.lost": ["empty d"],
         "instances.stuck": ["host e"],
     }

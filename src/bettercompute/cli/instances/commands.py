@@ -16,6 +16,7 @@ from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_dat
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
 from bettercompute.cli.instances.usage import usage
 from bettercompute.cli.options import Api, Json, Selector, Wide
+from bettercompute.text.quantities import format_size
 
 __all__ = ["app"]
 
@@ -274,14 +275,17 @@ def set_instance(
     client, names = ApiClient.from_environment(api), expand(instance)
     if remove_volume:
         names = _confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
-    change(
-        client,
-        names,
-        lambda name: client.patch(path_of("instances", name), request),
-        wanted=SETTLED,
-        wait_ms=wait,
-        json=json,
-    )
+
+    def send(name: str) -> Any:
+        changed = client.patch(path_of("instances", name), request)
+        if volumes or grow_volume or remove_volume:
+            listed = ", ".join(f"{one['volume_id']} ({format_size(one['size_bytes'])})" for one in changed["volumes"])
+            output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
+        return changed
+
+    outcomes = change(client, names, send, wanted=SETTLED, wait_ms=wait, json=json)
+    if any(one["state"] in {"starting", "stopping"} for one in outcomes) and not json and suspended is None:
+        output.note("this change restarts no guest: the state settles when the host has confirmed it")
 
 
 def _volume_size(text: str) -> tuple[str, int]:

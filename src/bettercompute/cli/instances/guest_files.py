@@ -140,6 +140,8 @@ def _user_data_text(text: str) -> str:
                 "warning: cloud-init ignores this user data: make `#cloud-config` or `#!/bin/sh` its first line"
             )
         return text
+    if text.lstrip().startswith("#cloud-config") and re.search(r"^\t", text, re.MULTILINE):
+        output.note("warning: a line of this user data begins with a tab, which YAML forbids: indent with spaces")
     # The kernel finds `#!` only at the very beginning.
     return text.lstrip()
 

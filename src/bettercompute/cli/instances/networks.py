@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated
 
 import typer
@@ -57,6 +58,11 @@ def add(
         return
     room = output.pluralize(network["addresses_total"], "instance")
     output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {room}")
+    if not nat and any(re.fullmatch(r"[0-9.]+/([12]?[0-9]|30)", text) for text in network["ranges"]):
+        output.note(
+            "every address is given out, the first and the last too, which suits a subnet that is routed to the host; "
+            "on the hosts' own LAN give the free addresses as FIRST-LAST instead"
+        )
     output.note(f"next: better-compute instances create NAME --image IMAGE --network {network['name']}")
 
 

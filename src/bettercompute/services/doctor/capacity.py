@@ -34,7 +34,7 @@ async def check_away(context: DoctorContext) -> Finding:
         return ok("every host of instances is connected")
     return warning(
         f"{count_of(away)} with instances not connected: the guests may still run, and changes to them wait",
-        cure="bring the host back (`bcd status` there says why it is away); its instances keep their room meanwhile",
+        cure="bring the host back (`bcd status` there says why it is away), or give it up with `capacity lost`",
         nodes=away,
     )
 

@@ -72,4 +72,7 @@ async def usable(queries: Queries, name: str, *, owner: str | None) -> Image:
 
 def _not_found(name: str, *, owner: str | None = None) -> Refused:
     whose = f" for {owner}" if owner else ""
-    return refuse(Reason.NOT_FOUND, f"there is no image {shown(name)}{whose}: `better-compute images list` shows them")
+    return refuse(
+        Reason.NOT_FOUND,
+        f"there is no image {shown(name)}{whose}: `better-compute images list` shows them and their owners",
+    )

@@ -90,7 +90,9 @@ SELECT s.node_id FROM node_sessions s JOIN node_certs c ON c.serial = s.cert_ser
 -- name: doctor.hosts_away
 -- other: read
 SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
- WHERE s.gateway_id IS NULL AND EXISTS (SELECT FROM allocations a WHERE a.node_id = c.node_id AND a.state <> 'ended')
+ WHERE s.gateway_id IS NULL
+   AND EXISTS (SELECT FROM allocations a JOIN instances i USING (allocation_id)
+                WHERE a.node_id = c.node_id AND a.state <> 'ended' AND i.state <> 'lost')
  ORDER BY c.node_id LIMIT :named_max;
 
 -- name: doctor.hosts_without_room
@@ -104,5 +106,6 @@ SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
 -- other: read; one scan of the instances
 SELECT a.node_id, min(i.name) AS name, count(*) - 1 AS more
   FROM instances i JOIN allocations a USING (allocation_id) JOIN node_sessions s USING (node_id)
- WHERE i.state = ANY (:states::text[]) AND i.state_since <= compute_now() - ms(:for_ms) AND s.gateway_id IS NOT NULL
+ WHERE i.state = ANY (:states::text[]) AND i.state_since <= compute_now() - ms(:for_ms)
+   AND (s.gateway_id IS NOT NULL OR i.state = 'lost')
  GROUP BY a.node_id ORDER BY a.node_id LIMIT :named_max;

@@ -1616,7 +1616,7 @@ class InstanceSpec(_message.Message):
     """When it rises, the host starts the guest once more, and stops it first if it runs."""
     rebuilds: _builtins.int
     """When it is higher than at the making of the root disk, the host makes that from the image once more. The control
-    plane raises both numbers to at least the Unix time in seconds, so that a restored database repeats none.
+    plane raises both numbers to at least the seconds since 2020, so that a restored database repeats none.
     """
     name: _builtins.str
     """The guest's host name."""
