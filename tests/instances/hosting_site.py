@@ -9,7 +9,7 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from bettercompute.daemon.instances.settings import InstancesSettings
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.protocol import messages
 from bettercompute.store import client_programs, dumps, specs
 from tests.e2e.in_process import WAIT_S

@@ -106,7 +106,7 @@ async def test_what_is_refused_and_who_sees_what(hosting, monkeypatch):
     await asyncio.gather(hosting.add_host("h1"), hosting.add_host("h2"))
     for fields, cure in (
         ({"vcpus": 0}, "from 1 to 255"),
-        ({"disk_bytes": GIB}, "at least --disk 2048MiB"),
+        ({"disk_bytes": GIB}, "give --disk 2048MiB or more"),
         ({"name": "a<b/>"}, "such as web-1"),
         ({"name": "a\nb"}, "such as web-1"),
         ({"ssh_keys": ["-----BEGIN OPENSSH PRIVATE KEY-----\nhush"]}, "ends in .pub"),
@@ -151,6 +151,9 @@ async def test_what_is_refused_and_who_sees_what(hosting, monkeypatch):
         )
     assert (await hosting.ask("POST", "instances", {"name": "b", "image": "demo"}, token=rack))["node_id"] == "h2"
     await hosting.ask("POST", "instances/web/restart", token=acme)
+    await hosting.add_image("large", disk_bytes=20 * GIB)
+    for token, cure in ((None, "instances set web --disk 20480MiB"), (acme, "ask your provider")):
+        assert cure in await hosting.refused("POST", f"instances/{ours}/rebuild", {"image": "large"}, token=token)
     assert "ask your provider" in await hosting.refused("DELETE", "instances/web", token=acme)
     await hosting.do({"instance_id": ours}, "set", "stopped", {"suspended": True})
     assert (await hosting.refused("POST", "instances/web/rebuild", token=acme)).startswith("access-denied")

@@ -156,7 +156,13 @@ async def rebuild(
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
         changes.rebuild(entry, held.state, image=None if source is None else source.message, ssh_keys=ssh_keys)
         if source is not None:
-            entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=source.name, image_bytes=source.disk_bytes)
+            grow = f"first stop the instance, and run better-compute instances set {entry.name}"
+            entries.check_fits_image(
+                disk_bytes=entry.root_disk_bytes,
+                image=source.name,
+                image_bytes=source.disk_bytes,
+                cure="choose another image, or ask your provider for" if asker.is_customer else grow,
+            )
         if user_data is not None:
             entry.user_data_ref = await _put_secret(asker, transaction, entry, "user-data", user_data)
 
