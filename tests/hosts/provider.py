@@ -92,5 +92,5 @@ def providing(machine, folder):
         yield provider
     finally:
         provider.end()
-        machine.destroy_guests()
+        machine.reboot()  # The next provider must find no guest and no tap of this one.
         shutil.rmtree(provider.path(), ignore_errors=True)
