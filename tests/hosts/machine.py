@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import until
+from tests.hosts.namespaces import UPLINK
 
 CLONE_FS, CLONE_NEWNS = 0x200, 0x20000
 QEMU_ID = 64055  # Debian's for libvirt-qemu
@@ -101,8 +102,9 @@ class Machine:
     def reboot(self):
         """Cut the power and boot. The network namespace stays, but forgets taps, rules and forwarding."""
         self.power_off()
-        for tap in json.loads(self.network.run("ip", "-json", "tuntap") or "[]"):
-            self.network.ip(f"link delete {tap['ifname']}")
+        for link in json.loads(self.network.run("ip", "-json", "link")):
+            if link["ifname"] not in ("lo", UPLINK):
+                self.network.ip(f"link delete {link['ifname']}")
         self.network.run("nft", "flush", "ruleset")
         self.network.set("ipv4/ip_forward", 0)
         self.power_on(self.network)
