@@ -48,6 +48,7 @@ SYSTEM = {
         "fuzz",
         "security",
         "sim/test_herd.py",
+        "sim/test_instances.py",
         "sim/test_seeds.py",
         "unit/api/test_foreign_text.py",
         "unit/daemon/test_identity.py",

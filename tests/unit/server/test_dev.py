@@ -98,7 +98,7 @@ async def test_a_node_that_ends_is_started_again_and_one_that_does_not_stay_is_s
 
 def test_any_folder_name_survives_in_the_configuration(tmp_path):
     folder = tmp_path / 'a"b\\c\n\N{ROCKET}'
-    node = dev._write_node(folder, "n1", SimpleNamespace(gateway_url="https://127.0.0.1:1"))
+    node = dev._write_node(folder, "n1", SimpleNamespace(gateway_url="https://127.0.0.1:1"), dev.Hosting())
     config = tomllib.loads(node.config_path.read_text(encoding="utf-8"))
     assert config["state_dir"] == str(folder / "nodes/n1/state")
     assert config["update"]["release_keys"] == [f"{folder / dev.RELEASE_KEY}.pub"]

@@ -32,12 +32,10 @@ class InstanceRules:
         for change in changes:
             if change.new is None:
                 continue
-            if change.table == "allocations" and change.moved("memory_bytes"):
-                node_id = change.new["node_id"]
-                rows = self._ledger.rows["allocations"].values()
-                sold = sum(row["memory_bytes"] for row in rows if row["node_id"] == node_id and row["state"] != "ended")
-                if sold > self._memory_of(node_id):
-                    self._violations.add("no host is oversold", f"{client} has sold {sold} bytes of {node_id}")
+            # After a restore, a worker may take forgotten instances in before it learns of forgotten deletions.
+            if change.table == "allocations" and _has_grown(change) and not client.startswith("worker"):
+                if self._is_oversold(node_id := change.new["node_id"]):
+                    self._violations.add("no host is oversold", f"{client} has sold more of {node_id} than it has")
             elif change.table == "instances" and change.new["reason"] == "bug":
                 self._violations.add("the worker meets no bug", str(change.new))
 
@@ -72,11 +70,22 @@ class InstanceRules:
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
             listed.add(allocation_id)
         for node_id, host in self.hosts.items():
+            if self._is_oversold(node_id):
+                yield "no host is oversold", f"the allocations of {node_id} take more than it has"
             for allocation_id in sorted(host.disks.keys() - listed):
                 yield "every guest is listed", f"{node_id} has {allocation_id}"
 
+    def _is_oversold(self, node_id: str) -> bool:
+        rows = self._ledger.rows["allocations"].values()
+        sold = sum(row["memory_bytes"] for row in rows if row["node_id"] == node_id and row["state"] != "ended")
+        return bool(sold > self._memory_of(node_id))
+
     def _memory_of(self, node_id: str) -> int:
         return Host(node_id=node_id, room=self.hosts[node_id].room).total.memory_bytes
+
+
+def _has_grown(change: RowChange) -> bool:
+    return change.new is not None and (change.old is None or change.new["memory_bytes"] > change.old["memory_bytes"])
 
 
 # By the instance's state: whether it has a disk, runs, and has room. One that was stopped at once may have no disk.
