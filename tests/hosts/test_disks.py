@@ -292,11 +292,8 @@ def test_a_loop_of_rebuilds_pushes_out_its_own_disks_first(host):
         host.time_ms += life_s * 1000
         trash.put(disk)
 
-    def order(*, guarded):
-        return [path.stem.partition("_")[2] for path in trash.giving_way(guarded=guarded)]
-
-    assert order(guarded=True) == ["loop_root-2", "loop_root-1"]
-    assert order(guarded=False)[2:] == ["loop_root-0", "deleted_root-0", "loop_volume-v1", "loop_root-3"]
+    order = [path.stem.partition("_")[2] for path in trash.giving_way()]
+    assert order == ["loop_root-2", "loop_root-1", "loop_root-0", "deleted_root-0", "loop_volume-v1", "loop_root-3"]
 
 
 async def test_a_fetch_downloads_only_what_is_to_be_copied_and_makes_no_disk(host, server):

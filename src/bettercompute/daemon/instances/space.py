@@ -98,7 +98,7 @@ class Space:
         )
 
     def _removable(self) -> list[Path]:
-        return self._images.unused() + self._trash.giving_way(guarded=self._keeps_trash())
+        return self._images.unused() + ([] if self._keeps_trash() else self._trash.giving_way())
 
     async def _free(self, wanted_bytes: int, removable: list[Path]) -> None:
         # Counted, not measured again: XFS and Btrfs show freed space only later.

@@ -43,12 +43,12 @@ class Trash:
         now_s = self._clock.now_ms() / 1000
         return [disk.path for disk in self._read() if older_than_s is None or now_s - disk.since_s >= older_than_s]
 
-    def giving_way(self, *, guarded: bool) -> list[Path]:
-        """Return the disks that may go early, in the order in which they do.
+    def giving_way(self) -> list[Path]:
+        """Return the disks in the order in which they go when their space is needed.
 
         A customer who rebuilds again and again must neither push out the disks of others nor fill the host. So the
         root disks between an allocation's oldest and newest go first, those of the shortest life before the others.
-        Nothing else leaves a `guarded` trash. Otherwise the allocation that has most in the trash gives its oldest.
+        Then the allocation that has most in the trash gives its oldest.
         """
         allocations: dict[str, list[_Disk]] = {}
         for disk in self._read():
@@ -63,7 +63,7 @@ class Trash:
             for disk in reversed([disk for disk in disks if disk.path not in lives_s]):
                 held_bytes += disk.used_bytes
                 others.append((-held_bytes, disk.since_s, disk.path))
-        return [path for _, path in sorted(between)] + [path for _, _, path in sorted(others) if not guarded]
+        return [path for _, path in sorted(between)] + [path for _, _, path in sorted(others)]
 
     def _read(self) -> list[_Disk]:
         disks = []
