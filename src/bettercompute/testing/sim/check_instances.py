@@ -66,7 +66,9 @@ class InstanceRules:
             allocation = self._ledger.rows["allocations"][allocation_id,]
             host = self.hosts[allocation["node_id"]]
             found = (allocation_id in host.disks, allocation_id in host.running(), allocation["state"] != "ended")
-            if found not in _SETTLED.get(row["state"], ()):
+            # The database has forgotten the delete, and took a later change before the host could tell it.
+            stays_deleted = row["state"] == "lost" and allocation_id in self.deletes and found == (False, False, True)
+            if not stays_deleted and found not in _SETTLED.get(row["state"], ()):
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
             listed.add(allocation_id)
         for node_id, host in self.hosts.items():
