@@ -55,7 +55,8 @@ print([name for name, loader in loaders.items() if type(loader).__name__ == "_Fo
 async def test_a_fault_of_the_first_release_acts_on_its_stage():
     from bettercompute.testing.sim import faults, invariants, stage
 
-    given = dict.fromkeys((field.name for field in dataclasses.fields(stage.Stage) if field.name != "story"), Mock())
+    names = [field.name for field in dataclasses.fields(stage.Stage) if field.init and field.name != "story"]
+    given = dict.fromkeys(names, Mock())
     played = stage.Stage(**given | {"violations": invariants.Verdict(lambda: 7), "rng": random.Random(1)})
     played.cluster.gateways = {"gw": Mock(up=True, draining=False, process=Mock(paused=False))}
     await faults.gateway_crash(stage=played, for_s=0)
