@@ -17,7 +17,13 @@ def test_no_host_is_oversold_no_guest_made_twice_and_no_wanted_disk_destroyed(si
 
 
 def sold_room_overlooked(patch):
-    patch.setattr(room.Host, "free", property(lambda host: host.total))
+    add_up = room.Host.__post_init__
+
+    def all_is_free(host):
+        add_up(host)
+        host.free = host.total
+
+    patch.setattr(room.Host, "__post_init__", all_is_free)
 
 
 def forgotten_instances_deleted(patch):

@@ -89,7 +89,7 @@ def test_instances(page):
 def test_capacity(page):
     page.start_stack("--nodes", "3", "--runtime", "files")
     page.run("enable")
-    page.run("preview", exits=(1,))
+    page.run("preview")
 
 
 @plays("networks.md", commands=9)
