@@ -103,9 +103,12 @@ SELECT ARRAY (SELECT node_id FROM capacity ORDER BY node_id) AS hosts,
 -- other: read; no sum is stored, so none can drift
 SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_bytes, c.room,
        CASE WHEN n.state <> 'connected' THEN to_ms(n.state_changed_at) END AS away_since_ms,
-       -- A restored database shows its old sessions as open until the liveness controller has closed them.
+       -- A restored database shows its old sessions as open until the liveness controller has closed them. Their
+       -- leases have run out, or lie in the future if the clock has gone back too.
        coalesce(c.reported_session_id = s.session_id, false)
-         AND coalesce(s.gateway_id, '') NOT IN (SELECT name FROM leases WHERE expires_at < compute_now()) AS is_reported,
+         AND coalesce(s.gateway_id, '') NOT IN (
+           SELECT name FROM leases WHERE compute_now() NOT BETWEEN renewed_at - interval '5 seconds' AND expires_at)
+         AS is_reported,
        s.upgrade_only,
        CASE WHEN n.revoked_at IS NOT NULL THEN 'revoked'
             WHEN n.quarantined_at IS NOT NULL THEN 'quarantined'
