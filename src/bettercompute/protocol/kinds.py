@@ -28,9 +28,14 @@ EVERY_TIER = frozenset(
 
 ALLOW_KIND = "spec.allow"
 SNAPSHOT_KIND = "instance.snapshot"
+PREPARE_KIND = "boot.prepareRamdisk"
+WIPE_KIND = "disk.wipe"
+IMAGE_KIND = "deploy.image"
+LEAVE_KIND = "boot.kexec"
 
 SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
+HOUR_MS = 60 * MINUTE_MS
 
 
 class Proof(Enum):
@@ -69,6 +74,8 @@ class CommandKind:
     capability: str | None = None
     # It needs an approval if the approver set covers one of these tiers.
     destructive_tiers: frozenset[messages.DestructiveTier.ValueType] = frozenset()
+    # Only the control plane's own workflows make it, because its payload must not be an operator's choice.
+    internal: bool = False
 
     def __post_init__(self) -> None:
         if self.destructive_tier:
@@ -192,7 +199,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 self_terminating=False,
                 attested=True,
                 destructive=False,
-                roles=frozenset({NODE, SITE}),
+                roles=frozenset({NODE, SITE, RAMDISK}),
                 payload=messages.ScriptPayload,
                 result=messages.ScriptResult,
                 timeout_ms=15 * MINUTE_MS,
@@ -205,7 +212,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 self_terminating=False,
                 attested=True,
                 destructive=True,
-                roles=frozenset({NODE, SITE}),
+                roles=frozenset({NODE, SITE, RAMDISK}),
                 payload=messages.ScriptPayload,
                 result=messages.ScriptResult,
                 timeout_ms=15 * MINUTE_MS,
@@ -237,7 +244,8 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 roles=frozenset({NODE}),
                 payload=messages.InstanceSnapshotPayload,
                 result=messages.InstanceSnapshotResult,
-                timeout_ms=6 * 60 * MINUTE_MS,
+                timeout_ms=6 * HOUR_MS,
+                internal=True,
             ),
             # Drivers have two kinds for the same reason. They use the same lane as scripts.
             CommandKind(
@@ -266,6 +274,73 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=15 * MINUTE_MS,
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
+            ),
+            CommandKind(
+                name="diag.dcgm",
+                lane=messages.LANE_BULK,
+                retry_safe=True,
+                self_terminating=False,
+                attested=True,
+                destructive=False,
+                roles=frozenset({NODE, RAMDISK}),
+                payload=messages.DiagDcgmPayload,
+                result=messages.DiagDcgmResult,
+                timeout_ms=2 * HOUR_MS,
+            ),
+            CommandKind(
+                name=PREPARE_KIND,
+                lane=messages.LANE_BULK,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=False,
+                roles=frozenset({SITE}),
+                payload=messages.site.BootPrepareRamdiskPayload,
+                result=messages.site.BootPrepareRamdiskResult,
+                timeout_ms=HOUR_MS,
+                internal=True,
+            ),
+            CommandKind(
+                name=WIPE_KIND,
+                lane=messages.LANE_BULK,
+                retry_safe=False,
+                self_terminating=False,
+                attested=True,
+                destructive=True,
+                roles=frozenset({RAMDISK}),
+                payload=messages.DiskWipePayload,
+                result=messages.DiskWipeResult,
+                timeout_ms=6 * HOUR_MS,
+                destructive_tier=messages.DESTRUCTIVE_TIER_DISK,
+                internal=True,
+            ),
+            CommandKind(
+                name=IMAGE_KIND,
+                lane=messages.LANE_BULK,
+                retry_safe=False,
+                self_terminating=False,
+                attested=True,
+                destructive=True,
+                roles=frozenset({RAMDISK}),
+                payload=messages.DeployImagePayload,
+                result=messages.DeployImageResult,
+                timeout_ms=2 * HOUR_MS,
+                destructive_tier=messages.DESTRUCTIVE_TIER_DISK,
+                internal=True,
+            ),
+            # The ramdisk is left only after the gateway has acknowledged the result, so no later Hello must prove it.
+            CommandKind(
+                name=LEAVE_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=False,
+                roles=frozenset({RAMDISK}),
+                payload=messages.BootKexecPayload,
+                result=messages.BootKexecResult,
+                timeout_ms=5 * MINUTE_MS,
+                internal=True,
             ),
         )
     }

@@ -15,7 +15,16 @@ from types import MappingProxyType
 from typing import Final
 
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import ALLOW_KIND, EVERY_TIER, KINDS, SNAPSHOT_KIND
+from bettercompute.protocol.kinds import (
+    ALLOW_KIND,
+    EVERY_TIER,
+    IMAGE_KIND,
+    KINDS,
+    LEAVE_KIND,
+    PREPARE_KIND,
+    SNAPSHOT_KIND,
+    WIPE_KIND,
+)
 
 __all__ = [
     "DENIABLE",
@@ -111,6 +120,11 @@ POWERS: Mapping[str, Power] = MappingProxyType(
             ),
             _command(ALLOW_KIND, "carries the approval of new values of a spec"),
             _command(SNAPSHOT_KIND, "uploads a disk of an instance to the backup store", host_keys="`[logs]`"),
+            _command("diag.dcgm", "puts GPUs under load with NVIDIA's diagnostics"),
+            _command(PREPARE_KIND, "makes a site agent fetch a ramdisk and an image", host_keys="`[boot]`"),
+            _command(WIPE_KIND, "wipes disks of a machine in its ramdisk", token=Token.ADMIN, consent=Consent.NONE),
+            _command(IMAGE_KIND, "overwrites disks of such a machine", token=Token.ADMIN, consent=Consent.NONE),
+            _command(LEAVE_KIND, "restarts such a machine", consent=Consent.NONE),
             Power(
                 name="daemon",
                 way=Way.SPEC,
@@ -151,7 +165,12 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 does="hands the GPUs of an enabled host over: it ends their processes and resets them",
                 host_keys="`[devices]`",
             ),
-            Power(name="site", way=Way.SPEC, does="nothing: it is stored only", consent=Consent.NONE),
+            Power(
+                name="site",
+                way=Way.SPEC,
+                does="makes a site agent boot machines into a ramdisk; only their workflows set it",
+                host_keys="`[boot]`",
+            ),
             Power(
                 name="exec",
                 way=Way.TUNNEL,

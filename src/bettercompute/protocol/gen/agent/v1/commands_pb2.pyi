@@ -48,6 +48,62 @@ LOG_COMPRESSION_GZIP: LogCompression.ValueType  # 2
 """gzip, said outright."""
 Global___LogCompression: _TypeAlias = LogCompression  # noqa: Y015
 
+class _WipeLevel:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _WipeLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WipeLevel.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    WIPE_LEVEL_UNSPECIFIED: _WipeLevel.ValueType  # 0
+    """Not set, which is refused."""
+    WIPE_LEVEL_SIGNATURES: _WipeLevel.ValueType  # 1
+    """Partition tables, and the labels of RAID arrays and file systems."""
+    WIPE_LEVEL_CLEAR: _WipeLevel.ValueType  # 2
+    """All that the disk gives out."""
+    WIPE_LEVEL_PURGE: _WipeLevel.ValueType  # 3
+    """Also what a laboratory finds."""
+
+class WipeLevel(_WipeLevel, metaclass=_WipeLevelEnumTypeWrapper):
+    """How thoroughly a disk is wiped. `clear` and `purge` are the terms of NIST SP 800-88."""
+
+WIPE_LEVEL_UNSPECIFIED: WipeLevel.ValueType  # 0
+"""Not set, which is refused."""
+WIPE_LEVEL_SIGNATURES: WipeLevel.ValueType  # 1
+"""Partition tables, and the labels of RAID arrays and file systems."""
+WIPE_LEVEL_CLEAR: WipeLevel.ValueType  # 2
+"""All that the disk gives out."""
+WIPE_LEVEL_PURGE: WipeLevel.ValueType  # 3
+"""Also what a laboratory finds."""
+Global___WipeLevel: _TypeAlias = WipeLevel  # noqa: Y015
+
+class _LeaveMethod:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LeaveMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LeaveMethod.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LEAVE_METHOD_UNSPECIFIED: _LeaveMethod.ValueType  # 0
+    """Not set, which is refused."""
+    LEAVE_METHOD_FIRMWARE: _LeaveMethod.ValueType  # 1
+    """It restarts through its firmware."""
+    LEAVE_METHOD_KEXEC: _LeaveMethod.ValueType  # 2
+    """It starts the kernel of the image that was just written, or restarts if that kernel is not found."""
+    LEAVE_METHOD_POWER_OFF: _LeaveMethod.ValueType  # 3
+    """It powers off."""
+
+class LeaveMethod(_LeaveMethod, metaclass=_LeaveMethodEnumTypeWrapper):
+    """How a machine leaves its ramdisk."""
+
+LEAVE_METHOD_UNSPECIFIED: LeaveMethod.ValueType  # 0
+"""Not set, which is refused."""
+LEAVE_METHOD_FIRMWARE: LeaveMethod.ValueType  # 1
+"""It restarts through its firmware."""
+LEAVE_METHOD_KEXEC: LeaveMethod.ValueType  # 2
+"""It starts the kernel of the image that was just written, or restarts if that kernel is not found."""
+LEAVE_METHOD_POWER_OFF: LeaveMethod.ValueType  # 3
+"""It powers off."""
+Global___LeaveMethod: _TypeAlias = LeaveMethod  # noqa: Y015
+
 @_typing.final
 class InventoryRefreshPayload(_message.Message):
     """Payload of `inventory.refresh`: collect the inventory anew and send what changed."""
@@ -1033,3 +1089,405 @@ class SpecAllowResult(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SpecAllowResult: _TypeAlias = SpecAllowResult  # noqa: Y015
+
+@_typing.final
+class MachineGuard(_message.Message):
+    """The machine and the boot that a destructive command of a ramdisk is meant for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKFLOW_ID_FIELD_NUMBER: _builtins.int
+    UUID_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    MAC_ADDRESSES_FIELD_NUMBER: _builtins.int
+    workflow_id: _builtins.str
+    """The workflow that booted the ramdisk. No other boot takes the command."""
+    uuid: _builtins.str
+    """Product UUID (DMI); empty: not known."""
+    serial: _builtins.str
+    """Product serial number (DMI); empty: not known."""
+    @_builtins.property
+    def mac_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Hardware addresses, of which the machine must have one."""
+
+    def __init__(
+        self,
+        *,
+        workflow_id: _builtins.str = ...,
+        uuid: _builtins.str = ...,
+        serial: _builtins.str = ...,
+        mac_addresses: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mac_addresses", b"mac_addresses", "serial", b"serial", "uuid", b"uuid", "workflow_id", b"workflow_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MachineGuard: _TypeAlias = MachineGuard  # noqa: Y015
+
+@_typing.final
+class DiskTarget(_message.Message):
+    """Names one disk. The kernel's names change from boot to boot, so they are never used."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERIAL_FIELD_NUMBER: _builtins.int
+    WWN_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    serial: _builtins.str
+    """Serial number; empty: `wwn` names the disk."""
+    wwn: _builtins.str
+    """World wide name; empty: `serial` names the disk."""
+    size_bytes: _builtins.int
+    """Size."""
+    def __init__(
+        self,
+        *,
+        serial: _builtins.str = ...,
+        wwn: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["serial", b"serial", "size_bytes", b"size_bytes", "wwn", b"wwn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiskTarget: _TypeAlias = DiskTarget  # noqa: Y015
+
+@_typing.final
+class DiskWipePayload(_message.Message):
+    """Payload of `disk.wipe`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    DISKS_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    level: Global___WipeLevel.ValueType
+    """How thoroughly."""
+    @_builtins.property
+    def machine(self) -> Global___MachineGuard:
+        """The machine and the boot."""
+
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskTarget]:
+        """The disks, at least one. No other disk is written."""
+
+    def __init__(
+        self,
+        *,
+        machine: Global___MachineGuard | None = ...,
+        disks: _abc.Iterable[Global___DiskTarget] | None = ...,
+        level: Global___WipeLevel.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disks", b"disks", "level", b"level", "machine", b"machine"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiskWipePayload: _TypeAlias = DiskWipePayload  # noqa: Y015
+
+@_typing.final
+class DiskWipeResult(_message.Message):
+    """Result of `disk.wipe`. It is signed, and kept as the erasure record."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
+    DISKS_FIELD_NUMBER: _builtins.int
+    level: Global___WipeLevel.ValueType
+    """The level that every disk has reached."""
+    @_builtins.property
+    def machine(self) -> Global___MachineGuard:
+        """The machine as the ramdisk found it."""
+
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___WipedDisk]:
+        """The disks, in the order of the payload."""
+
+    def __init__(
+        self,
+        *,
+        machine: Global___MachineGuard | None = ...,
+        level: Global___WipeLevel.ValueType = ...,
+        disks: _abc.Iterable[Global___WipedDisk] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disks", b"disks", "level", b"level", "machine", b"machine"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiskWipeResult: _TypeAlias = DiskWipeResult  # noqa: Y015
+
+@_typing.final
+class WipedDisk(_message.Message):
+    """One disk that was wiped."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERIAL_FIELD_NUMBER: _builtins.int
+    WWN_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    serial: _builtins.str
+    """Serial number."""
+    wwn: _builtins.str
+    """World wide name."""
+    size_bytes: _builtins.int
+    """Size."""
+    model: _builtins.str
+    """Model."""
+    method: _builtins.str
+    """How it was wiped, for example `overwrite` or `nvme-sanitize-crypto`."""
+    duration_ms: _builtins.int
+    """How long it took."""
+    def __init__(
+        self,
+        *,
+        serial: _builtins.str = ...,
+        wwn: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        model: _builtins.str = ...,
+        method: _builtins.str = ...,
+        duration_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms", "method", b"method", "model", b"model", "serial", b"serial", "size_bytes", b"size_bytes", "wwn", b"wwn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WipedDisk: _TypeAlias = WipedDisk  # noqa: Y015
+
+@_typing.final
+class DeployImagePayload(_message.Message):
+    """Payload of `deploy.image`: write an image, and the files for its first boot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MACHINE_FIELD_NUMBER: _builtins.int
+    DISKS_FIELD_NUMBER: _builtins.int
+    IMAGE_SHA256_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    SSH_KEYS_FIELD_NUMBER: _builtins.int
+    NETWORK_CONFIG_FIELD_NUMBER: _builtins.int
+    USER_DATA_REF_FIELD_NUMBER: _builtins.int
+    WITH_BCD_FIELD_NUMBER: _builtins.int
+    image_sha256: _builtins.bytes
+    """SHA-256 of the image's file, as it was added."""
+    hostname: _builtins.str
+    """The host's name."""
+    network_config: _builtins.str
+    """cloud-init's network configuration; empty: the interface that booted uses DHCP."""
+    user_data_ref: _builtins.str
+    """The reference of cloud-init's user data; empty: none."""
+    with_bcd: _builtins.bool
+    """True to install bcd, which joins under the host's name."""
+    @_builtins.property
+    def machine(self) -> Global___MachineGuard:
+        """The machine and the boot."""
+
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskTarget]:
+        """One disk, or the two disks of a mirror. No other disk is written."""
+
+    @_builtins.property
+    def ssh_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Public keys for the image's default user."""
+
+    def __init__(
+        self,
+        *,
+        machine: Global___MachineGuard | None = ...,
+        disks: _abc.Iterable[Global___DiskTarget] | None = ...,
+        image_sha256: _builtins.bytes = ...,
+        hostname: _builtins.str = ...,
+        ssh_keys: _abc.Iterable[_builtins.str] | None = ...,
+        network_config: _builtins.str = ...,
+        user_data_ref: _builtins.str = ...,
+        with_bcd: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disks", b"disks", "hostname", b"hostname", "image_sha256", b"image_sha256", "machine", b"machine", "network_config", b"network_config", "ssh_keys", b"ssh_keys", "user_data_ref", b"user_data_ref", "with_bcd", b"with_bcd"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeployImagePayload: _TypeAlias = DeployImagePayload  # noqa: Y015
+
+@_typing.final
+class DeployImageResult(_message.Message):
+    """Result of `deploy.image`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREDENTIAL_SHA256_FIELD_NUMBER: _builtins.int
+    WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
+    credential_sha256: _builtins.bytes
+    """SHA-256 of the secret that the installed system joins with; empty without bcd."""
+    written_bytes: _builtins.int
+    """The size of the image on the disk."""
+    def __init__(
+        self,
+        *,
+        credential_sha256: _builtins.bytes = ...,
+        written_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential_sha256", b"credential_sha256", "written_bytes", b"written_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeployImageResult: _TypeAlias = DeployImageResult  # noqa: Y015
+
+@_typing.final
+class BootKexecPayload(_message.Message):
+    """Payload of `boot.kexec`: leave the ramdisk, once the gateway has acknowledged the result."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    WORKFLOW_ID_FIELD_NUMBER: _builtins.int
+    method: Global___LeaveMethod.ValueType
+    """How."""
+    workflow_id: _builtins.str
+    """The workflow that booted the ramdisk. No other boot takes the command."""
+    def __init__(
+        self,
+        *,
+        method: Global___LeaveMethod.ValueType = ...,
+        workflow_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "workflow_id", b"workflow_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BootKexecPayload: _TypeAlias = BootKexecPayload  # noqa: Y015
+
+@_typing.final
+class BootKexecResult(_message.Message):
+    """Result of `boot.kexec`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    method: Global___LeaveMethod.ValueType
+    """The method that is used."""
+    def __init__(
+        self,
+        *,
+        method: Global___LeaveMethod.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BootKexecResult: _TypeAlias = BootKexecResult  # noqa: Y015
+
+@_typing.final
+class DiagDcgmPayload(_message.Message):
+    """Payload of `diag.dcgm`: run NVIDIA's `dcgmi diag`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEVEL_FIELD_NUMBER: _builtins.int
+    GPU_UUIDS_FIELD_NUMBER: _builtins.int
+    level: _builtins.int
+    """From 1, which takes seconds, to 4, which takes hours; 0: 1."""
+    @_builtins.property
+    def gpu_uuids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The GPUs to test; empty: all."""
+
+    def __init__(
+        self,
+        *,
+        level: _builtins.int = ...,
+        gpu_uuids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gpu_uuids", b"gpu_uuids", "level", b"level"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiagDcgmPayload: _TypeAlias = DiagDcgmPayload  # noqa: Y015
+
+@_typing.final
+class DiagDcgmResult(_message.Message):
+    """Result of `diag.dcgm`. A command that failed with `diag-failed` has it too."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    TESTS_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    """DCGM's version; empty: not told."""
+    @_builtins.property
+    def tests(self) -> _containers.RepeatedCompositeFieldContainer[Global___DcgmTest]:
+        """One entry for each test and GPU, in DCGM's order."""
+
+    def __init__(
+        self,
+        *,
+        version: _builtins.str = ...,
+        tests: _abc.Iterable[Global___DcgmTest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tests", b"tests", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiagDcgmResult: _TypeAlias = DiagDcgmResult  # noqa: Y015
+
+@_typing.final
+class DcgmTest(_message.Message):
+    """The outcome of one test on one GPU."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CATEGORY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    GPU_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    category: _builtins.str
+    """For example `Hardware`."""
+    name: _builtins.str
+    """For example `GPU Memory`."""
+    gpu: _builtins.int
+    """DCGM's number of the GPU; absent: the test is about the host."""
+    status: _builtins.str
+    """`pass`, `warn`, `fail` or `skip`."""
+    message: _builtins.str
+    """DCGM's warnings."""
+    def __init__(
+        self,
+        *,
+        category: _builtins.str = ...,
+        name: _builtins.str = ...,
+        gpu: _builtins.int | None = ...,
+        status: _builtins.str = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu", b"_gpu", "gpu", b"gpu"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu", b"_gpu", "category", b"category", "gpu", b"gpu", "message", b"message", "name", b"name", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__gpu: _TypeAlias = _typing.Literal["gpu"]  # noqa: Y015
+    _WhichOneofArgType__gpu: _TypeAlias = _typing.Literal["_gpu", b"_gpu"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gpu) -> _WhichOneofReturnType__gpu | None: ...
+
+Global___DcgmTest: _TypeAlias = DcgmTest  # noqa: Y015

@@ -2864,6 +2864,7 @@ class StatusReport(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     ATTESTED_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
     observed_generation: _builtins.int
     """The highest generation read."""
     applied_generation: _builtins.int
@@ -2908,6 +2909,10 @@ class StatusReport(_message.Message):
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RelayRefusal]:
         """What was refused of what gateways relayed, all of it, at most 64."""
 
+    @_builtins.property
+    def site(self) -> _any_pb2.Any:
+        """From a site agent: a bettercompute.site.v1.SiteStatus, packed so that the frozen package needs no draft."""
+
     def __init__(
         self,
         *,
@@ -2925,10 +2930,11 @@ class StatusReport(_message.Message):
         at_ms: _builtins.int = ...,
         attested: Global___AttestedReport | None = ...,
         refusals: _abc.Iterable[Global___RelayRefusal] | None = ...,
+        site: _any_pb2.Any | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attested", b"attested", "pressure", b"pressure", "volume_storage", b"volume_storage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attested", b"attested", "pressure", b"pressure", "site", b"site", "volume_storage", b"volume_storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "approver_set_epoch", b"approver_set_epoch", "approver_set_sha256", b"approver_set_sha256", "at_ms", b"at_ms", "attested", b"attested", "conditions", b"conditions", "discovered", b"discovered", "instances", b"instances", "observed_generation", b"observed_generation", "pressure", b"pressure", "refusals", b"refusals", "sections", b"sections", "trust_version", b"trust_version", "volume_storage", b"volume_storage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "approver_set_epoch", b"approver_set_epoch", "approver_set_sha256", b"approver_set_sha256", "at_ms", b"at_ms", "attested", b"attested", "conditions", b"conditions", "discovered", b"discovered", "instances", b"instances", "observed_generation", b"observed_generation", "pressure", b"pressure", "refusals", b"refusals", "sections", b"sections", "site", b"site", "trust_version", b"trust_version", "volume_storage", b"volume_storage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from bettercompute.protocol.gen.common.v1 import common_pb2 as bettercompute_dot_common_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n bettercompute/site/v1/site.proto\x12\x15\x62\x65ttercompute.site.v1\x1a$bettercompute/common/v1/common.proto\"B\n\x08SiteSpec\x12\x36\n\x0c\x62oot_entries\x18\x01 \x03(\x0b\x32 .bettercompute.site.v1.BootEntry\"`\n\tBootEntry\x12\x13\n\x0bmac_address\x18\x01 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x02 \x01(\t\x12\x13\n\x0bipxe_script\x18\x03 \x01(\t\x12\x14\n\x0cnot_after_ms\x18\x04 \x01(\x03\"_\n\x18SignedDiscoveryAssertion\x12\x0c\n\x04\x62ody\x18\x01 \x01(\x0c\x12\x35\n\tsignature\x18\x02 \x01(\x0b\x32\".bettercompute.common.v1.Signature\"\x9d\x01\n\x12\x44iscoveryAssertion\x12\x14\n\x0csite_node_id\x18\x01 \x01(\t\x12\x0c\n\x04site\x18\x02 \x01(\t\x12\x13\n\x0bmac_address\x18\x03 \x01(\t\x12\x0c\n\x04uuid\x18\x04 \x01(\t\x12\x14\n\x0cnonce_sha256\x18\x05 \x01(\x0c\x12\x14\n\x0cissued_at_ms\x18\x06 \x01(\x03\x12\x14\n\x0cnot_after_ms\x18\x07 \x01(\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n bettercompute/site/v1/site.proto\x12\x15\x62\x65ttercompute.site.v1\x1a$bettercompute/common/v1/common.proto\"B\n\x08SiteSpec\x12\x36\n\x0c\x62oot_entries\x18\x01 \x03(\x0b\x32 .bettercompute.site.v1.BootEntry\"\xaf\x01\n\tBootEntry\x12\x13\n\x0bmac_address\x18\x01 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x02 \x01(\t\x12\x13\n\x0bipxe_script\x18\x03 \x01(\t\x12\x14\n\x0cnot_after_ms\x18\x04 \x01(\x03\x12\x16\n\x0eramdisk_sha256\x18\x05 \x01(\x0c\x12\x11\n\ttoken_ref\x18\x06 \x01(\t\x12\x0c\n\x04stay\x18\x07 \x01(\x08\x12\x14\n\x0cimage_sha256\x18\x08 \x01(\x0c\"@\n\nSiteStatus\x12\x32\n\x06leases\x18\x01 \x03(\x0b\x32\".bettercompute.site.v1.LeaseStatus\"k\n\x0bLeaseStatus\x12\x13\n\x0bmac_address\x18\x01 \x01(\t\x12\x10\n\x08ramdisks\x18\x02 \x01(\r\x12\x11\n\tlast_step\x18\x03 \x01(\t\x12\r\n\x05\x61t_ms\x18\x04 \x01(\x03\x12\x13\n\x0bworkflow_id\x18\x05 \x01(\t\":\n\x0bImageSource\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0e\n\x06\x66ormat\x18\x03 \x01(\t\"\x83\x01\n\x19\x42ootPrepareRamdiskPayload\x12\x33\n\x07ramdisk\x18\x01 \x01(\x0b\x32\".bettercompute.site.v1.ImageSource\x12\x31\n\x05image\x18\x02 \x01(\x0b\x32\".bettercompute.site.v1.ImageSource\"/\n\x18\x42ootPrepareRamdiskResult\x12\x13\n\x0bimage_bytes\x18\x01 \x01(\x04\"_\n\x18SignedDiscoveryAssertion\x12\x0c\n\x04\x62ody\x18\x01 \x01(\x0c\x12\x35\n\tsignature\x18\x02 \x01(\x0b\x32\".bettercompute.common.v1.Signature\"\x9d\x01\n\x12\x44iscoveryAssertion\x12\x14\n\x0csite_node_id\x18\x01 \x01(\t\x12\x0c\n\x04site\x18\x02 \x01(\t\x12\x13\n\x0bmac_address\x18\x03 \x01(\t\x12\x0c\n\x04uuid\x18\x04 \x01(\t\x12\x14\n\x0cnonce_sha256\x18\x05 \x01(\x0c\x12\x14\n\x0cissued_at_ms\x18\x06 \x01(\x03\x12\x14\n\x0cnot_after_ms\x18\x07 \x01(\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,10 +34,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SITESPEC']._serialized_start=97
   _globals['_SITESPEC']._serialized_end=163
-  _globals['_BOOTENTRY']._serialized_start=165
-  _globals['_BOOTENTRY']._serialized_end=261
-  _globals['_SIGNEDDISCOVERYASSERTION']._serialized_start=263
-  _globals['_SIGNEDDISCOVERYASSERTION']._serialized_end=358
-  _globals['_DISCOVERYASSERTION']._serialized_start=361
-  _globals['_DISCOVERYASSERTION']._serialized_end=518
+  _globals['_BOOTENTRY']._serialized_start=166
+  _globals['_BOOTENTRY']._serialized_end=341
+  _globals['_SITESTATUS']._serialized_start=343
+  _globals['_SITESTATUS']._serialized_end=407
+  _globals['_LEASESTATUS']._serialized_start=409
+  _globals['_LEASESTATUS']._serialized_end=516
+  _globals['_IMAGESOURCE']._serialized_start=518
+  _globals['_IMAGESOURCE']._serialized_end=576
+  _globals['_BOOTPREPARERAMDISKPAYLOAD']._serialized_start=579
+  _globals['_BOOTPREPARERAMDISKPAYLOAD']._serialized_end=710
+  _globals['_BOOTPREPARERAMDISKRESULT']._serialized_start=712
+  _globals['_BOOTPREPARERAMDISKRESULT']._serialized_end=759
+  _globals['_SIGNEDDISCOVERYASSERTION']._serialized_start=761
+  _globals['_SIGNEDDISCOVERYASSERTION']._serialized_end=856
+  _globals['_DISCOVERYASSERTION']._serialized_start=859
+  _globals['_DISCOVERYASSERTION']._serialized_end=1016
 # @@protoc_insertion_point(module_scope)

@@ -56,14 +56,26 @@ class BootEntry(_message.Message):
     WORKFLOW_ID_FIELD_NUMBER: _builtins.int
     IPXE_SCRIPT_FIELD_NUMBER: _builtins.int
     NOT_AFTER_MS_FIELD_NUMBER: _builtins.int
+    RAMDISK_SHA256_FIELD_NUMBER: _builtins.int
+    TOKEN_REF_FIELD_NUMBER: _builtins.int
+    STAY_FIELD_NUMBER: _builtins.int
+    IMAGE_SHA256_FIELD_NUMBER: _builtins.int
     mac_address: _builtins.str
     """Hardware address, lower case with colons."""
     workflow_id: _builtins.str
     """The workflow that the boot belongs to; secrets are bound to it."""
     ipxe_script: _builtins.str
-    """The iPXE script to serve."""
+    """The iPXE script to serve. Its URLs are relative."""
     not_after_ms: _builtins.int
     """The entry serves nobody after this moment."""
+    ramdisk_sha256: _builtins.bytes
+    """SHA-256 of the ramdisk's archive, which `boot.prepareRamdisk` has fetched."""
+    token_ref: _builtins.str
+    """The reference by which the agent asks for a join string, once for each boot."""
+    stay: _builtins.bool
+    """True to let the ramdisk run programs as root."""
+    image_sha256: _builtins.bytes
+    """SHA-256 of the only image that the machine may fetch; empty: none."""
     def __init__(
         self,
         *,
@@ -71,14 +83,162 @@ class BootEntry(_message.Message):
         workflow_id: _builtins.str = ...,
         ipxe_script: _builtins.str = ...,
         not_after_ms: _builtins.int = ...,
+        ramdisk_sha256: _builtins.bytes = ...,
+        token_ref: _builtins.str = ...,
+        stay: _builtins.bool = ...,
+        image_sha256: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ipxe_script", b"ipxe_script", "mac_address", b"mac_address", "not_after_ms", b"not_after_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_sha256", b"image_sha256", "ipxe_script", b"ipxe_script", "mac_address", b"mac_address", "not_after_ms", b"not_after_ms", "ramdisk_sha256", b"ramdisk_sha256", "stay", b"stay", "token_ref", b"token_ref", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BootEntry: _TypeAlias = BootEntry  # noqa: Y015
+
+@_typing.final
+class SiteStatus(_message.Message):
+    """StatusReport.site: how far the machines with a boot entry have come."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseStatus]:
+        """One for each boot entry, by hardware address."""
+
+    def __init__(
+        self,
+        *,
+        leases: _abc.Iterable[Global___LeaseStatus] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SiteStatus: _TypeAlias = SiteStatus  # noqa: Y015
+
+@_typing.final
+class LeaseStatus(_message.Message):
+    """What one machine has fetched under its boot entry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAC_ADDRESS_FIELD_NUMBER: _builtins.int
+    RAMDISKS_FIELD_NUMBER: _builtins.int
+    LAST_STEP_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
+    WORKFLOW_ID_FIELD_NUMBER: _builtins.int
+    mac_address: _builtins.str
+    """Hardware address, lower case with colons."""
+    ramdisks: _builtins.int
+    """How many ramdisks it has been given."""
+    last_step: _builtins.str
+    """What it fetched last: `dhcp`, `script`, `kernel`, `ramdisk` or `secret`; empty: nothing."""
+    at_ms: _builtins.int
+    """When it did."""
+    workflow_id: _builtins.str
+    """The entry's workflow."""
+    def __init__(
+        self,
+        *,
+        mac_address: _builtins.str = ...,
+        ramdisks: _builtins.int = ...,
+        last_step: _builtins.str = ...,
+        at_ms: _builtins.int = ...,
+        workflow_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "last_step", b"last_step", "mac_address", b"mac_address", "ramdisks", b"ramdisks", "workflow_id", b"workflow_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseStatus: _TypeAlias = LeaseStatus  # noqa: Y015
+
+@_typing.final
+class ImageSource(_message.Message):
+    """A file that a site agent fetches."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """Where it is."""
+    sha256: _builtins.bytes
+    """SHA-256 of the file."""
+    format: _builtins.str
+    """`qcow2`, `raw` or `ramdisk`."""
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        sha256: _builtins.bytes = ...,
+        format: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "sha256", b"sha256", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageSource: _TypeAlias = ImageSource  # noqa: Y015
+
+@_typing.final
+class BootPrepareRamdiskPayload(_message.Message):
+    """Payload of `boot.prepareRamdisk`: fetch and verify all that a machine will ask for, before it goes down."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RAMDISK_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ramdisk(self) -> Global___ImageSource:
+        """The ramdisk's archive."""
+
+    @_builtins.property
+    def image(self) -> Global___ImageSource:
+        """The image to deploy; absent: none."""
+
+    def __init__(
+        self,
+        *,
+        ramdisk: Global___ImageSource | None = ...,
+        image: Global___ImageSource | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "ramdisk", b"ramdisk"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "ramdisk", b"ramdisk"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BootPrepareRamdiskPayload: _TypeAlias = BootPrepareRamdiskPayload  # noqa: Y015
+
+@_typing.final
+class BootPrepareRamdiskResult(_message.Message):
+    """Result of `boot.prepareRamdisk`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMAGE_BYTES_FIELD_NUMBER: _builtins.int
+    image_bytes: _builtins.int
+    """The size of the disk in the image; 0: there is no image."""
+    def __init__(
+        self,
+        *,
+        image_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_bytes", b"image_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BootPrepareRamdiskResult: _TypeAlias = BootPrepareRamdiskResult  # noqa: Y015
 
 @_typing.final
 class SignedDiscoveryAssertion(_message.Message):

@@ -1,0 +1,1 @@
+"""Machines: adding them, and planning their inspection, deployment and wiping."""

@@ -1,0 +1,46 @@
+-- Bare metal: machines, the records of their wipes, and what a deployment must know of an image.
+CREATE TABLE machines (
+  -- Also the id of the node that is installed on it.
+  name          text COLLATE "C" PRIMARY KEY,
+  site          text COLLATE "C" NOT NULL,
+  -- The site agent that boots it. Empty: the only one of its site.
+  agent_id      text COLLATE "C" NOT NULL DEFAULT '',
+  mac_address   text COLLATE "C" NOT NULL,
+  -- The node that it is while it runs the ramdisk. It follows from site and hardware address.
+  ramdisk_id    text COLLATE "C" NOT NULL UNIQUE,
+  serial        text NOT NULL DEFAULT '',
+  bmc           text COLLATE "C" NOT NULL DEFAULT '',
+  bmc_user      text NOT NULL DEFAULT '',
+  -- A reference to a secret. Empty: no password.
+  bmc_password_ref text COLLATE "C" NOT NULL DEFAULT '',
+  labels        jsonb NOT NULL DEFAULT '{}',
+  variables     jsonb NOT NULL DEFAULT '{}',
+  state         text COLLATE "C" NOT NULL DEFAULT 'new',
+  -- The name of the image that was written last. Empty unless it is deployed.
+  image         text COLLATE "C" NOT NULL DEFAULT '',
+  -- A serialized NodeInventory, as the last inspection found it. NULL: it was never inspected.
+  hardware      bytea,
+  inspected_at  timestamptz,
+  created_at    timestamptz NOT NULL DEFAULT compute_now(),
+  created_by    text COLLATE "C" NOT NULL
+);
+
+-- No foreign keys: a record outlives its command, its workflow and its machine.
+CREATE TABLE erasures (
+  command_id    text COLLATE "C" PRIMARY KEY,
+  machine       text COLLATE "C" NOT NULL,
+  ramdisk_id    text COLLATE "C" NOT NULL,
+  asked_by      text COLLATE "C" NOT NULL,
+  started_at    timestamptz NOT NULL,
+  ended_at      timestamptz NOT NULL,
+  -- The serialized CommandUpdate that ended the command, with the DiskWipeResult and the ramdisk's signature.
+  signed_update bytea NOT NULL,
+  -- The certificate of the key that signed it, as DER.
+  certificate   bytea NOT NULL
+);
+CREATE INDEX erasures_of_machine ON erasures (machine, ended_at);
+
+-- The operator states that the image's initramfs assembles RAID arrays.
+ALTER TABLE images ADD COLUMN mdadm boolean NOT NULL DEFAULT false;
+ALTER TABLE images DROP CONSTRAINT images_format_check;
+ALTER TABLE images ADD CONSTRAINT images_format_check CHECK (format IN ('qcow2', 'raw', 'ramdisk'));
