@@ -33,6 +33,8 @@ class NewImage:
     """What a backup takes in the store."""
     volumes: Sequence[messages.InstanceVolume] = ()
     """The volumes of a backup, each with its image."""
+    mdadm: bool = False
+    """Its initramfs assembles RAID arrays, so it boots from a mirror."""
 
     @property
     def message(self) -> messages.InstanceImage:

@@ -2,15 +2,16 @@
 
 -- name: images.insert
 -- other: the primary key decides between two requests for one name
-INSERT INTO images (name, owner, url, sha256, format, firmware, disk_bytes, created_by, backup_of, size_bytes, volumes)
+INSERT INTO images (name, owner, url, sha256, format, firmware, disk_bytes, created_by, backup_of, size_bytes, volumes,
+                    mdadm)
 VALUES (:name, :owner, :url, :sha256, :format, :firmware, :disk_bytes, :created_by, :backup_of, :size_bytes,
-        :volumes::bytea[])
+        :volumes::bytea[], :mdadm)
 ON CONFLICT (name) DO NOTHING RETURNING name;
 
 -- name: images.get
 -- other: read
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
-       backup_of, size_bytes, volumes
+       backup_of, size_bytes, volumes, mdadm
   FROM images WHERE name = :name;
 
 -- name: images.hold
@@ -20,7 +21,7 @@ SELECT name FROM images WHERE name = :name FOR KEY SHARE;
 -- name: images.list_page
 -- other: read; with an owner, that owner's images and those of nobody, except backups
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
-       backup_of, size_bytes, volumes
+       backup_of, size_bytes, volumes, mdadm
   FROM images
  WHERE name > :after AND (:owner::text IS NULL OR owner = :owner OR (owner = '' AND backup_of IS NULL))
  ORDER BY name LIMIT :page_size;
@@ -28,7 +29,7 @@ SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms
 -- name: images.backups
 -- other: read
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
-       backup_of, size_bytes, volumes
+       backup_of, size_bytes, volumes, mdadm
   FROM images WHERE backup_of = :instance_id
  ORDER BY created_at DESC, name DESC;
 

@@ -1,0 +1,81 @@
+"""A request to inspect, deploy or wipe machines, and what it means for each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.protocol import messages
+from bettercompute.store.machines import Machine
+
+__all__ = ["IN_USE", "RAMDISK_IMAGE", "Action", "MachineRequest", "PlannedMachine", "Start", "WipeLevel"]
+
+RAMDISK_IMAGE: Final = "ramdisk"
+"""The name of the image that machines boot, and its format."""
+IN_USE: Final = "in-use"
+
+
+class Action(StrEnum):
+    """What is done with a machine. The value is also the type of its workflow."""
+
+    INSPECT = "inspect"
+    DEPLOY = "deploy"
+    WIPE = "wipe"
+
+
+class WipeLevel(StrEnum):
+    """How thoroughly disks are wiped."""
+
+    SIGNATURES = "signatures"
+    CLEAR = "clear"
+    PURGE = "purge"
+
+
+class Start(StrEnum):
+    """How a deployed system is started."""
+
+    FIRMWARE = "firmware"
+    KEXEC = "kexec"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineRequest:
+    """An action and its machines."""
+
+    action: Action
+    names: Sequence[str] | None = None
+    """None: all machines that meet the `requirements`."""
+    requirements: tuple[Requirement, ...] = ()
+    image: str = ""
+    disks: Sequence[str] = ()
+    """Serials or WWNs, or one of `smallest` and `mirror`. Empty: the only disk for an image, and all for a wipe."""
+    disks_by_machine: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Takes the place of `disks` for the machines that it names."""
+    wipe_level: WipeLevel | None = None
+    """A wipe has one. A deployment that has one first wipes the disks that it writes."""
+    ssh_keys: Sequence[str] = ()
+    user_data: str = field(default="", repr=False)
+    network_config: str = ""
+    start: Start = Start.FIRMWARE
+    stay: bool = False
+    interrupt: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlannedMachine:
+    """What a request means for one machine."""
+
+    machine: Machine
+    agent_id: str = ""
+    disks: Sequence[messages.Disk] = ()
+    """The disks that are written or wiped."""
+    network_config: str = ""
+    """With the machine's values filled in."""
+    in_use: bool = False
+    skipped: str = ""
+    """The reason why a machine of a selection is left alone. Empty: it is not."""
+    message: str = ""
+    """Why it is skipped or in use."""
