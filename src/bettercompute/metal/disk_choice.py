@@ -1,0 +1,154 @@
+"""Choose the disks of a deployment or a wipe, and find them again at a later boot.
+
+Disks are named by serial or WWN, and size. The kernel's names depend on the order in which controllers answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from bettercompute.protocol import messages
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import printable, shown
+
+__all__ = [
+    "MIRROR",
+    "SMALLEST",
+    "DiskRefused",
+    "built_in",
+    "describe",
+    "find",
+    "for_image",
+    "for_wipe",
+    "target_of",
+]
+
+SMALLEST: Final = "smallest"
+MIRROR: Final = "mirror"
+
+# A BMC's virtual media and a technician's stick come and go, and a volume on the network may be another machine's too.
+_VISITORS: Final = frozenset({"usb", "iscsi", "fc", "nvme-tcp", "nvme-rdma", "nvme-fc"})
+_LISTED_MAX: Final = 8
+
+
+class DiskRefused(Exception):
+    """The disks cannot be chosen or found: a short stable reason, and a sentence with the cure."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(f"{reason}: {message}")
+        self.reason = reason
+        self.message = message
+
+
+def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """Return the disks that count without being named: the smallest first, and the lower serial among equals."""
+    fixed = [disk for disk in _physical(disks) if not disk.removable and disk.transport not in _VISITORS]
+    return sorted(fixed, key=lambda disk: (disk.size_bytes, disk.serial, disk.wwn))
+
+
+def for_image(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[messages.Disk]:
+    """Return the disk for an image, or the two of a mirror. `wanted` is empty, one rule, or serials and WWNs."""
+    writable = [disk for disk in built_in(disks) if not disk.read_only]
+    if len(wanted) > 2:
+        raise DiskRefused("which-disk", f"{len(wanted)} disks are named: name one, or two for a mirror")
+    if not wanted and len(writable) > 1:
+        raise DiskRefused(
+            "which-disk", f"it has {_listed(writable)}: choose with --disk SERIAL, {SMALLEST} or {MIRROR}"
+        )
+    return _choose(disks, wanted or [SMALLEST], candidates=writable)
+
+
+def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[messages.Disk]:
+    """Return the disks to wipe: all that are built in, unless `wanted` has a rule, or serials and WWNs."""
+    # A worn-out SSD turns read-only and still holds data, so it is kept in and fails the wipe.
+    fixed = built_in(disks)
+    if fixed and not wanted:
+        return _distinguishable(disks, fixed)
+    return _choose(disks, wanted or [SMALLEST], candidates=fixed)
+
+
+def target_of(disk: messages.Disk) -> messages.DiskTarget:
+    """Return the name by which a payload means this disk."""
+    return messages.DiskTarget(serial=disk.serial, wwn=disk.wwn, size_bytes=disk.size_bytes)
+
+
+def find(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> messages.Disk:
+    """Return the one disk that has all that `target` says of it."""
+    matches = _matches(disks, target)
+    if len(matches) != 1:
+        raise DiskRefused(
+            "wrong-disk",
+            f"{len(matches) or 'no'} disks are {describe(target)}; the machine has {_listed(_physical(disks))}: "
+            "inspect it again",
+        )
+    return matches[0]
+
+
+def describe(disk: messages.Disk | messages.DiskTarget) -> str:
+    """Return a disk's serial, or else its WWN, and its size."""
+    return f"{printable(disk.serial or disk.wwn) or 'without a serial'} ({format_size(disk.size_bytes)})"
+
+
+def _physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    return [disk for disk in disks if disk.transport != "md"]
+
+
+def _matches(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> list[messages.Disk]:
+    return [
+        disk
+        for disk in _physical(disks)
+        if (target.serial or target.wwn)
+        and target.serial in {"", disk.serial}
+        and target.wwn in {"", disk.wwn}
+        and target.size_bytes == disk.size_bytes
+    ]
+
+
+def _choose(
+    disks: Sequence[messages.Disk], wanted: Sequence[str], *, candidates: Sequence[messages.Disk]
+) -> list[messages.Disk]:
+    count = {(SMALLEST,): 1, (MIRROR,): 2}.get(tuple(wanted))
+    if count is None:
+        chosen = [_named(disks, name) for name in wanted]
+        if len({disk.name for disk in chosen}) < len(chosen):
+            raise DiskRefused("which-disk", "one disk is named twice: name each once")
+    elif len(candidates) < count:
+        raise DiskRefused(
+            "which-disk",
+            f"it needs {count} built-in {'disks' if count > 1 else 'disk'} and has {_listed(candidates)}: removable, "
+            "USB and network disks count only when --disk names their serial",
+        )
+    else:
+        chosen = list(candidates[:count])
+    return _distinguishable(disks, chosen)
+
+
+def _named(disks: Sequence[messages.Disk], name: str) -> messages.Disk:
+    wanted = name.strip().casefold()
+    found = [disk for disk in _physical(disks) if wanted and wanted in {disk.serial.casefold(), disk.wwn.casefold()}]
+    if not found:
+        raise DiskRefused(
+            "wrong-disk", f"it has no disk {shown(name)}, but {_listed(_physical(disks))}: name one of their serials"
+        )
+    if len(found) > 1:  # the namespaces of an NVMe drive share its serial
+        raise DiskRefused("wrong-disk", f"{len(found)} of its disks are {shown(name)}: name one by its WWN")
+    return found[0]
+
+
+def _distinguishable(disks: Sequence[messages.Disk], chosen: list[messages.Disk]) -> list[messages.Disk]:
+    for disk in chosen:
+        if len(_matches(disks, target_of(disk))) != 1:
+            raise DiskRefused(
+                "wrong-disk",
+                f"the disk {describe(disk)} has no serial or WWN of its own, so no later boot could find it safely: "
+                "name other disks with --disk",
+            )
+    return chosen
+
+
+def _listed(disks: Sequence[messages.Disk]) -> str:
+    if not disks:
+        return "none"
+    more = f" and {len(disks) - _LISTED_MAX} more" if len(disks) > _LISTED_MAX else ""
+    return ", ".join(describe(disk) for disk in disks[:_LISTED_MAX]) + more
