@@ -1,0 +1,282 @@
+"""Read a supplier's list of machines as spreadsheets save it.
+
+No fault quotes a cell. One stray separator moves a password into another column, so any cell may be one.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from bettercompute.delivery import selectors
+from bettercompute.errors import Refused
+from bettercompute.pki.identity import NAME_LENGTH_MAX, is_name, is_node_id
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quoting import shown
+
+__all__ = ["Fault", "ListedMachine", "MachineList", "parse_mac", "read", "variable_name"]
+
+_FIELDS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
+_REQUIRED: Final = ("name", "mac")
+_UNIQUE: Final = ("name", "mac", "bmc")
+_SEPARATORS: Final = ",;\t"
+# A title and remarks may stand above the header.
+_HEADER_LINE_MAX: Final = 50
+_COLUMNS_MAX: Final = 500
+
+_KEYED: Final = re.compile(r"(label|var) ?\. ?(.*)")
+_VARIABLE: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
+# What copying from a web page leaves in a cell: zero-width spaces, direction marks and byte order marks.
+_INVISIBLE: Final = re.compile("[\u200b\u200e\u200f\u2060\ufeff]")
+# Exports write ="0012" so that a spreadsheet keeps the text.
+_TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
+_EXPONENT: Final = re.compile(r"\d(?:[.,]\d+)?e\+\d+", re.IGNORECASE)
+_ROUNDED: Final = (
+    "a spreadsheet has rounded it to a number like 5.254E+11: format the column as text, and fill it in again"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedMachine:
+    """One row. A text is empty, and a key is absent, if the list has no such column or the cell is empty."""
+
+    line: int
+    name: str
+    mac: str
+    serial: str = ""
+    site: str = ""
+    agent: str = ""
+    bmc: str = ""
+    bmc_user: str = ""
+    bmc_password: str = field(default="", repr=False)
+    labels: Mapping[str, str] = field(default_factory=dict)
+    variables: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """What is wrong with a line, and the cure. Line 0 is the list as a whole."""
+
+    line: int
+    message: str
+
+    def __str__(self) -> str:
+        return f"line {self.line}: {self.message}" if self.line else self.message
+
+
+@dataclass(frozen=True, slots=True)
+class MachineList:
+    """The good rows, the faults of the others, and the titles of the columns that were not read."""
+
+    rows: Sequence[ListedMachine] = ()
+    faults: Sequence[Fault] = ()
+    ignored_columns: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Header:
+    line: int
+    separator: str
+    titles: Sequence[str]
+    fields: Sequence[str]
+    """For each column the field that it fills, or "" if it is ignored."""
+
+    @property
+    def missing(self) -> list[str]:
+        return [name for name in _REQUIRED if name not in self.fields]
+
+
+def parse_mac(text: str) -> str:
+    """Return a hardware address in lower case with colons. Raises `Refused`, which does not quote the text."""
+    groups = re.split(r"[:. \-\u2010-\u2013]", text.strip().lower())
+    # The BSDs and macOS leave out the leading zero of each byte.
+    digits = "".join(group.zfill(2) if group and len(groups) == 6 else group for group in groups)
+    if _EXPONENT.fullmatch(text.strip()):
+        cause = _ROUNDED
+    elif len(groups) == 1 and digits.isdecimal() and len(digits) < 12:
+        cause = f"it has {len(digits)} digits of 12; if a spreadsheet dropped its zeros, format the column as text"
+    elif not re.fullmatch("[0-9a-f]{12}", digits) or (len(groups) < 6 and len(set(map(len, groups))) > 1):
+        cause = "write 12 hexadecimal digits, like 52:54:00:12:34:56"
+    elif int(digits[:2], 16) & 1 or not int(digits, 16):
+        cause = "it is zero or a multicast address, which no network card has; look for a typing error"
+    else:
+        return ":".join(re.findall("..", digits))
+    raise refuse(Reason.BAD_REQUEST, f"mac is not a hardware address: {cause}")
+
+
+def variable_name(text: str) -> str:
+    """Return the stored form of a variable's name: case, spaces and hyphens do not matter."""
+    return re.sub(r"[\s-]+", "_", text.strip().lower())
+
+
+def read(text: str, *, columns: Mapping[str, str]) -> MachineList:
+    """Return the machines of a list. It may be stored only if it has no fault.
+
+    `columns` maps the titles of columns to the fields that they fill, or to "" to ignore them.
+    """
+    for target in columns.values():
+        if target and not _field_of(target):
+            cure = f"the columns are {', '.join(_FIELDS)}, label.KEY and var.KEY"
+            return MachineList(faults=[Fault(0, f"no column can be renamed to {shown(target)}: {cure}")])
+    if not text.strip():
+        return MachineList(faults=[Fault(0, "it is empty: it needs a header like `name,mac`, and a row per machine")])
+    lines = io.StringIO(text, newline=None).readlines()
+    header = _find_header(lines, columns)
+    if header is None:
+        cure = "add a header like `name,mac`, or rename its columns, as in --column 'NIC1 MAC=mac'"
+        return MachineList(faults=[Fault(0, f"it has no header with the columns name and mac: {cure}")])
+    ignored = [title for title, name in zip(header.titles, header.fields, strict=True) if title and not name]
+    if faults := [Fault(header.line, message) for message in _header_faults(header, columns)]:
+        return MachineList(faults=faults, ignored_columns=ignored)
+    outcomes = list(_read_rows(lines, header)) or [Fault(header.line, "there is no machine below this header")]
+    return MachineList(
+        rows=[row for row in outcomes if isinstance(row, ListedMachine)],
+        faults=[fault for fault in outcomes if isinstance(fault, Fault)],
+        ignored_columns=ignored,
+    )
+
+
+def _find_header(lines: Sequence[str], columns: Mapping[str, str]) -> _Header | None:
+    """Return the first row with both required columns, or else the first with one of them."""
+    renamed = {_squeezed(title): _field_of(target) for title, target in columns.items()}
+    incomplete = None
+    for index in range(min(len(lines), _HEADER_LINE_MAX)):
+        for separator in _SEPARATORS:
+            # A title that is wrapped in its cell takes several lines.
+            reader = csv.reader(lines[index : index + _HEADER_LINE_MAX], delimiter=separator, skipinitialspace=True)
+            try:
+                titles = [" ".join(_cleaned(cell).split()) for cell in next(reader)[:_COLUMNS_MAX]]
+            except csv.Error:
+                continue
+            # A column that was renamed to a field takes the place of the column with that title.
+            own = ["" if name in renamed.values() else name for name in map(_field_of, titles)]
+            fields = [renamed.get(_squeezed(title), name) for title, name in zip(titles, own, strict=True)]
+            header = _Header(index + reader.line_num, separator, titles, fields)
+            if not header.missing:
+                return header
+            if incomplete is None and len(header.missing) < len(_REQUIRED):
+                incomplete = header
+    return incomplete
+
+
+def _header_faults(header: _Header, columns: Mapping[str, str]) -> Iterator[str]:
+    present = set(map(_squeezed, header.titles))
+    for title in columns:
+        if _squeezed(title) not in present:
+            yield f"the header has no column {shown(title)} to rename"
+    for name in header.missing:
+        yield f"the header has no column {name}: add one, or rename one with --column 'TITLE={name}'"
+    for name in dict.fromkeys(filter(None, header.fields)):
+        kind, _, key = name.partition(".")
+        if header.fields.count(name) > 1:
+            yield f"the header has the column {shown(name)} more than once: keep one"
+        elif kind == "var" and (key in _REQUIRED or not _VARIABLE.fullmatch(key)):
+            yield (
+                f"{shown(key)} cannot be a variable: use at most 63 letters, digits and _, begin with a letter, and "
+                "choose neither name nor mac"
+            )
+        elif kind == "label":
+            try:
+                selectors.check_label_key(key)
+            except Refused as refusal:
+                yield refusal.message
+
+
+def _read_rows(lines: Sequence[str], header: _Header) -> Iterator[ListedMachine | Fault]:
+    reader = csv.reader(lines[header.line :], delimiter=header.separator, skipinitialspace=True, strict=True)
+    first_lines: dict[tuple[str, str], int] = {}
+    while (line := header.line + reader.line_num + 1) <= len(lines):
+        try:
+            cells = [_cleaned(cell) for cell in next(reader)]
+        except csv.Error:
+            yield Fault(line, 'its quotes do not match: put the whole cell in quotes, and write "" for a quote in it')
+            continue
+        # Lists that were joined repeat their header.
+        if not any(cells) or cells == header.titles or _is_comment(cells):
+            continue
+        if any(cells[len(header.fields) :]):
+            cure = f"put a cell that contains {header.separator!a} in quotes"
+            yield Fault(line, f"it has {len(cells)} cells, and the header has {len(header.fields)}: {cure}")
+            continue
+        values, messages = _values(dict(zip(header.fields, cells, strict=False)))
+        for name in _UNIQUE:
+            if name in values and (first := first_lines.setdefault((name, values[name].lower()), line)) != line:
+                messages.append(f"line {first} has the same {name}: each machine needs its own")
+        if messages:
+            yield from (Fault(line, message) for message in messages)
+        else:
+            yield ListedMachine(
+                line=line,
+                labels=_with_prefix(values, "label."),
+                variables=_with_prefix(values, "var."),
+                **{name: values.get(name, "") for name in _FIELDS},
+            )
+
+
+def _is_comment(cells: Sequence[str]) -> bool:
+    """Return whether a row is a remark. A row that begins with a running number like #7 is none."""
+    return cells[0].startswith("#") and not any(cells[1:])
+
+
+def _values(cells: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return the valid values of a row by field, and what is wrong with the others."""
+    values = {}
+    messages = [f"{name} is empty: fill it in, or remove the row" for name in _REQUIRED if not cells.get(name)]
+    for name, cell in cells.items():
+        if name and cell:
+            try:
+                values[name] = _value(name, cell)
+            except Refused as refusal:
+                messages.append(refusal.message)
+    return values, messages
+
+
+def _value(name: str, cell: str) -> str:
+    if name == "mac":
+        return parse_mac(cell.removeprefix("'"))
+    if name in {"name", "site", "agent"}:
+        if cell.isascii() and (is_name if name == "site" else is_node_id)(cell.lower()):
+            return cell.lower()
+        cause = f"use at most {NAME_LENGTH_MAX} letters, digits and '-', beginning with a letter or digit"
+    elif not cell.isprintable():
+        cause = "it contains a line break or another invisible character; remove that"
+    elif _EXPONENT.fullmatch(cell):
+        cause = _ROUNDED
+    elif name.startswith("label.") and not _is_label(name.removeprefix("label."), cell):
+        cause = f"use at most {selectors.VALUE_CHARACTERS_MAX} letters, digits and any of . _ : / @ + ~ -"
+    else:
+        return cell
+    raise refuse(Reason.BAD_REQUEST, f"{name} is not valid: {cause}")
+
+
+def _is_label(key: str, value: str) -> bool:
+    try:
+        selectors.check_label(key, value)
+    except Refused:
+        return False
+    return True
+
+
+def _with_prefix(values: Mapping[str, str], prefix: str) -> dict[str, str]:
+    return {name.removeprefix(prefix): value for name, value in values.items() if name.startswith(prefix)}
+
+
+def _field_of(title: str) -> str:
+    """Return the field that a column with this title fills, or ""."""
+    if keyed := _KEYED.fullmatch(" ".join(title.lower().split())):
+        return f"label.{keyed[2].replace(' ', '-')}" if keyed[1] == "label" else f"var.{variable_name(keyed[2])}"
+    squeezed = _squeezed(title)
+    return next((name for name in _FIELDS if name.replace("_", "") == squeezed), "")
+
+
+def _squeezed(title: str) -> str:
+    return re.sub(r"[\s_-]", "", title.lower())
+
+
+def _cleaned(cell: str) -> str:
+    cell = _INVISIBLE.sub("", cell).strip()
+    return formula[1] if (formula := _TEXT_FORMULA.fullmatch(cell)) else cell
