@@ -57,7 +57,7 @@ class MachineRequest:
     wipe_level: WipeLevel | None = None
     """A wipe has one. A deployment that has one first wipes the disks that it writes."""
     ssh_keys: Sequence[str] = ()
-    user_data: str = field(default="", repr=False)
+    user_data: bytes = field(default=b"", repr=False)
     network_config: str = ""
     start: Start = Start.FIRMWARE
     stay: bool = False

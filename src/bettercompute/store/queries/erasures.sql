@@ -3,7 +3,7 @@
 -- name: erasures.add
 -- other: the primary key keeps a repeated step from storing a wipe twice
 INSERT INTO erasures (command_id, machine, ramdisk_id, asked_by, started_at, ended_at, signed_update, certificate)
-VALUES (:command_id, :machine, :ramdisk_id, :asked_by, from_ms(:started_at_ms), from_ms(:ended_at_ms), :signed_update,
+VALUES (:command_id, :machine, :ramdisk_id, :asked_by, at_ms(:started_at_ms), at_ms(:ended_at_ms), :signed_update,
         :certificate)
 ON CONFLICT (command_id) DO NOTHING;
 
