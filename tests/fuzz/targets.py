@@ -38,6 +38,7 @@ from bettercompute.daemon.status import control
 from bettercompute.daemon.units.telemetry import parse_headers
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
+from bettercompute.metal import dcgm
 from bettercompute.pki import (
     certificates,
     cloud_documents,
@@ -266,6 +267,11 @@ def quantity(data: bytes) -> None:
     for parse in (quantities.parse_duration_ms, quantities.parse_size_bytes):
         with suppress(ValueError):
             assert parse(_text(data)) >= 0
+
+
+def dcgm_report(data: bytes) -> None:
+    with suppress(dcgm.NoReport):
+        encode_message(dcgm.read_report(_text(data)), limit=1 << 20)
 
 
 def database_address(data: bytes) -> None:
@@ -691,6 +697,10 @@ TARGETS = {
         lambda: [device_rules.encode(device_rules.Record(entry=messages.DeviceAssignment(), held=("0000:10:00.0",)))],
     ),
     "future_time": Target(future_time, lambda: [b"2031-03-10T18:00+01:00", b"tomorrow", b"18:00", b"4h"]),
+    "dcgm_report": Target(
+        dcgm_report,
+        lambda: [b'{"DCGM Diagnostic": {"test_categories": [{"tests": [{"results": [{"status": "Pass"}]}]}]}}'],
+    ),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(
         database_address,

@@ -137,6 +137,15 @@ def _gpus(result: Result) -> str:
     return f"{output.pluralize(len(gpus), 'GPU')}, driver {result.get('driver_version', '?')}"
 
 
+def _dcgm(result: Result) -> str:
+    """Count the outcomes, and name the tests that did not pass."""
+    counts = []
+    for status, word in (("fail", "failed"), ("pass", "passed"), ("warn", "warned"), ("skip", "skipped")):
+        if names := [test.get("name", "?") for test in result.get("tests", ()) if test.get("status") == status]:
+            counts.append(f"{len(names)} {word}" + ("" if status == "pass" else f": {', '.join(dict.fromkeys(names))}"))
+    return "; ".join(counts)
+
+
 def _script(result: Result) -> str:
     """Return the exit code, and the last line of what the program wrote."""
     written = base64.b64decode((result.get("stdout") or result.get("stderr") or {}).get("data", ""))
@@ -159,6 +168,7 @@ _FORMATTERS: Final[Mapping[str, Callable[[Result], str]]] = {
     "daemon.upgrade": _upgrade,
     "daemon.downgrade": _upgrade,
     "diag.nvml": _gpus,
+    "diag.dcgm": _dcgm,
     "script.run": _script,
     "script.root": _script,
     "driver.invoke": _driver,
