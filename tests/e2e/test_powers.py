@@ -113,7 +113,7 @@ class Thief:
         if (await self.fleet.call("POST", "/v1/instances/guest/backup", {}, token=self.token)).status_code == 403:
             return None
         request = EnqueueRequest(
-            kind=SNAPSHOT_KIND, payload={}, targets=Targets(node_ids=["host"]), asked_by="a", of_instance_workflow=True
+            kind=SNAPSHOT_KIND, payload={}, targets=Targets(node_ids=["host"]), asked_by="a", internal=True
         )
         made = await enqueue(self.context, request)
         return {"commands": [{"id": made.commands[0].id}], "batch_id": made.batch_id, "approvals_required": 0}

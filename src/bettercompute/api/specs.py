@@ -137,7 +137,7 @@ async def get_spec(
     """Return a node's current spec, or an older generation that is still kept."""
     newest = await _newest(context, node_id)
     if generation is None or generation == newest.generations.generation:
-        return _shape(newest, hosted_sections=await _hosted_sections(context, node_id))
+        return _shape(newest, hosted_sections=await _hosted_sections(context, newest))
     found = await specs.generation(context.database, node_id=node_id, number=generation)
     if found is None:
         raise refuse(
@@ -187,8 +187,9 @@ async def set_spec(
 ) -> SetAnswer:
     """Set the whole spec of a node. The section `access` stays as it is unless it is named; null removes it."""
     spec = read_spec(request.spec)
-    # An unrelated change, such as setting huge pages, must not lift a node's access restrictions or drop its guests.
-    kept = {"access", *await _hosted_sections(context, node_id)} - request.spec.keys()
+    # An unrelated change, such as setting huge pages, must not lift a node's access restrictions, drop its guests or
+    # end the boots that it serves.
+    kept = {"access", "site", *await _hosted_sections(context, await _newest(context, node_id))} - request.spec.keys()
 
     def edit(current: messages.NodeSpec) -> messages.NodeSpec:
         return with_sections(spec, {field.name: current for field, _ in current.ListFields() if field.name in kept})
@@ -253,8 +254,9 @@ async def _newest(context: ApiContext, node_id: str) -> NewestSpec:
     return found
 
 
-async def _hosted_sections(context: ApiContext, node_id: str) -> list[str]:
-    return list(HOSTED_SECTIONS) if await specs.hosts(context.database, node_ids=[node_id]) else []
+async def _hosted_sections(context: ApiContext, newest: NewestSpec) -> list[str]:
+    hosted = list(HOSTED_SECTIONS) if await specs.hosts(context.database, node_ids=[newest.node_id]) else []
+    return [*hosted, "site"] if messages.DesiredStateBody.FromString(newest.body).full.HasField("site") else hosted
 
 
 def _shape(newest: NewestSpec, *, hosted_sections: list[str]) -> SpecShape:

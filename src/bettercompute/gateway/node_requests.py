@@ -26,6 +26,8 @@ log = structlog.get_logger("bettercompute.gateway.node_requests")
 AT_ONCE_MAX: Final = 16
 # Requests for secrets per session.
 PER_MINUTE_MAX: Final = 60
+# The same for a site agent, which asks for a join string whenever a machine boots.
+SITE_PER_MINUTE_MAX: Final = 1_200
 # Requests for the secrets of instances per session. They count apart, so customers cannot use up those of commands.
 INSTANCE_SECRETS_PER_MINUTE_MAX: Final = 600
 # Requests for tokens per session: enough for 100 instances at one a second each.
@@ -95,7 +97,8 @@ class NodeRequestRelay:
         if request.allocation_id:
             requests = self._instance_secrets.setdefault(session, _Requests(INSTANCE_SECRETS_PER_MINUTE_MAX))
         else:
-            requests = self._secrets.setdefault(session, _Requests(PER_MINUTE_MAX))
+            per_minute_max = SITE_PER_MINUTE_MAX if session.state.site_agent else PER_MINUTE_MAX
+            requests = self._secrets.setdefault(session, _Requests(per_minute_max))
         self._relay(session, requests, ask, fallback)
 
     def workload_token(self, session: LiveSession, request: messages.WorkloadTokenRequest) -> None:

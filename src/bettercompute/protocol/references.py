@@ -15,6 +15,10 @@ SUFFIX = "_ref"
 # SecretRequest.
 HOST_SECRET_FIELDS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("host:telemetry", "headersRef")}
 
+# A site agent asks for the join string of a boot entry with this reference, this step and the entry's workflow.
+DISCOVERY_REF = "secret://system.discovery"
+DISCOVERY_STEP = "discovery"
+
 
 def references_in(message: Message) -> frozenset[str]:
     """Return the references in a message and its nested messages."""

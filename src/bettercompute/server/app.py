@@ -38,7 +38,7 @@ from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.internal_client import RemoteServices
 from bettercompute.server.internal_server import CONNECTIONS_MAX, CallerProtocol, create_internal_app
 from bettercompute.server.internal_tls import dialer_tls, listener_tls
-from bettercompute.server.joining import JoinParts
+from bettercompute.server.joining import JoinParts, join_endpoint
 from bettercompute.server.keys import (
     GATEWAY_FILES,
     SERVING_FILES,
@@ -54,6 +54,7 @@ from bettercompute.server.relay import GatewayRelay
 from bettercompute.server.service_context import service_context
 from bettercompute.services.installation import Installation, publish_trust, signs_commands
 from bettercompute.services.join import JoinService
+from bettercompute.services.join_tokens import discovery_string
 from bettercompute.services.keys import KeyRing
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.sealing import SecretKeyFile
@@ -248,6 +249,7 @@ async def _open_join_parts(
     )
     secrets = SecretStore(SecretKeyFile(folder))
     vault = _vault(stack, config)
+    endpoint = join_endpoint(installation, keys)
     broker = SecretBroker(
         database,
         store=secrets,
@@ -256,6 +258,7 @@ async def _open_join_parts(
         allowed_references=config.secrets.allow,
         backup_store=config.instances.store,
         signing=functools.cache(lambda: worker_signing(folder, world=world)),
+        discovery_string=lambda: discovery_string(database, endpoint, ids=world.ids),
     )
     tokens = WorkloadTokenIssuer(
         # Workload tokens have keys of their own, and a gateway must not load the worker key for them.

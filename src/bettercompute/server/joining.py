@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
+from bettercompute.services.context import JoinEndpoint
 from bettercompute.services.installation import Installation
 from bettercompute.services.join import JoinService
 from bettercompute.services.keys import KeyRing
@@ -26,3 +27,13 @@ class JoinParts:
     tokens: WorkloadTokenIssuer | None = None
     requests: NodeRequests = NO_REQUESTS
     broker: SecretBroker | None = None
+
+
+def join_endpoint(installation: Installation, keys: KeyRing) -> JoinEndpoint:
+    """Return the addresses and public keys that go into this process's join strings."""
+    return JoinEndpoint(
+        gateway_urls=installation.gateway_urls,
+        serving_ca_pins=(keys.read().serving_ca_pin,),
+        join_signing_key=keys.read().join_signing.public_key(),
+        join_encryption_key=keys.read().join_encryption.public_key(),
+    )

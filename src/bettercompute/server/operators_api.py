@@ -22,9 +22,9 @@ from bettercompute.controllers.store_files import StoreFilesController
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.host_checks import make_doctor
 from bettercompute.server.http import HttpServer, listen
-from bettercompute.server.joining import JoinParts
+from bettercompute.server.joining import JoinParts, join_endpoint
 from bettercompute.server.service_context import service_context
-from bettercompute.services.context import JoinEndpoint, ServiceContext
+from bettercompute.services.context import ServiceContext
 from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
 from bettercompute.services.tunnel_recording import prepare_folder
@@ -64,12 +64,7 @@ def start_api(
             world=world,
             gateway_urls=installation.gateway_urls,
         ),
-        join_endpoint=JoinEndpoint(
-            gateway_urls=installation.gateway_urls,
-            serving_ca_pins=(keys.read().serving_ca_pin,),
-            join_signing_key=keys.read().join_signing.public_key(),
-            join_encryption_key=keys.read().join_encryption.public_key(),
-        ),
+        join_endpoint=join_endpoint(installation, keys),
         provisioner=ProvisionService(joining.database, keys=keys, installation=installation, world=world),
         site=config.pki.site,
         trust=RotationService(

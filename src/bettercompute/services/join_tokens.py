@@ -15,9 +15,12 @@ from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.rotation import KeyStage, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import gateways
+from bettercompute.services.attestors import discovery
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.store import tokens, trust
+from bettercompute.store.database import Queries
 from bettercompute.store.tokens import Token
+from bettercompute.world import Ids
 
 
 async def create(
@@ -66,19 +69,7 @@ async def create(
         account = _parse_account(attestor, account, node_id=node_id)
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
-    endpoint = _with_current_keys(endpoint, await trust.keys(context.database))
-    urls = await gateways.urls_for_nodes(context.database, endpoint.gateway_urls)
-    text = join_token.format_token(
-        join_token.JoinToken(
-            secret=secret,
-            # Released versions of bcd refuse a token with more. The answer to the join has the others.
-            gateway_urls=urls[: join_token.GATEWAY_URLS_MAX],
-            serving_ca_pins=endpoint.serving_ca_pins,
-            join_signing_key=endpoint.join_signing_key,
-            join_encryption_key=endpoint.join_encryption_key,
-            attestor=attestor,
-        )
-    )
+    text = await join_string(context.database, endpoint, secret=secret, attestor=attestor)
     async with context.database.transaction() as transaction:
         if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=lookup_sha256, replaced_by=created_by)
@@ -107,6 +98,29 @@ async def create(
     token = await tokens.get(context.database, token_id=token_id)
     assert token is not None, "the transaction committed"
     return token, text
+
+
+async def join_string(queries: Queries, endpoint: JoinEndpoint, *, secret: bytes, attestor: str) -> str:
+    """Return the text that `bcd join` takes: the secret, with the gateways and keys that are in use now."""
+    endpoint = _with_current_keys(endpoint, await trust.keys(queries))
+    urls = await gateways.urls_for_nodes(queries, endpoint.gateway_urls)
+    return join_token.format_token(
+        join_token.JoinToken(
+            secret=secret,
+            # Released versions of bcd refuse a token with more. The answer to the join has the others.
+            gateway_urls=urls[: join_token.GATEWAY_URLS_MAX],
+            serving_ca_pins=endpoint.serving_ca_pins,
+            join_signing_key=endpoint.join_signing_key,
+            join_encryption_key=endpoint.join_encryption_key,
+            attestor=attestor,
+        )
+    )
+
+
+async def discovery_string(queries: Queries, endpoint: JoinEndpoint, *, ids: Ids) -> str:
+    """Return a join string for one boot of a ramdisk. Nothing is stored: a site agent's assertion makes it valid."""
+    secret = ids.random_bytes(join_token.SECRET_BYTES)
+    return await join_string(queries, endpoint, secret=secret, attestor=discovery.NAME)
 
 
 async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> Token:

@@ -122,6 +122,8 @@ async def set_specs_in(
             if expected_generation is not None and expected_generation != before:
                 await _check_not_set_since(transaction, node_id, expected=expected_generation)
             check_written_by_hand(spec, changed)
+            if "site" in changed and _has_boot_entries(current):
+                raise _site_refused()
             if not dry_run:
                 signer = signer or await signer_of(context.signing, transaction)
                 new = _compose(locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer)
@@ -233,6 +235,8 @@ async def _check_hosted_sections(queries: Queries, results: Mapping[str, SpecRes
 
 def check_written_by_hand(spec: messages.NodeSpec, changed: Collection[str]) -> None:
     """Refuse an entry that a node would obey, or any operator could run guests and reset GPUs where none is enabled."""
+    if "site" in changed and spec.HasField("site"):
+        raise _site_refused()
     if "devices" in changed and any(entry.changed_at_ms for entry in spec.devices.assignments):
         raise refuse(
             Reason.BAD_REQUEST,
@@ -243,6 +247,21 @@ def check_written_by_hand(spec: messages.NodeSpec, changed: Collection[str]) -> 
             Reason.BAD_REQUEST,
             "spec: only the control plane writes instances with `changed_at_ms`: use `better-compute instances create`",
         )
+
+
+def _has_boot_entries(spec: messages.NodeSpec) -> bool:
+    """Return whether workflows rely on the section `site`. Without any, it may be removed."""
+    section = messages.site.SiteSpec()
+    spec.site.Unpack(section)
+    return any(entry.token_ref for entry in section.boot_entries)
+
+
+def _site_refused() -> Refused:
+    return refuse(
+        Reason.BAD_REQUEST,
+        "spec: only the control plane writes the section site, which boots machines: leave it out, and use "
+        "`better-compute machines inspect`, `deploy` or `wipe`",
+    )
 
 
 async def _check_not_set_since(queries: Queries, node_id: str, *, expected: int) -> None:

@@ -1,15 +1,16 @@
 """The interface between the executor and the handlers of commands. Each kind has one module here, named after it.
 
-The module of `node.reboot` is `node_reboot`. It exports `HANDLER`, or `create_handler` for a handler that needs more of
-the daemon than its context offers. The executor owns everything that must survive a crash: the journal, the command
-queues, deadlines and process groups. A handler acts, reports, and checks `cancelled` between two actions. See
-docs/extending.md, "A command kind".
+The module of `node.reboot` is `node_reboot`, that of `boot.prepareRamdisk` is `boot_prepare_ramdisk`. It exports
+`HANDLER`, or `create_handler` for a handler that needs more of the daemon than its context offers. The executor owns
+everything that must survive a crash: the journal, the command queues, deadlines and process groups. A handler acts,
+reports, and checks `cancelled` between two actions. See docs/extending.md, "A command kind".
 """
 
 from __future__ import annotations
 
 import importlib
 import pkgutil
+import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -279,10 +280,15 @@ def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:
     for name, module in handler_modules():
         create: Callable[[HandlerDependencies], Handler] | None = getattr(module, "create_handler", None)
         handler: Handler = module.HANDLER if create is None else create(dependencies)
-        if handler.kind.replace(".", "_") != name:
+        if module_name(handler.kind) != name:
             raise Bug(f"handlers/{name}.py exports a handler of kind {handler.kind!r}")
         handlers[handler.kind] = handler
     return MappingProxyType(handlers)
+
+
+def module_name(kind: str) -> str:
+    """Return the name of the module that handles a kind."""
+    return re.sub(r"\.|(?=[A-Z])", "_", kind).lower()
 
 
 def handler_modules() -> Iterator[tuple[str, Any]]:

@@ -77,7 +77,7 @@ async def open_batch(
     await stored_approvers.insert_batch(
         transaction,
         batch_id=batch_id,
-        kind=first.kind,
+        kind=", ".join(dict.fromkeys(command.kind for command in sorted(commands, key=lambda command: command.seq))),
         scope_root=root,
         scope_size=len(commands),
         not_after_ms=first.not_after_ms,

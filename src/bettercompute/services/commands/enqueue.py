@@ -1,7 +1,7 @@
 """Create a *run*: a batch of commands with one kind and payload, one signed command per node, in one transaction.
 
-This is the only way to make a command. The API, controllers, the simulator and the benches all call it. See
-docs/extending.md, "Commands from code".
+The API, controllers, the simulator and the benches all call it; `planned` builds on it for batches of several kinds.
+See docs/extending.md, "Commands from code".
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ BATCH_BYTES_MAX = 256 << 20
 CONNECTED = "connected"
 INSERT_ROWS = 1_000
 
+_KINDS_IN_LOWER_CASE = {name.lower(): kind for name, kind in KINDS.items()}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnqueueRequest:
@@ -73,8 +75,8 @@ class EnqueueRequest:
     """Payloads that replace `payload` for single nodes. Only for `bcd`, whose release depends on the node."""
     replaces_approved: bool = False
     """The commands take the place of approved ones in the batch `batch_id`. No route may set this."""
-    of_instance_workflow: bool = False
-    """A backup or a move has made the payload, which names the store and its secret. No route may set this."""
+    internal: bool = False
+    """A workflow has made the payload, so it may be of an internal kind and name any secret. No route may set this."""
 
     @property
     def name(self) -> str:
@@ -149,12 +151,14 @@ async def enqueue_in(context: ServiceContext, transaction: Transaction, request:
 async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     """Validate a request and choose its nodes, without creating commands. This is the first step of `enqueue`."""
     kind = kind_named(request.kind)
-    if kind.name == SNAPSHOT_KIND and not request.of_instance_workflow:
-        # Otherwise a token could send a customer's disk, and the store's password, to any address.
-        raise refuse(
-            Reason.ACCESS_DENIED,
-            f"only backups and moves send {SNAPSHOT_KIND}: run `better-compute instances backup INSTANCE`",
+    if kind.internal and not request.internal:
+        # Otherwise a token could wipe a disk, or send a customer's disk and the store's password to any address.
+        senders, cure = (
+            ("backups and moves", "run `better-compute instances backup INSTANCE`")
+            if kind.name == SNAPSHOT_KIND
+            else ("the workflows of machines", "use `better-compute machines inspect`, `deploy` or `wipe`")
         )
+        raise refuse(Reason.ACCESS_DENIED, f"only {senders} send {kind.name}: {cure}")
     scripts.check_script_access(kind, request)
     check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=request.not_after_in_ms)
     payload = payloads.read(kind, request.payload)
@@ -171,11 +175,12 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
 
 def kind_named(name: str) -> CommandKind:
     """Return the kind, or refuse a name that no kind has."""
-    kind = KINDS.get(re.sub(r"[\s_-]", ".", name.strip().lower()))
+    kind = _KINDS_IN_LOWER_CASE.get(re.sub(r"[\s_-]", ".", name.strip().lower()))
     if kind is None:
+        offered = sorted(known.name for known in KINDS.values() if not known.internal)
         raise refuse(
             Reason.BAD_REQUEST,
-            f"kind {shown(name)} is not known; there are {payloads.list_with_suggestion(name, sorted(KINDS))}",
+            f"kind {shown(name)} is not known; there are {payloads.list_with_suggestion(name, offered)}",
         )
     return kind
 
@@ -216,7 +221,7 @@ async def _check_batch(queries: Queries, kind: CommandKind, *, asked_by: str, ba
 
 async def _make_run(context: ServiceContext, transaction: Transaction, request: EnqueueRequest) -> EnqueueResult:
     plan = await plan_run(transaction, request)
-    if not request.of_instance_workflow:
+    if not request.internal:
         await check_references(
             context, transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes], caller=request
         )
@@ -235,8 +240,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
             stepwise=request.stepwise,
             needs_approval=plan.approvers is not None,
         )
-    for start in range(0, len(new_commands), INSERT_ROWS):
-        await commands.enqueue(transaction, new_commands[start : start + INSERT_ROWS])
+    await insert_commands(transaction, new_commands)
     await context.record(
         transaction,
         actor=request.asked_by,
@@ -261,10 +265,16 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
     )
 
 
+async def insert_commands(transaction: Transaction, new_commands: Sequence[NewCommand]) -> None:
+    """Store signed commands, in statements of bounded size."""
+    for start in range(0, len(new_commands), INSERT_ROWS):
+        await commands.enqueue(transaction, new_commands[start : start + INSERT_ROWS])
+
+
 async def _new_commands(
     context: ServiceContext, transaction: Transaction, request: EnqueueRequest, plan: RunPlan, *, batch_id: str
 ) -> list[NewCommand]:
-    template = _CommandTemplate(
+    template = CommandTemplate(
         kind=plan.kind,
         payload=pack_payload(plan.payload),
         request=request,
@@ -281,7 +291,7 @@ async def _new_commands(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _CommandTemplate:
+class CommandTemplate:
     """What all commands of a run have in common."""
 
     kind: CommandKind
@@ -292,7 +302,7 @@ class _CommandTemplate:
     now_ms: int
     signer: IntentSigner | None
 
-    def of_node(self, node_id: str) -> _CommandTemplate:
+    def of_node(self, node_id: str) -> CommandTemplate:
         """Return the template with this node's own payload, if it has one."""
         if (own := self.request.payloads_by_node.get(node_id)) is None:
             return self

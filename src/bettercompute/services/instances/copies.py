@@ -115,7 +115,7 @@ async def _send(
         payload=payload,
         targets=Targets(node_ids=[node_id]),
         asked_by=workflow.asked_by,
-        of_instance_workflow=True,
+        internal=True,
     )
     [command] = (await enqueue_in(context, transaction, request)).commands
     await store_files.add(transaction, file, workflow_id=workflow.workflow_id, command_id=command.id)

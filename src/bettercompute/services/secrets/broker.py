@@ -7,7 +7,7 @@ encrypted (sealed) to a one-use key in the node's request. See docs/secrets.md, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import structlog
@@ -20,13 +20,14 @@ from bettercompute.pki.tickets import read_point
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
-from bettercompute.protocol.kinds import KINDS, unpack_payload
+from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
-from bettercompute.protocol.references import HOST_SECRET_FIELDS, references_in
+from bettercompute.protocol.references import DISCOVERY_REF, DISCOVERY_STEP, HOST_SECRET_FIELDS, references_in
 from bettercompute.protocol.statuses import Reason
 from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import (
+    MACHINE_PREFIX,
     STORED_SCHEME,
     EnvironmentReference,
     Reference,
@@ -62,6 +63,7 @@ class SecretBroker:
         signing: Callable[[], Signing],
         allowed_references: Sequence[str] = (),
         backup_store: stores.Store | None = None,
+        discovery_string: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         """`signing` is called for each answer: a process that sends no secret needs no worker key."""
         self._signing = signing
@@ -71,14 +73,14 @@ class SecretBroker:
         self._vault = vault
         self._environment = environment
         self._backup_store = backup_store
+        self._discovery_string = discovery_string
 
     async def answer(self, request: messages.SecretRequest, node_id: str) -> messages.SecretResponse:
         """Return the value, sealed to the request's key, or why there is none."""
         response = messages.SecretResponse(request_id=request.request_id)
         try:
             now_ms = await controller_runs.now_ms(self._database)
-            reference = await self._entitled(request, node_id=node_id, now_ms=now_ms)
-            value = await (self.store_authorization() if reference is None else self._value(reference))
+            value = await self._entitled_value(request, node_id=node_id, now_ms=now_ms)
             signer = await self._signing().signer(self._database)
             response.jwe = _seal(request, value, signer=signer, now_ms=now_ms)
         except NoSecret as refusal:
@@ -100,11 +102,8 @@ class SecretBroker:
             raise NoSecret(SecretError.UNAVAILABLE, f"{text} must be one line: USER:PASSWORD, or `Bearer TOKEN`")
         return header
 
-    async def _entitled(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> Reference | None:
-        """Return the reference, if it is in the node's signed spec or in one of its signed, running commands.
-
-        None stands for the secret of the backup store.
-        """
+    async def _entitled_value(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:
+        """Return the value, if its reference is in the node's signed spec or in one of its signed, running commands."""
         try:
             await check_node_signature(
                 self._database, request.node_sig, secret_request_input(request), node_id=node_id, now_ms=now_ms
@@ -113,7 +112,25 @@ class SecretBroker:
             raise NoSecret(SecretError.NOT_BOUND, f"the node did not sign this request: {refused.message}") from refused
         if request.ref == stores.AUTHORIZATION_REF:
             await self._check_needs_store(request, node_id=node_id, now_ms=now_ms)
-            return None
+            return await self.store_authorization()
+        if request.step_id == DISCOVERY_STEP:
+            return await self._join_string(request, node_id=node_id, now_ms=now_ms)
+        return await self._value(await self._entitled(request, node_id=node_id, now_ms=now_ms))
+
+    async def _join_string(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:
+        """Return a new join string for a ramdisk, if the agent's spec has an unexpired boot entry of the workflow."""
+        section = messages.site.SiteSpec()
+        (await self._spec(node_id=node_id, now_ms=now_ms)).site.Unpack(section)
+        if request.ref != DISCOVERY_REF or not any(
+            (entry.workflow_id, entry.token_ref) == (request.workflow_id, request.ref) and now_ms < entry.not_after_ms
+            for entry in section.boot_entries
+        ):
+            raise NoSecret(SecretError.NOT_BOUND, f"workflow {request.workflow_id[:64]} has no boot entry at this node")
+        if self._discovery_string is None:
+            raise NoSecret(SecretError.UNAVAILABLE, "this process makes no join strings")
+        return (await self._discovery_string()).encode()
+
+    async def _entitled(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> Reference:
         if request.allocation_id:
             return _of_instance(request, await self._spec(node_id=node_id, now_ms=now_ms))
         # Fixed workflow and step ids mark a request for a field (unit) of the spec's section `host`. Any other ids name
@@ -122,7 +139,9 @@ class SecretBroker:
             (name for name, step in HOST_SECRET_FIELDS.items() if step == (request.workflow_id, request.step_id)), None
         )
         if unit is None:
-            await self._check_command(request, node_id=node_id, now_ms=now_ms)
+            kind, _ = await self._check_command(request, node_id=node_id, now_ms=now_ms)
+            if kind.internal and request.ref.startswith(STORED_SCHEME + MACHINE_PREFIX):
+                return StoredReference(request.ref.removeprefix(STORED_SCHEME))
         else:
             await self._check_spec(request.ref, unit=unit, node_id=node_id, now_ms=now_ms)
         return parse_reference(request.ref)
@@ -144,7 +163,7 @@ class SecretBroker:
                 if image.authorization_ref == request.ref
             ]
         else:
-            payload = await self._check_command(request, node_id=node_id, now_ms=now_ms)
+            _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms)
             urls = [payload.url] if isinstance(payload, messages.InstanceSnapshotPayload) else []
         store = self._backup_store
         if store is None or not all(map(store.holds, urls)):
@@ -176,8 +195,8 @@ class SecretBroker:
 
     async def _check_command(
         self, request: messages.SecretRequest, *, node_id: str, now_ms: int
-    ) -> messages.ProtoMessage:
-        """Return the payload of the request's command, if that is running and names the reference."""
+    ) -> tuple[CommandKind, messages.ProtoMessage]:
+        """Return the kind and payload of the request's command, if that is running and names the reference."""
         command = await commands.get(self._database, command_id=request.step_id)
         signed = await commands.signed_body(self._database, command_id=request.step_id)
         if command is None or signed is None or signed.node_id != node_id or command.batch_id != request.workflow_id:
@@ -192,7 +211,7 @@ class SecretBroker:
         payload = unpack_payload(KINDS[body.kind], body)
         if request.ref not in references_in(payload):
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} does not name this reference")
-        return payload
+        return KINDS[body.kind], payload
 
     async def _verified(self, signed: commands.SignedBody, *, now_ms: int) -> messages.CommandBody:
         bundle = await stored_trust.current(self._database)

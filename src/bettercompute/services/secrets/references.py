@@ -18,7 +18,8 @@ from bettercompute.text.quoting import shown
 NAME_FORM: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}"
 
 OWN_PREFIX: Final = "system."
-"""The prefix of the control plane's own secrets. No command may refer to them."""
+"""The prefix of the control plane's own secrets. No operator's command may refer to them."""
+MACHINE_PREFIX: Final = f"{OWN_PREFIX}machine."
 STORED_SCHEME: Final = "secret://"
 
 _STORED = re.compile(rf"{STORED_SCHEME}({NAME_FORM})", re.ASCII)

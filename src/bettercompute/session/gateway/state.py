@@ -57,6 +57,7 @@ class GatewaySession:
     """From the last heartbeat; the liveness flush writes it."""
     drain_at_ms: int | None = None
     """The time at which the daemon must reconnect, as a Drain frame asked. None: no Drain was sent."""
+    site_agent: bool = False
     trust_offered: int = 0
     """The trust version that Welcome carried; 0: none, because the daemon held the newest."""
     opens_tunnels: bool = False

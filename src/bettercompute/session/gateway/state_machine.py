@@ -99,6 +99,7 @@ def open_session(
         allowed_kinds=plan.allowed_kinds,
         lacking=kinds_lacking(plan.row.capabilities),
         tenant_controlled=plan.tenant_controlled,
+        site_agent=plan.row.role == messages.AGENT_ROLE_SITE,
         trust_version=plan.row.trust_version,
         last_heard_ms=now_ms,
         lanes=lane_states,
