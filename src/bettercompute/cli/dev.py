@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import shlex
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +23,9 @@ from bettercompute.errors import Unavailable
 
 if TYPE_CHECKING:
     from bettercompute.server.config import ServerConfig
+    from bettercompute.server.dev import DevStack
     from bettercompute.server.dev_instances import Hosting
+    from bettercompute.testing.rack.rack import Rack
 
 CONNECT_S = 60.0
 POLL_S = 0.2
@@ -52,6 +56,9 @@ def dev(
     gpus: Annotated[
         int, typer.Option(help="Give the nodes, at least one, this many pretended GPUs to book.", min=0, max=64)
     ] = 0,
+    machines: Annotated[
+        int, typer.Option(help="Run a site agent and this many pretend machines to deploy.", min=0, max=50)
+    ] = 0,
 ) -> None:
     """Run database, control plane and nodes on this machine until Ctrl-C."""
     guests.check_options(runtime=runtime, accelerator=accelerator, nodes=nodes, instances=instances, gpus=gpus)
@@ -64,6 +71,7 @@ def dev(
         accelerator=accelerator,
         instances=instances,
         gpus=gpus,
+        machines=machines,
     )
     output.run(lambda: _dev(options, config=config))
 
@@ -78,6 +86,7 @@ class _Options:
     accelerator: str | None
     instances: int
     gpus: int
+    machines: int
 
 
 def _dev(options: _Options, *, config: Path | None) -> None:
@@ -88,6 +97,10 @@ def _dev(options: _Options, *, config: Path | None) -> None:
     from bettercompute.server.dev_instances import hosting_of
     from bettercompute.server.logs import configure
 
+    if options.machines:
+        from bettercompute.testing.rack.programs import check_programs
+
+        check_programs()
     user_config = load(config)
     configure(level="warning")
     # A signal must trigger cleanup even before the event loop has installed its handlers.
@@ -113,14 +126,19 @@ async def _run(
         else "starting the control plane",
         quiet=json,
     )
-    async with dev_stack(
-        home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=user_config, hosting=hosting
-    ) as stack:
+    async with (
+        dev_stack(
+            home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=user_config, hosting=hosting
+        ) as stack,
+        _rack(stack, machines=options.machines) as rack,
+    ):
         running = stack.running
         client = ApiClient(address=running.api_url or "", token=running.operator_token or "")
         failure = None
         try:
             connected = await _until_connected(client, [node.node_id for node in stack.nodes], stop)
+            if rack is not None:
+                await _until_connected(client, [rack.agent_id], stop)
             if (runtime or options.gpus) and not stop.is_set():
                 await asyncio.to_thread(
                     guests.prepare,
@@ -144,6 +162,7 @@ async def _run(
                         "serving_ca": str(stack.serving_ca),
                         "serving_ca_spki_sha256": stack.serving_ca_pin,
                         "database": stack.dsn,
+                        **({} if rack is None else rack.described()),
                     }
                 )
             if connected and not stop.is_set():
@@ -157,7 +176,8 @@ async def _run(
                 if runtime and not json:
                     await asyncio.to_thread(guests.show, client, runtime=runtime)
             if not json:
-                _print_addresses(stack_facts=_facts(running, stack.folder, stack.dsn, hosting), began_at=began_at)
+                facts = _facts(running, stack.folder, stack.dsn, hosting) | _first_deployment(rack)
+                _print_addresses(stack_facts=facts, began_at=began_at)
             if not options.once:
                 _say("Ctrl-C stops everything", quiet=json)
                 await stop.wait()
@@ -168,6 +188,14 @@ async def _run(
             await asyncio.to_thread(guests.leave, client, hosting.guests_folder, keep=options.folder is not None)
     if failure is not None:
         output.fail(failure)
+
+
+def _rack(stack: DevStack, *, machines: int) -> contextlib.AbstractAsyncContextManager[Rack | None]:
+    if not machines:
+        return contextlib.nullcontext()
+    from bettercompute.testing.rack.rack import pretend_rack
+
+    return pretend_rack(stack, count=machines, say=output.note)
 
 
 async def _until_connected(client: ApiClient, node_ids: list[str], stop: asyncio.Event) -> list[str]:
@@ -242,6 +270,16 @@ def _facts(running: Any, folder: Path, dsn: str, hosting: Hosting) -> dict[str, 
         "then": "better-compute nodes list",
         "or": guests.FIRST_COMMANDS.get(hosting.runtime),
         "to book GPUs": guests.first_booking(hosting.gpus),
+    }
+
+
+def _first_deployment(rack: Rack | None) -> dict[str, object]:
+    if rack is None:
+        return {}
+    return {
+        "to add the machines": f"better-compute machines add --file {shlex.quote(str(rack.machines_file))}",
+        "to inspect them": "better-compute machines inspect --all",
+        "to deploy them": "better-compute machines deploy --all --image demo --disk smallest",
     }
 
 

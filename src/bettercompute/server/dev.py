@@ -101,6 +101,8 @@ class DevNode:
     config_path: Path
     log_path: Path
     process: asyncio.subprocess.Process | None = None
+    role: str = "node"
+    """Also the command of `bcd` that it runs."""
 
 
 @contextlib.contextmanager
@@ -202,7 +204,8 @@ async def dev_stack(
         if hosting.runtime != "none" and config.instances.store is None:
             config = config.model_copy(update={"instances": await parts.enter_async_context(dev_store(folder))})
         running = await parts.enter_async_context(control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world))
-        joined = await parts.enter_async_context(_nodes(folder, running, count=nodes, say=say, hosting=hosting))
+        joined = [_write_node(folder, f"node-{number}", running, hosting) for number in range(1, nodes + 1)]
+        await parts.enter_async_context(supervised(joined, running, say=say))
         # Keep the saved ports even if one was busy this time, because machines that joined know only those.
         ports = {
             "api": urlsplit(running.api_url or "").port,
@@ -221,22 +224,20 @@ async def dev_stack(
 
 
 @contextlib.asynccontextmanager
-async def _nodes(
-    folder: Path, running: RunningServer, *, count: int, say: Say, hosting: Hosting
-) -> AsyncIterator[list[DevNode]]:
-    nodes = [_write_node(folder, f"node-{number}", running, hosting) for number in range(1, count + 1)]
+async def supervised(nodes: list[DevNode], running: RunningServer, *, say: Say) -> AsyncIterator[None]:
+    """Join the nodes that have no identity, and keep all of them running until the block ends."""
     supervisors: list[asyncio.Task[None]] = []
     try:
         await asyncio.gather(*(_join(node, running) for node in nodes))
         for node in nodes:
-            node.process = await _start(node, "node")
+            node.process = await _start(node, node.role)
             supervisors.append(asyncio.create_task(_keep_running(node, say=say), name=f"supervisor of {node.node_id}"))
-        yield nodes
+        yield
     finally:
         for supervisor in supervisors:
             supervisor.cancel()
         await asyncio.gather(*supervisors, return_exceptions=True)
-        await asyncio.gather(*(_stop(node) for node in nodes))
+        await asyncio.gather(*(stop_process(node.process) for node in nodes))
 
 
 async def _keep_running(node: DevNode, *, say: Say) -> None:
@@ -256,7 +257,7 @@ async def _keep_running(node: DevNode, *, say: Say) -> None:
                 f"{RESTART_PAUSE_MAX_S:.0f} s. Last line of {node.log_path}: {_last_line(node.log_path)}"
             )
         await asyncio.sleep(0 if exits == 1 else min(2 ** (exits - 2), RESTART_PAUSE_MAX_S))
-        node.process = await _start(node, "node")
+        node.process = await _start(node, node.role)
 
 
 def _make_release_key(folder: Path) -> None:
@@ -288,8 +289,8 @@ def _write_node(folder: Path, node_id: str, running: RunningServer, hosting: Hos
 async def _join(node: DevNode, running: RunningServer) -> None:
     if (node.config_path.parent / "state" / "identity.json").exists():
         return
-    token = await _token_for(running, node_id=node.node_id)
-    process = await _start(node, "join", stdin=asyncio.subprocess.PIPE)
+    token = await _token_for(running, node_id=node.node_id, role=node.role)
+    process = await _start(node, "join", "--role", node.role, stdin=asyncio.subprocess.PIPE)
     try:
         async with asyncio.timeout(JOIN_S):
             await process.communicate(token.encode())
@@ -300,21 +301,28 @@ async def _join(node: DevNode, running: RunningServer) -> None:
         raise Unavailable(f"{node.node_id} did not join; {node.log_path} says why:\n{_log_tail(node.log_path)}")
 
 
-async def _token_for(running: RunningServer, *, node_id: str) -> str:
+async def _token_for(running: RunningServer, *, node_id: str, role: str) -> str:
     headers = {"authorization": f"Bearer {running.operator_token}"}
     async with httpx.AsyncClient(base_url=running.api_url or "", headers=headers, trust_env=False) as client:
-        answer = await client.post("/v1/tokens", json={"node_id": node_id, "ttl_ms": TOKEN_TTL_MS})
+        answer = await client.post("/v1/tokens", json={"node_id": node_id, "role": role, "ttl_ms": TOKEN_TTL_MS})
     if not answer.is_success:
         raise Unavailable(f"{node_id} got no join token: {answer.text[:500]}")
     return str(answer.json()["token"])
 
 
 async def _start(node: DevNode, *command: str, stdin: int = asyncio.subprocess.DEVNULL) -> asyncio.subprocess.Process:
-    bcd = [sys.executable, "-m", "bettercompute.cli.bcd", *command, "--config", str(node.config_path)]
-    with node.log_path.open("ab") as log:
+    arguments = (*command, "--config", str(node.config_path))
+    return await start_module("bettercompute.cli.bcd", *arguments, log_path=node.log_path, stdin=stdin)
+
+
+async def start_module(
+    module: str, *arguments: str, log_path: Path, stdin: int = asyncio.subprocess.DEVNULL
+) -> asyncio.subprocess.Process:
+    """Run a Python module in a process that ends with this one."""
+    with log_path.open("ab") as log:
         return await asyncio.create_subprocess_exec(
             *(sys.executable, "-I", "-S", "-c", _EXEC_WITH_DEATH_SIGNAL, str(os.getpid())),
-            *bcd,
+            *(sys.executable, "-m", module, *arguments),
             stdin=stdin,
             stdout=log,
             stderr=subprocess.STDOUT,
@@ -323,8 +331,8 @@ async def _start(node: DevNode, *command: str, stdin: int = asyncio.subprocess.D
         )
 
 
-async def _stop(node: DevNode) -> None:
-    process = node.process
+async def stop_process(process: asyncio.subprocess.Process | None) -> None:
+    """Ask a process to end, and kill it if it has not within STOP_S."""
     if process is None or process.returncode is not None:
         return
     with contextlib.suppress(ProcessLookupError):

@@ -1,0 +1,149 @@
+"""The life of a pretend machine: it boots from the network if it gets a script, else from a disk, else tries again.
+
+What it boots is one process, whose id is in the file `pid` of its folder. Killing that process is a power cut: the
+machine loses its memory and starts over. It stays off while its folder has a file `off`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import re
+import uuid
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NoReturn
+
+import httpx
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.metal.boot_file import BOOT_FILE, BootFile
+from bettercompute.metal.boot_script import folder_of
+from bettercompute.server.dev import RESTART_PAUSE_MAX_S, start_module, stop_process
+from bettercompute.testing.rack import programs
+from bettercompute.testing.rack.hardware import PretendMachine
+
+__all__ = ["power_on"]
+
+_POLL_S: Final = 0.5
+_SECTOR_BYTES: Final = 512
+_BOOT_CODE_BYTES: Final = 440
+_BOOT_SIGNATURE: Final = b"\x55\xaa"
+_LOAD: Final = re.compile(r"^(?:kernel|initrd) (\S+) ?([^|\n]*)", re.MULTILINE)
+_PARTITION_START: Final = re.compile(rb"^ +\d+ +(\d+) +\d+ ", re.MULTILINE)
+# As long as the script itself goes on trying.
+_SCRIPT_RETRY_S: Final = 120.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Installed:
+    """What cloud-init would find on a disk."""
+
+    instance_id: str
+    hostname: str
+    join_string: bytes = field(repr=False)
+
+
+async def power_on(machine: PretendMachine, http: httpx.AsyncClient) -> NoReturn:
+    """Run the machine until this is cancelled. The base URL of `http` is the site agent's."""
+    switch = machine.folder / "off"
+    switch.unlink(missing_ok=True)
+    while True:
+        machine.lose_memory()
+        if switch.exists():
+            await asyncio.sleep(_POLL_S)
+        elif (loaded := await _load_ramdisk(machine, http)) is not None:
+            left = await _run_ramdisk(machine, *loaded)
+            if left == "power-off":
+                switch.touch()
+            elif left == "kexec":
+                await _boot_disk(machine)
+        elif not await _boot_disk(machine):
+            await asyncio.sleep(_POLL_S)
+
+
+async def _load_ramdisk(machine: PretendMachine, http: httpx.AsyncClient) -> tuple[BootFile, str] | None:
+    """Fetch the script and all that it names, as iPXE does. Return the boot file and the kernel's command line."""
+
+    async def fetch(url: str) -> httpx.Response:
+        return (await http.get(f"{folder_of(machine.mac_address)}/{url}")).raise_for_status()
+
+    now = asyncio.get_running_loop().time
+    retry_until_s = 0.0
+    while True:
+        try:
+            loads = _LOAD.findall((await fetch(f"script?uuid={machine.read_uuid()}")).text)
+            retry_until_s = retry_until_s or now() + _SCRIPT_RETRY_S
+            files = [(await fetch(url)).content for url, _ in loads]
+        except httpx.HTTPError:
+            if now() > retry_until_s:
+                return None
+            await asyncio.sleep(_POLL_S)
+        else:
+            return BootFile.from_initramfs(files[-1]), loads[0][1].strip()
+
+
+async def _run_ramdisk(machine: PretendMachine, boot: BootFile, command_line: str) -> str:
+    """Run `bcd ramdisk`, and return how it left. Empty: the power was cut."""
+    machine.lose_memory()
+    machine.start_kernel(hostname="ramdisk", machine_id=uuid.uuid4().hex, command_line=command_line)
+    machine.write({BOOT_FILE: boot.encode().decode()})
+    await _run_service(machine, "bettercompute.cli.bcd", "ramdisk", "--root", str(machine.folder))
+    left = machine.folder / "run/left"
+    return left.read_text(encoding="utf-8").strip() if left.exists() else ""
+
+
+async def _boot_disk(machine: PretendMachine) -> bool:
+    """Run the system on the first disk that boots, until it ends. Return False if there is none."""
+    for disk in machine.disks:
+        if _has_boot_code(disk.path) and (installed := await asyncio.to_thread(_read_cidata, disk.path)):
+            # The system's own files cannot lie in the image, which nothing here can mount.
+            machine_id = hashlib.sha256(installed.instance_id.encode()).hexdigest()[:32]
+            home = machine.folder / "systems" / machine_id
+            machine.lose_memory()
+            machine.start_kernel(hostname=installed.hostname, machine_id=machine_id, command_line="root=LABEL=root")
+            home.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (home / "bcd-join").write_bytes(installed.join_string)
+            await _run_service(machine, "bettercompute.testing.rack.system", str(machine.folder), str(home))
+            return True
+    return False
+
+
+def _has_boot_code(disk: Path) -> bool:
+    try:
+        with disk.open("rb") as file:
+            first = file.read(_SECTOR_BYTES)
+    except FileNotFoundError:
+        return False
+    return first.endswith(_BOOT_SIGNATURE) and any(first[:_BOOT_CODE_BYTES])
+
+
+def _read_cidata(disk: Path) -> _Installed | None:
+    """Read the last partition with other programs than those that wrote it. None: it has no credential for bcd."""
+    try:
+        start = max(map(int, _PARTITION_START.findall(programs.run("sgdisk", "--print", disk))), default=0)
+        meta_data, join_string = (
+            programs.run("mcopy", "-i", f"{disk}@@{start * _SECTOR_BYTES}", f"::{name}", "-")
+            for name in ("meta-data", "bcd-join")
+        )
+    except BetterComputeError:
+        return None
+    facts = json.loads(meta_data)
+    return _Installed(instance_id=facts["instance-id"], hostname=facts["local-hostname"], join_string=join_string)
+
+
+async def _run_service(machine: PretendMachine, module: str, *arguments: str) -> None:
+    """Run a module until it succeeds or is killed. One that fails is started again, as init would."""
+    pid_file, pause_s = machine.folder / "pid", _POLL_S
+    while True:
+        process = await start_module(module, *arguments, log_path=machine.folder / "console.log")
+        try:
+            machine.write({pid_file.name: str(process.pid)})
+            if await process.wait() <= 0:
+                return
+        finally:
+            pid_file.unlink(missing_ok=True)
+            await stop_process(process)
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, RESTART_PAUSE_MAX_S)

@@ -1,0 +1,44 @@
+"""The images `ramdisk` and `demo`. They have the form of real ones, but no code in them can run."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from pathlib import Path
+from typing import Final
+
+from bettercompute.testing.rack import programs
+
+__all__ = ["DEMO_BYTES", "write_demo", "write_ramdisk"]
+
+DEMO_BYTES: Final = 16 << 20
+
+_ROOT_START_SECTOR: Final = 2_048
+_ROOT_KIB: Final = 12 << 10
+# Halts the processor.
+_BOOT_CODE: Final = b"\xfa\xf4\xeb\xfd".ljust(440, b"\x90")
+
+
+def write_ramdisk(path: Path) -> None:
+    """Write an archive with the members that `build-ramdisk` gives it."""
+    with tarfile.open(path, "w") as archive:
+        for name in ("kernel", "ramdisk", "undionly.kpxe", "ipxe.efi"):
+            content = f"the {name} of a pretend machine\n".encode()
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+
+
+def write_demo(path: Path) -> None:
+    """Write a qcow2 file with boot code for BIOS, a GPT and a root partition."""
+    raw = path.with_name(f"{path.name}.raw")
+    try:
+        with raw.open("wb") as disk:
+            disk.truncate(DEMO_BYTES)
+        programs.run("sgdisk", f"--new=1:{_ROOT_START_SECTOR}:+{_ROOT_KIB}K", "--typecode=1:8304", raw)
+        programs.run("mkfs.vfat", "-n", "DEMO-ROOT", f"--offset={_ROOT_START_SECTOR}", raw, str(_ROOT_KIB))
+        with raw.open("r+b") as disk:
+            disk.write(_BOOT_CODE)
+        programs.run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", raw, path)
+    finally:
+        raw.unlink(missing_ok=True)

@@ -1,0 +1,160 @@
+"""A rack in the development stack: a site agent without DHCP, a web server for its images, and pretend machines."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import socket
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import httpx
+from starlette.applications import Starlette
+from starlette.routing import Mount
+from starlette.staticfiles import StaticFiles
+
+from bettercompute.errors import Refused
+from bettercompute.pki import durable_files
+from bettercompute.pki.durable_files import LocalFiles
+from bettercompute.pki.identity import ROLE_SITE
+from bettercompute.server.app import RunningServer
+from bettercompute.server.dev import DevNode, DevStack, Say, supervised
+from bettercompute.server.http import HttpServer, listen
+from bettercompute.testing.rack import firmware, images
+from bettercompute.testing.rack.hardware import PretendMachine
+from bettercompute.text.files import toml_string
+
+__all__ = ["Rack", "pretend_rack"]
+
+_AGENT_ID: Final = "site-agent"
+_HTTP_TIMEOUT_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rack:
+    """Machines that are switched on. They are not added: `machines_file` is their supplier's list."""
+
+    agent_id: str
+    machines: list[PretendMachine]
+    machines_file: Path
+
+    def described(self) -> dict[str, object]:
+        """Return the rack's part of the stack's ready line."""
+        return {
+            "machines_file": str(self.machines_file),
+            "machines": [
+                {
+                    "name": machine.name,
+                    "mac": machine.mac_address,
+                    "folder": str(machine.folder),
+                    "disks": [{"serial": disk.serial, "path": str(disk.path)} for disk in machine.disks],
+                }
+                for machine in self.machines
+            ],
+        }
+
+
+@contextlib.asynccontextmanager
+async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterator[Rack]:
+    """Run `count` machines until the block ends. A stack that is started again finds them as it left them."""
+    folder = stack.folder / "rack"
+    machines = [PretendMachine(rack_folder=folder, number=number) for number in range(1, count + 1)]
+    for machine in machines:
+        machine.build()
+    rack = Rack(agent_id=_AGENT_ID, machines=machines, machines_file=folder / "machines.csv")
+    rows = "".join(f"{machine.name},{machine.mac_address},{machine.serial}\n" for machine in machines)
+    rack.machines_file.write_text(f"name,mac,serial\n{rows}", encoding="utf-8")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    async with (
+        _image_server(folder) as images_url,
+        supervised([_write_agent(stack, address=address)], stack.running, say=say),
+        httpx.AsyncClient(base_url=f"http://{address}", timeout=_HTTP_TIMEOUT_S, trust_env=False) as http,
+    ):
+        await _add_images(stack.running, folder / "images", url=images_url, say=say)
+        lives = [asyncio.create_task(_run_machine(machine, http, say=say), name=machine.name) for machine in machines]
+        try:
+            yield rack
+        finally:
+            for life in lives:
+                life.cancel()
+            await asyncio.gather(*lives, return_exceptions=True)
+
+
+async def _run_machine(machine: PretendMachine, http: httpx.AsyncClient, *, say: Say) -> None:
+    try:
+        await firmware.power_on(machine, http)
+    except Exception as error:  # noqa: BLE001 - users edit its files, and the other machines go on
+        say(f"{machine.name} stays off until the stack is started again: {error}")
+
+
+def _write_agent(stack: DevStack, *, address: str) -> DevNode:
+    home = stack.folder / "nodes" / _AGENT_ID
+    home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    agent = DevNode(node_id=_AGENT_ID, config_path=home / "config.toml", log_path=home / "bcd.log", role=ROLE_SITE)
+    config = f"""\
+state_dir = {toml_string(str(home / "state"))}
+volatile_state = true
+gateway_url = ["{stack.running.gateway_url}"]
+
+[reboot]
+allowed = false
+
+[access]
+deny = ["devices"]
+
+[instances]
+runtime = "none"
+
+[logs]
+allow_http = true
+allow_networks = ["127.0.0.1/32", "::1/128"]
+
+[boot]
+listen = "{address}"
+cache_dir = {toml_string(str(home / "cache"))}
+"""
+    agent.config_path.write_text(config, encoding="utf-8")
+    return agent
+
+
+@contextlib.asynccontextmanager
+async def _image_server(folder: Path) -> AsyncIterator[str]:
+    """Serve the folder `images` and yield its URL. It keeps its port if it can, because workflows hold the URL."""
+    files, saved = folder / "images", folder / "images.port"
+    files.mkdir(exist_ok=True)
+    try:
+        listener = listen("127.0.0.1", int(saved.read_bytes()), purpose="images")
+    except (FileNotFoundError, Refused):
+        listener = listen("127.0.0.1", 0, purpose="images")
+    durable_files.replace_file(LocalFiles(), saved, str(listener.getsockname()[1]).encode())
+    server = HttpServer(Starlette(routes=[Mount("/", StaticFiles(directory=files))]), listener=listener)
+    try:
+        yield server.url
+    finally:
+        await server.stop()
+
+
+async def _add_images(running: RunningServer, folder: Path, *, url: str, say: Say) -> None:
+    headers = {"authorization": f"Bearer {running.operator_token}"}
+    async with httpx.AsyncClient(
+        base_url=running.api_url or "", headers=headers, timeout=_HTTP_TIMEOUT_S, trust_env=False
+    ) as api:
+        for name, write, facts in (
+            ("ramdisk", images.write_ramdisk, {"format": "ramdisk"}),
+            ("demo", images.write_demo, {"format": "qcow2", "disk_bytes": images.DEMO_BYTES}),
+        ):
+            path = folder / name
+            if not path.exists():
+                partial = path.with_suffix(".partial")
+                await asyncio.to_thread(write, partial)
+                partial.replace(path)
+            sha256 = hashlib.sha256(path.read_bytes()).hexdigest()
+            answer = await api.post(
+                "/v1/images", json={"name": name, "url": f"{url}/{name}", "sha256": sha256, "replace": True, **facts}
+            )
+            if not answer.is_success:
+                say(f"the image {name} was not added: {answer.text[:500]}")

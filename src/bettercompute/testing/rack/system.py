@@ -1,0 +1,65 @@
+"""The system on a pretend machine's disk: `bcd join` at its first boot, and then `bcd node`.
+
+Its arguments are the machine's folder and the folder of this installation. The process sees the pretend machine in
+place of the host, because its credential works only on that hardware. `node.reboot` ends the process and no more.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from bettercompute.daemon.inventory.host import HostRoot
+from bettercompute.text.files import toml_string
+
+__all__: list[str] = []
+
+
+def _main(*, root: Path, home: Path) -> int:
+    live = HostRoot.live()
+    pretend = replace(live, folder=root, calls=replace(live.calls, nvml=_no_driver))
+    # This must precede the import of the daemon, whose functions take `HostRoot.live` as a default.
+    HostRoot.live = lambda: pretend  # type: ignore[method-assign]  # no option may make a real bcd lie about its host
+    from bettercompute.cli import bcd
+
+    config = home / "config.toml"
+    config.write_text(_config(root=root, home=home), encoding="utf-8")
+    credential = home / "bcd-join"
+    joined = (home / "state" / "identity.json").exists()
+    if not joined and (code := bcd.run(["join", "--config", str(config), "--token-file", str(credential)])):
+        return code
+    credential.unlink()
+    return bcd.run(["node", "--config", str(config)])
+
+
+def _config(*, root: Path, home: Path) -> str:
+    return f"""\
+state_dir = {toml_string(str(home / "state"))}
+volatile_state = true
+
+[host]
+root = {toml_string(str(root))}
+
+[reboot]
+command = ["/bin/sh", "-c", "kill {os.getpid()}"]
+boot_id_file = "/proc/sys/kernel/random/boot_id"
+
+[access]
+user = "root"
+root = true
+deny = ["devices"]
+
+[instances]
+runtime = "none"
+"""
+
+
+def _no_driver() -> None:
+    raise ImportError("a pretend machine has no GPUs")
+
+
+if __name__ == "__main__":
+    sys.modules["rich"] = None  # type: ignore[assignment]  # as in `bcd`: structlog would import it
+    sys.exit(_main(root=Path(sys.argv[1]), home=Path(sys.argv[2])))
