@@ -30,6 +30,7 @@ from bettercompute.world import World
 if TYPE_CHECKING:
     from bettercompute.daemon.access import HostUser
     from bettercompute.daemon.config import DaemonConfig
+    from bettercompute.daemon.ramdisk.machine import Machine
     from bettercompute.daemon.releases import Releases
     from bettercompute.protocol import messages
     from bettercompute.transport.calls import Connection
@@ -272,6 +273,8 @@ class HandlerDependencies:
     """Stores values of the spec as approved. None: this daemon holds no spec."""
     instances: Callable[[], InstanceHost | None] = lambda: None
     """Returns None on a node without a runtime."""
+    machine: Machine | None = None
+    """None: this daemon is no ramdisk."""
 
 
 def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:

@@ -6,9 +6,11 @@ one with a copied image or a swapped board. See docs/joining.md, "Other proofs t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
+from bettercompute.metal.claims import ADDRESSES, IDENTIFIERS
+from bettercompute.metal.claims import difference as difference  # noqa: PLC0414 - attestors call it from here
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
@@ -17,10 +19,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 # applies.
 MAC_ADDRESSES_KEPT = 256
 
-# Values that identify a machine. The machine id and the host name are not among them: reinstalling the OS changes them.
-_IDENTIFIERS = ("dmi_uuid", "serial", "board_serial")
-_ADDRESSES = "mac_addresses"
-FIELDS = (*_IDENTIFIERS, _ADDRESSES)
+FIELDS = (*IDENTIFIERS, ADDRESSES)
 
 
 def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
@@ -35,37 +34,15 @@ def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
 
 def claims_to_store(claims: Mapping[str, Any]) -> dict[str, Any]:
     """Return the claims to store. A long list of hardware addresses is truncated, with a count of those omitted."""
-    left_out = len(claims.get(_ADDRESSES, ())) - MAC_ADDRESSES_KEPT
+    left_out = len(claims.get(ADDRESSES, ())) - MAC_ADDRESSES_KEPT
     if left_out <= 0:
         return dict(claims)
-    return {**claims, _ADDRESSES: claims[_ADDRESSES][:MAC_ADDRESSES_KEPT], f"{_ADDRESSES}_left_out": left_out}
+    return {**claims, ADDRESSES: claims[ADDRESSES][:MAC_ADDRESSES_KEPT], f"{ADDRESSES}_left_out": left_out}
 
 
 def identifying_claims(claims: Mapping[str, Any]) -> dict[str, Any]:
     """Return only the claims that identify a machine."""
     return {name: claims[name] for name in FIELDS if claims.get(name)}
-
-
-def difference(expected: Mapping[str, Any], claimed: Mapping[str, Any]) -> str:
-    """Describe how a machine differs from the expected one, or return "". A missing claim is a difference."""
-    for name in _IDENTIFIERS:
-        if name in expected and _normalize(expected[name]) != _normalize(claimed.get(name, "")):
-            return (
-                f"{name} {str(expected[name])[:80]!a} was expected, and it claims {str(claimed.get(name, ''))[:80]!a}"
-            )
-    if _ADDRESSES in expected and not _normalize_all(expected[_ADDRESSES]) & _normalize_all(
-        claimed.get(_ADDRESSES, ())
-    ):
-        return f"none of its hardware addresses is one of {', '.join(sorted(_normalize_all(expected[_ADDRESSES]))[:4])}"
-    return ""
-
-
-def _normalize(text: object) -> str:
-    return str(text).strip().lower()
-
-
-def _normalize_all(texts: Sequence[object]) -> set[str]:
-    return {_normalize(text) for text in texts}
 
 
 def _storable_text(name: str, text: str) -> str:

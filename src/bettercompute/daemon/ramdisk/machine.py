@@ -1,0 +1,133 @@
+"""The machine that a ramdisk runs on: the guard that a payload must pass, and the only way to its disks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
+from bettercompute.daemon.identity.machine import hardware_claims
+from bettercompute.daemon.inventory import disks as disk_inventory
+from bettercompute.daemon.inventory.host import HostRoot, Unreadable
+from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.metal import claims, disk_choice
+from bettercompute.metal.boot_file import BootFile
+from bettercompute.protocol import messages
+from bettercompute.text.quoting import shown
+
+__all__ = ["FoundDisk", "Machine"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FoundDisk:
+    """A disk as this boot has it. `path` is a block device, or a regular file on a pretend machine."""
+
+    facts: messages.Disk
+    path: Path
+
+    def __str__(self) -> str:
+        return disk_choice.describe(self.facts)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Machine:
+    """One machine in one boot."""
+
+    root: HostRoot
+    boot: BootFile
+    pretend: bool
+    """Its disks are files, and no tool may touch the host's devices, firmware or power."""
+
+    @property
+    def uefi(self) -> bool:
+        """Whether UEFI has booted it, and not a BIOS."""
+        return self.root.exists("sys/firmware/efi")
+
+    def claims(self) -> messages.MachineGuard:
+        """Return what the machine says of itself."""
+        found = hardware_claims(self.root, boot_id="")
+        return messages.MachineGuard(
+            workflow_id=self.boot.workflow_id,
+            uuid=found.dmi_uuid,
+            serial=found.serial,
+            mac_addresses=found.mac_addresses,
+        )
+
+    def check_boot(self, workflow_id: str) -> None:
+        """Fail `wrong-boot` unless this workflow has booted the ramdisk."""
+        if workflow_id != self.boot.workflow_id:
+            raise HandlerFailed(
+                "wrong-boot",
+                f"the command is for the workflow {shown(workflow_id)}, but {self.boot.workflow_id} has booted this "
+                "ramdisk, so nothing was done: begin again",
+            )
+
+    def check(self, guard: messages.MachineGuard) -> None:
+        """Fail `wrong-boot` or `wrong-machine` unless the guard names this boot and fits this machine."""
+        self.check_boot(guard.workflow_id)
+        expected = _claims_of(guard)
+        difference = claims.difference(expected, _claims_of(self.claims())) if expected else "it names no hardware"
+        if difference:
+            raise HandlerFailed(
+                "wrong-machine",
+                f"the command is not for this machine, so nothing was written: {difference}; inspect it again",
+            )
+
+    def disks(self, targets: Sequence[messages.DiskTarget]) -> list[FoundDisk]:
+        """Return the disk of each target. Fail `wrong-disk` unless each is exactly one disk, and a different one."""
+        present = disk_inventory.collect(self.root).disks
+        try:
+            found = [self._found(disk_choice.find(present, target)) for target in targets]
+        except disk_choice.DiskRefused as refusal:
+            raise HandlerFailed(refusal.reason, refusal.message) from None
+        if not found or len({disk.path for disk in found}) < len(found):
+            raise HandlerFailed("wrong-disk", "the command names no disk, or one twice: name each disk once")
+        for disk in found:
+            if not self._is_disk(disk.path):
+                kind = "regular file" if self.pretend else "block device"
+                raise HandlerFailed("wrong-disk", f"{disk.path}, the disk {disk}, is no {kind}: boot the machine again")
+        return found
+
+    def other_disks(self, chosen: Sequence[FoundDisk]) -> list[FoundDisk]:
+        """Return the machine's disks that are not among `chosen`. They may only be read."""
+        taken = {disk.path for disk in chosen}
+        present = [self._found(disk) for disk in disk_inventory.collect(self.root).disks if disk.transport != "md"]
+        return [disk for disk in present if disk.path not in taken and self._is_disk(disk.path)]
+
+    async def release(self, context: HandlerContext, disks: Sequence[FoundDisk]) -> None:
+        """Stop the arrays and mappings that hold these disks, the topmost first."""
+        if self.pretend:
+            return
+        folders = [
+            f"{disk_inventory.BLOCK}/{disk.facts.name}/{partition}"
+            for disk in disks
+            for partition in ("", *(partition.name for partition in disk.facts.partitions))
+        ]
+        for holder in dict.fromkeys(holder for folder in folders for holder in self._holders(folder)):
+            if holder.startswith("md"):
+                await run_tool(context, "mdadm", "--stop", f"/dev/{holder}")
+            else:
+                await run_tool(context, "dmsetup", "remove", f"/dev/{holder}")
+
+    def _holders(self, folder: str) -> Iterator[str]:
+        """Yield the devices above a device or its partitions, each after those above itself."""
+        with contextlib.suppress(Unreadable):
+            for holder in self.root.entries(f"{folder}/holders"):
+                above = f"{disk_inventory.BLOCK}/{holder}"
+                for partition in ("", *(name for name in self.root.entries(above) if name.startswith(holder))):
+                    yield from self._holders(f"{above}/{partition}")
+                yield holder
+
+    def _found(self, facts: messages.Disk) -> FoundDisk:
+        # sysfs writes the slash in a name such as cciss/c0d0 as an exclamation mark.
+        return FoundDisk(facts=facts, path=self.root.folder / "dev" / facts.name.replace("!", "/"))
+
+    def _is_disk(self, path: Path) -> bool:
+        return path.is_file() if self.pretend else path.is_block_device()
+
+
+def _claims_of(guard: messages.MachineGuard) -> dict[str, object]:
+    known = {"dmi_uuid": guard.uuid, "serial": guard.serial, claims.ADDRESSES: list(guard.mac_addresses)}
+    return {name: value for name, value in known.items() if value}
