@@ -1,0 +1,114 @@
+"""What a boot looks for on a disk: the names by which Linux finds volumes, and the loader that UEFI starts.
+
+It reads superblocks and mounts nothing, so a site agent can read an image, and a ramdisk the disks that it must not
+touch.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.metal.partitions import Partition, Read, read_table, uuid_text
+
+__all__ = ["CIDATA", "EFI_LOADER", "loader_partition", "volume_names"]
+
+CIDATA: Final = "CIDATA"
+EFI_LOADER: Final = r"\EFI\BOOT\BOOTX64.EFI"
+
+_FOLDER_ENTRY_BYTES: Final = 32
+_FOLDER_CLUSTERS_MAX: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class _Superblock:
+    """Offsets from the start of a volume."""
+
+    magic: bytes
+    magic_at: int
+    uuid_at: int
+    label_at: int
+    label_bytes: int
+
+
+_SUPERBLOCKS: Final = (
+    _Superblock(b"\x53\xef", magic_at=0x438, uuid_at=0x468, label_at=0x478, label_bytes=16),  # ext2 to ext4
+    _Superblock(b"XFSB", magic_at=0, uuid_at=32, label_at=108, label_bytes=12),
+    _Superblock(b"_BHRfS_M", magic_at=0x10040, uuid_at=0x10020, label_at=0x1012B, label_bytes=256),
+)
+
+
+def volume_names(read: Read) -> set[str]:
+    """Return the names of a disk's volumes as fstab writes them: `LABEL=…`, `UUID=…` and `PARTUUID=…`.
+
+    No root lies on FAT, and many disks have the label `EFI`, so of FAT's labels only cloud-init's counts.
+    """
+    table = read_table(read)
+    partitions = table.partitions if table else ()
+    names = {f"PARTUUID={partition.uuid}" for partition in partitions if partition.uuid}
+    for start_bytes in {0, *(partition.start_bytes for partition in partitions)}:
+        names.update(_file_system_names(_within(read, start_bytes)))
+    return names
+
+
+def loader_partition(read: Read) -> Partition | None:
+    """Return the EFI system partition that has `EFI_LOADER`."""
+    table = read_table(read)
+    for partition in table.partitions if table else ():
+        if partition.efi_system and _fat_has(_within(read, partition.start_bytes), EFI_LOADER):
+            return partition
+    return None
+
+
+def _within(read: Read, start_bytes: int) -> Read:
+    return lambda offset, length: read(start_bytes + offset, length)
+
+
+def _file_system_names(read: Read) -> Iterator[str]:
+    for superblock in _SUPERBLOCKS:
+        if read(superblock.magic_at, len(superblock.magic)) == superblock.magic:
+            if any(uuid := read(superblock.uuid_at, 16)):
+                yield f"UUID={uuid_text(uuid)}"
+            if label := read(superblock.label_at, superblock.label_bytes).partition(b"\0")[0]:
+                yield f"LABEL={label.decode(errors='replace')}"
+    # The label's place in FAT16, in FAT32 and in ISO 9660.
+    if any(read(offset, 11).upper() == CIDATA.encode().ljust(11) for offset in (43, 71, 0x8028)):
+        yield f"LABEL={CIDATA}"
+
+
+def _fat_has(read: Read, path: str) -> bool:
+    """Return whether a FAT file system has a path of short names."""
+    boot_sector = read(0, 48).ljust(48, b"\0")
+    sector_bytes, cluster_sectors, reserved, fats, root_entries, sectors, _, fat_sectors = struct.unpack_from(
+        "<HBHBHHBH", boot_sector, 11
+    )
+    large_sectors, large_fat_sectors, _, cluster = struct.unpack_from("<IIII", boot_sector, 32)
+    if sector_bytes not in {512, 1024, 2048, 4096} or not cluster_sectors:
+        return False
+    cluster_bytes = cluster_sectors * sector_bytes
+    root_at = (reserved + fats * (fat_sectors or large_fat_sectors)) * sector_bytes
+    data_at = root_at + root_entries * _FOLDER_ENTRY_BYTES
+    clusters = ((sectors or large_sectors) * sector_bytes - data_at) // cluster_bytes
+    bits = 32 if not fat_sectors else 16 if clusters >= 4085 else 12
+
+    def folder(cluster: int) -> bytes:
+        content = b""
+        while 2 <= cluster < clusters + 2 and len(content) < _FOLDER_CLUSTERS_MAX * cluster_bytes:
+            content += read(data_at + (cluster - 2) * cluster_bytes, cluster_bytes).ljust(cluster_bytes, b"\0")
+            link = int.from_bytes(read(reserved * sector_bytes + cluster * bits // 8, 4), "little")
+            cluster = (link >> cluster * bits % 8) % (1 << min(bits, 28))
+        return content
+
+    content = folder(cluster) if bits == 32 else read(root_at, data_at - root_at).ljust(data_at - root_at, b"\0")
+    for name in path.split("\\")[1:]:
+        stem, _, extension = name.partition(".")
+        entries = (content[at : at + _FOLDER_ENTRY_BYTES] for at in range(0, len(content), _FOLDER_ENTRY_BYTES))
+        short_name = f"{stem:8}{extension:3}".encode()
+        # Bit 3 marks the volume's label, which may be `EFI` too.
+        entry = next((entry for entry in entries if entry[:11] == short_name and not entry[11] & 8), None)
+        if entry is None:
+            return False
+        content = folder(int.from_bytes(entry[26:28] + (entry[20:22] if bits == 32 else b""), "little"))
+    return True
