@@ -53,6 +53,7 @@ COMMANDS = {
     "commands": LazyCommand(f"{_CLI}.commands:app", "Commands and their results."),
     "spec": LazyCommand(f"{_CLI}.spec:app", "Desired state of nodes."),
     "tunnels": LazyCommand(f"{_CLI}.tunnels:app", "Tunnels into nodes: terminals, programs and ports."),
+    "machines": LazyCommand(f"{_CLI}.machines.commands:app", "Physical machines: inspect, deploy and wipe them."),
     "instances": LazyCommand(
         f"{_CLI}.instances.commands:app",
         "Virtual machines on the fleet's hosts.",

@@ -29,9 +29,9 @@ def confirm(sentence: str) -> None:
         output.fail("not confirmed: nothing was done")
 
 
-def confirm_nodes(sentence: str, count: int) -> None:
+def confirm_nodes(sentence: str, count: int, *, what: str = "nodes") -> None:
     """Say what will happen to `count` nodes, and exit unless that number is typed."""
     output.note(sentence)
-    answer = typer.prompt("Type the number of nodes to continue", default="", show_default=False, err=True)
+    answer = typer.prompt(f"Type the number of {what} to continue", default="", show_default=False, err=True)
     if answer.strip() != str(count):
         output.fail("not confirmed: nothing was done")

@@ -24,14 +24,20 @@ EXIT_INTERRUPTED: Final = 130
 # The long-poll timeout, and the shorter one that keeps live output fresh.
 WAIT_MS: Final = 10_000
 LIVE_WAIT_MS: Final = 500
+STEP_WAIT_MS: Final = 1_000
 
 FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
+# The types of rollouts whose subjects are machines, which go through steps.
+MACHINE_TYPES: Final = frozenset({"inspect", "deploy", "wipe"})
 
 
 class RolloutWatch:
     """Polls a rollout and keeps its latest status."""
 
-    def __init__(self, client: ApiClient, rollout: dict[str, Any], *, live: Live | None = None) -> None:
+    def __init__(
+        self, client: ApiClient, rollout: dict[str, Any], *, live: Live | None = None, steps: bool = False
+    ) -> None:
+        """With `steps`, print each step that a machine reaches."""
         self.rollout = rollout
         self._client = client
         self._live = live
@@ -40,6 +46,9 @@ class RolloutWatch:
         """Maps each command that is not known to have finished to its node."""
         self._ended: set[str] = set()
         self._reported_waiting = False
+        self._shows_steps = steps and rollout["type"] in MACHINE_TYPES
+        self._steps: dict[str, str] = {}
+        """Maps each running machine to the step that was printed last."""
 
     def follow(self, progress: Callable[[str, str], None], *, until: float = math.inf) -> None:
         """Call `progress(node_id, state)` as each node finishes, until the rollout is over or has halted.
@@ -49,6 +58,9 @@ class RolloutWatch:
         self._show_updates(self._nodes(state="running"), progress)
         while not self._has_stopped() and time.monotonic() < until:
             before, interval_ms = self.rollout, LIVE_WAIT_MS if self._live and self._running else WAIT_MS
+            if self._shows_steps and before["nodes"]["running"]:
+                interval_ms = STEP_WAIT_MS
+                self._show_steps()
             left_ms = min(interval_ms, max(0, int(1000 * min(until - time.monotonic(), WAIT_MS))))
             self.rollout = self._get(path_of("rollouts", self._id), since=before["revision"], wait_ms=left_ms)
             changed = self.rollout["revision"] != before["revision"]
@@ -83,6 +95,17 @@ class RolloutWatch:
             if self._running.pop(node["command_id"], None) is not None and self._live is not None:
                 self._live.end(node["command_id"])
             progress(node["node_id"], node["state"])
+
+    def _show_steps(self) -> None:
+        """Print the steps that have changed. They are polled, because a site agent's report changes no revision."""
+        before, self._steps = self._steps, {}
+        names_by_step: dict[str, list[str]] = {}
+        for node in self._nodes(state="running"):
+            step = self._steps[node["node_id"]] = ": ".join(filter(None, (describe_step(node), node["message"])))
+            if step and step != before.get(node["node_id"]):
+                names_by_step.setdefault(step, []).append(node["node_id"])
+        for step, names in names_by_step.items():
+            output.note(output.one_line(f"{fold(names)}: {step}"))
 
     def _report_changes(self, before: dict[str, Any]) -> None:
         """Report an approval or a pause, and how many nodes the rollout waits for."""
@@ -137,9 +160,10 @@ class RolloutOutcome:
 
 def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]:
     """Follow a rollout that this command has begun or resumed, and return its final status. Ctrl-C pauses it."""
-    watch = RolloutWatch(client, rollout, live=None if quiet or not rollout["kind"] else LiveOutput(client))
+    live = None if quiet or not rollout["kind"] else LiveOutput(client)
+    watch = RolloutWatch(client, rollout, live=live, steps=not quiet)
     nodes = rollout["nodes"]
-    title = rollout["kind"] or ", ".join(rollout["sections"])
+    title = rollout["kind"] or ", ".join(rollout["sections"]) or rollout["type"]
     try:
         with signals.termination_interrupts(), RunProgress(nodes["total"], kind=title, quiet=quiet) as progress:
             watch.follow(progress)
@@ -170,6 +194,14 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
         return RolloutOutcome(rollout, commands, sorted(without_command.difference(*unable.values())), unable)
 
     return retry_unavailable(read, until=time.monotonic() + RESTART_S)
+
+
+def describe_step(machine: dict[str, Any]) -> str:
+    """Return a machine's step, and while it boots what it fetched last from its site agent."""
+    step, fetched = machine.get("step") or "", machine.get("boot_step")
+    if not fetched or step not in {"boot", ""}:
+        return step
+    return f"boot, last step {fetched}" + (f" (boot {machine['boots']})" if machine.get("boots", 0) > 1 else "")
 
 
 def resume_hint(rollout: dict[str, Any]) -> str:

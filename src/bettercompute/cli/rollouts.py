@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Annotated, Any, Final
 
@@ -13,7 +14,14 @@ from bettercompute.cli.json_arguments import read_spec_part
 from bettercompute.cli.live_output import RunProgress
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json, Wide
-from bettercompute.cli.rollout_watch import FINAL_STATES, RolloutWatch, follow_own_rollout, resume_hint
+from bettercompute.cli.rollout_watch import (
+    FINAL_STATES,
+    MACHINE_TYPES,
+    RolloutWatch,
+    describe_step,
+    follow_own_rollout,
+    resume_hint,
+)
 from bettercompute.cli.run import RunOptions, begin_rollout, request_body
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import local, relative
@@ -116,13 +124,13 @@ def nodes(
 def watch(rollout: Rollout, api: Api = None, json: Json = False) -> None:
     """Follow a rollout to its end; Ctrl-C only stops watching. Exit code 0 if it has succeeded."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    watcher = RolloutWatch(client, output.run(lambda: client.get(path_of("rollouts", rollout))))
+    watcher = RolloutWatch(client, output.run(lambda: client.get(path_of("rollouts", rollout))), steps=not json)
     counts = watcher.rollout["nodes"]
     with RunProgress(
         counts["waiting"] + counts["running"], kind=_describe_change(watcher.rollout), quiet=json
     ) as progress:
         output.run(lambda: watcher.follow(progress))
-    _finish(client, watcher.rollout, json=json)
+    finish(client, watcher.rollout, json=json)
 
 
 @app.command()
@@ -275,7 +283,7 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
             f"better-compute approve {rollout['rollout_id']}"
         )
     if not detach:
-        _finish(client, output.run(lambda: follow_own_rollout(client, rollout, quiet=json)), json=json)
+        finish(client, output.run(lambda: follow_own_rollout(client, rollout, quiet=json)), json=json)
     elif json:
         output.print_json(rollout)
     else:
@@ -293,12 +301,15 @@ def _change(rollout: str, action: str, body: dict[str, Any], *, api: str | None,
             output.note(f"to follow it: better-compute rollouts watch {status['rollout_id']}")
 
 
-def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
+def finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     """Print a rollout's outcome and its failed nodes, and exit with the matching code."""
+    of_machines = rollout["type"] in MACHINE_TYPES
+    machines = output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes") if of_machines else ())
     if json:
-        output.print_json(rollout)
+        output.print_json(rollout | {"machines": list(machines)} if of_machines else rollout)
     else:
         _print(client, rollout)
+        _print_differences(machines)
         _print_reasons(client, rollout, state="skipped", style="yellow")
         _print_reasons(client, rollout, state="failed", style="red")
     if rollout["state"] != "succeeded":
@@ -308,6 +319,13 @@ def _finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
         # A pin is an operator's decision. A node that is unable to upgrade stays behind against the operator's will.
         if unable := [node["node_id"] for node in skipped if node["reason"].endswith("unsupported")]:
             output.fail(f"{fold(unable)} cannot take {rollout['version']}: mend the cause there, and upgrade again")
+
+
+def _print_differences(machines: Iterable[dict[str, Any]]) -> None:
+    """Print how the hardware of each machine differs from its previous inspection."""
+    for node in machines:
+        for difference in node["differences"]:
+            output.console.print(output.one_line(f"{node['node_id']}: {difference}"), style="yellow", markup=False)
 
 
 def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:
@@ -389,6 +407,8 @@ def _ordinal(number: int) -> str:
 
 
 def _describe_change(rollout: dict[str, Any]) -> str:
+    if rollout["type"] in MACHINE_TYPES:
+        return str(rollout["type"])
     if rollout["version"]:
         return f"upgrade to {rollout['version']}"
     return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}"
@@ -401,4 +421,5 @@ def _done(rollout: dict[str, Any]) -> int:
 def _describe_reason(node: dict[str, Any]) -> str:
     if node["message"].startswith(f"{node['reason']} by "):
         return str(node["message"])
-    return ": ".join(part for part in (node["reason"], node["message"]) if part)
+    step = describe_step(node) if node["state"] == "running" else ""
+    return ": ".join(part for part in (step, node["reason"], node["message"]) if part)

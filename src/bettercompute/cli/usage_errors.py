@@ -41,6 +41,7 @@ _LISTED_BY: Final[Mapping[str, str]] = {
     "gateway_id": "gateway list",
     "token_id": "token list",
     "instance": "instances list",
+    "machine": "machines list",
 }
 
 

@@ -1,4 +1,4 @@
-"""Read the files of `--ssh-key` and `--user-data` as people save them.
+"""Read the files of `--ssh-key`, `--user-data` and `--network-config` as people save them.
 
 A file that is given by mistake may be a private key. So nothing but public keys is sent, and no error quotes a file.
 """
@@ -25,6 +25,7 @@ _GZIP: Final = b"\x1f\x8b"
 _CLOUD_INIT: Final = re.compile(
     r"\s*(#!|#cloud-|#include|#part-handler|## *template: *jinja|content-type:|mime-version:|from )", re.IGNORECASE
 )
+_NETWORK_VERSION: Final = re.compile(r"""^[^#\n]*\bversion["']? *: *["']?[12]\b""", re.MULTILINE)
 
 _PRIVATE: Final = re.compile(r"BEGIN [A-Z0-9 ]*PRIVATE KEY|PuTTY-User-Key-File")
 _KEY_TYPE: Final = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+"
@@ -41,7 +42,7 @@ def read_ssh_keys(values: Sequence[str] | None) -> list[str] | None:
     for value in values or ():
         is_text = "\n" in value or _PRIVATE.search(value) or re.match(rf"\s*{_KEY_TYPE}\s", value)
         try:
-            keys += parse_ssh_keys(value if is_text else files.decode(_read(value)))
+            keys += parse_ssh_keys(value if is_text else files.decode(read_bytes(value)))
         except ValueError as error:
             raise typer.BadParameter(f"--ssh-key{'' if is_text else f' {value}'}: {error}") from None
     return list(dict.fromkeys(keys)) or None
@@ -121,7 +122,7 @@ def read_user_data(value: str | None) -> str | None:
     if "\n" in value:
         raise typer.BadParameter("--user-data takes the name of a file, not its text; - reads standard input")
     try:
-        data = _read(value)
+        data = read_bytes(value)
         if not data.startswith(_GZIP):
             data = _user_data_text(files.decode(data)).encode()
     except ValueError as error:
@@ -146,7 +147,36 @@ def _user_data_text(text: str) -> str:
     return text.lstrip()
 
 
-def _read(name: str) -> bytes:
+def read_network_config(value: str | None) -> str | None:
+    """Return the file of `--network-config`. Refuse what would leave a deployed machine without a network."""
+    if value is None:
+        return None
+    try:
+        text = files.decode(read_bytes(value))
+        _check_network_config(text)
+    except ValueError as error:
+        raise typer.BadParameter(f"--network-config {value}: {error}") from None
+    return text
+
+
+def _check_network_config(text: str) -> None:
+    # JSON is YAML too, but cloud-init's parser refuses tabs in both.
+    for number, line in enumerate(text.split("\n"), start=1):
+        content = re.sub(r"(^|\s)#.*", "", line)
+        if "\t" in content:
+            raise ValueError(f"line {number} has a tab, which cloud-init's YAML forbids: use spaces")
+        if content.startswith("```"):
+            raise ValueError(f"line {number} is a Markdown code fence: remove it")
+        if odd := next((letter for letter in content if not letter.isascii() and not letter.isalnum()), ""):
+            raise ValueError(
+                f"line {number} has U+{ord(odd):04X}, a typographic quote, dash or space: write a plain one"
+            )
+    if not _NETWORK_VERSION.search(text):
+        raise ValueError("it is not a network configuration of cloud-init: it lacks `version: 2` or `version: 1`")
+
+
+def read_bytes(name: str) -> bytes:
+    """Return a file of at most 1 MiB, or standard input for `-`. Raises `ValueError` with the cause."""
     path = Path(name)
     try:
         if name == "-":

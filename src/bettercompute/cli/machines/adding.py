@@ -1,0 +1,156 @@
+"""`better-compute machines add`: one machine from options, or many from a supplier's list."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances.guest_files import read_bytes
+from bettercompute.cli.node_names import fold
+from bettercompute.cli.options import Api, Json
+from bettercompute.text import files
+from bettercompute.text.quoting import shown
+
+__all__ = ["add"]
+
+# How .xlsx and .ods files begin, and .xls files.
+_WORKBOOKS: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+
+
+def add(
+    name: Annotated[str | None, typer.Argument(help="Its name, which its node gets too.")] = None,
+    mac: Annotated[str | None, typer.Option(metavar="ADDRESS", help="Of the network port that it boots from.")] = None,
+    file: Annotated[
+        str | None, typer.Option("--file", metavar="FILE", help="Instead of NAME: a list as CSV; - is standard input.")
+    ] = None,
+    columns: Annotated[
+        list[str] | None,
+        typer.Option("--column", metavar="TITLE=COLUMN", help="Rename a column of the list; may be repeated."),
+    ] = None,
+    site: Annotated[str | None, typer.Option(help="Its site. Default: the only one with a site agent.")] = None,
+    agent: Annotated[str | None, typer.Option(help="Its site agent. Default: the only one of its site.")] = None,
+    labels: Annotated[
+        list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Its node inherits it; may be repeated.")
+    ] = None,
+    variables: Annotated[
+        list[str] | None,
+        typer.Option("--var", metavar="KEY=VALUE", help="Replaces ${KEY} in --network-config; may be repeated."),
+    ] = None,
+    serial: Annotated[str | None, typer.Option(help="Its serial number. No machine with another is written.")] = None,
+    bmc: Annotated[str | None, typer.Option(metavar="ADDRESS", help="Its BMC. It is stored, but not yet used.")] = None,
+    bmc_user: Annotated[str | None, typer.Option(help="The account on its BMC.")] = None,
+    bmc_password_file: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Holds that account's password; - is standard input.")
+    ] = None,
+    replace_passwords: Annotated[
+        bool, typer.Option("--replace-passwords", help="Replace the passwords that are stored already.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the machines and store nothing.")] = False,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Add machines, or update them. Nothing boots until `machines inspect`.
+
+    A list has the columns name and mac, and may have serial, site, agent, bmc, bmc_user, bmc_password, label.KEY and
+    var.KEY. One bad row refuses all of it. --site, --agent, --label, --var and --bmc-user fill its empty cells.
+
+    \b
+    Examples:
+      better-compute machines add rack7-u12 --mac 52:54:00:12:34:56 --label rack=7
+      better-compute machines add --file delivery.csv --column 'Host=name' --column 'NIC1 MAC=mac'
+    """
+    # Imported lazily: it pulls in cryptography, which the other commands do not need.
+    from bettercompute.metal.machine_list import parse_mac, variable_name
+
+    own = {"name": name, "mac": mac, "serial": serial, "bmc": bmc}
+    if file is not None and any(value is not None for value in own.values()):
+        raise typer.BadParameter("with --file the list names the machines: leave NAME, --mac, --serial and --bmc out")
+    if file is None and (name is None or mac is None or columns):
+        raise typer.BadParameter("give a NAME and its --mac, or a list with --file; --column is for a list")
+    if file == "-" == bmc_password_file:
+        raise typer.BadParameter("only one of --file and --bmc-password-file can be standard input")
+    shared = {"site": site, "agent": agent, "bmc_user": bmc_user, "bmc_password": _password(bmc_password_file)}
+    shared_labels = _pairs(labels, option="--label", example="rack=7")
+    shared_variables = {
+        variable_name(key): value for key, value in _pairs(variables, option="--var", example="ip=192.0.2.7").items()
+    }
+    if file is None:
+        rows = [own | {"name": str(name).strip().lower(), "mac": parse_mac(str(mac))}]
+    else:
+        rows = _read_list(file, columns or ())
+    machines = [
+        _filled(shared)
+        | _filled(row)
+        | _filled({"labels": shared_labels | row.get("labels", {})})
+        | _filled({"variables": shared_variables | row.get("variables", {})})
+        for row in rows
+    ]
+    request = {"machines": machines, "replace_passwords": replace_passwords, "dry_run": dry_run}
+    answer = ApiClient.from_environment(api).post("/v1/machines", request)
+    if json:
+        output.print_json(answer)
+        return
+    for outcome in ("added", "updated", "unchanged"):
+        if answer[outcome]:
+            output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
+    if answer["added"] and not dry_run:
+        output.note(f"next: better-compute machines inspect '{fold(answer['added']).replace(', ', ',')}'")
+
+
+def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the rows of a list, or print every fault and exit. Columns that are not read never leave this host."""
+    from bettercompute.metal import machine_list
+
+    renamed = {}
+    for text in columns:
+        title, separator, target = text.rpartition("=")
+        if not (separator and title.strip()):
+            raise typer.BadParameter(f"--column {shown(text)} is not TITLE=COLUMN: write it like 'NIC1 MAC=mac'")
+        renamed[title] = target.strip()
+    try:
+        data = read_bytes(file)
+        if data.startswith(_WORKBOOKS):
+            raise typer.BadParameter(f"--file {file}: it is a workbook or an archive: save the sheet as CSV UTF-8")
+        found = machine_list.read(files.decode(data), columns=renamed)
+    except ValueError as error:
+        raise typer.BadParameter(f"--file {file}: {error}") from None
+    if found.ignored_columns:
+        output.note(f"columns that are not read: {', '.join(map(shown, found.ignored_columns))}")
+    for fault in found.faults:
+        output.print_error(f"{file}: {fault}")
+    if found.faults:
+        output.note("nothing was added")
+        raise typer.Exit(output.EXIT_USAGE)
+    return [asdict(row) | {"line": None} for row in found.rows]
+
+
+def _password(file: str | None) -> str | None:
+    if file is None:
+        return None
+    try:
+        password = files.decode(read_bytes(file)).strip("\n")
+    except ValueError as error:
+        raise typer.BadParameter(f"--bmc-password-file {file}: {error}") from None
+    if not password or "\n" in password:
+        raise typer.BadParameter(f"--bmc-password-file {file}: it must have one line, which is the password")
+    return password
+
+
+def _pairs(texts: Sequence[str] | None, *, option: str, example: str) -> dict[str, str]:
+    pairs = {}
+    for text in texts or ():
+        key, separator, value = text.partition("=")
+        if not (key and separator):
+            raise typer.BadParameter(f"{option} {shown(text)} is not KEY=VALUE: write it like {example}")
+        pairs[key] = value
+    return pairs
+
+
+def _filled(fields: dict[str, Any]) -> dict[str, Any]:
+    """Leave the empty fields out, so that a machine that is added again keeps what is stored."""
+    return {name: value for name, value in fields.items() if value}

@@ -1,0 +1,220 @@
+"""`better-compute machines`: physical machines, from the supplier's list to a connected node. See docs/metal.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any
+
+import typer
+
+from bettercompute.cli import confirmation, output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances.changes import remove_each, send_each
+from bettercompute.cli.instances.options import expand
+from bettercompute.cli.machines import adding, workflows
+from bettercompute.cli.node_names import fold
+from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.rollout_watch import describe_step
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import dated, local, relative
+from bettercompute.text.quantities import format_size
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="Physical machines: inspect, deploy and wipe them.")
+
+_Machine = Annotated[str, typer.Argument(help="Its name.")]
+_Machines = Annotated[list[str], typer.Argument(help="One name, several, or rack7-u[1-40].")]
+
+app.command()(adding.add)
+
+
+@app.command("list")
+def list_machines(
+    unknown: Annotated[
+        bool, typer.Option("--unknown", help="List what tried to boot from the network and was never added.")
+    ] = False,
+    selector: Annotated[str | None, typer.Option(help="Only those with these labels: rack=7.")] = None,
+    site: Annotated[str | None, typer.Option(help="Only those of this site.")] = None,
+    state: Annotated[str | None, typer.Option(help="Only these: new, inspected, deployed, wiped or failed.")] = None,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+) -> None:
+    """List machines with their state, their step, and what they fetched last from the site agent."""
+    if unknown and (selector, state) != (None, None):
+        raise typer.BadParameter("unknown machines have no labels and no state: leave --selector and --state out")
+    client = ApiClient.from_environment(api)
+    found: Iterable[dict[str, Any]] = (
+        (machine for machine in client.pages("/v1/unknown-machines") if site in {None, machine["site"]})
+        if unknown
+        else client.pages("/v1/machines", selector=selector, site=site, state=state)
+    )
+    if json:
+        for machine in found:
+            output.print_json(machine)
+    elif unknown:
+        _print_unknown(found, wide=wide)
+    else:
+        _print_machines(found, wide=wide, filtered=(selector, site, state) != (None,) * 3)
+
+
+def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered: bool) -> None:
+    output.print_table(
+        (
+            "name",
+            "mac",
+            "site",
+            Column(name="state", state=True),
+            "image",
+            Column(name="node", state=True),
+            "step",
+            "boot_step",
+            "reason",
+            Column(name="labels", text=True),
+        ),
+        (
+            (
+                machine["name"],
+                machine["mac"],
+                machine["site"],
+                machine["state"],
+                machine["image"],
+                "ramdisk" if machine["in_ramdisk"] else machine["node_state"],
+                machine["step"],
+                machine["boot_step"],
+                (machine["workflow"] or {}).get("reason"),
+                _pairs(machine["labels"]),
+            )
+            for machine in machines
+        ),
+        order=("name", "state", "step", "boot_step", "reason", "node", "mac", "image", "site", "labels"),
+        wide=wide,
+        empty="no machine matches" if filtered else "no machines: `better-compute machines add --file LIST` adds them",
+    )
+
+
+def _print_unknown(machines: Iterable[dict[str, Any]], *, wide: bool) -> None:
+    output.print_table(
+        ("mac", "uuid", "firmware", "site", "agent", Column(name="seen", show=relative)),
+        (
+            [machine[name] for name in ("mac", "uuid", "firmware", "site", "agent", "last_seen_at")]
+            for machine in machines
+        ),
+        order=("mac", "seen", "uuid", "site", "firmware", "agent"),
+        wide=wide,
+        empty="no site agent has heard an unknown machine: switch one on, and let it boot from the network",
+    )
+
+
+@app.command()
+def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
+    """Show a machine with its hardware, the serials of its disks, and its last workflow."""
+    found = ApiClient.from_environment(api).get(path_of("machines", machine.lower()))
+    if json:
+        output.print_json(found)
+        return
+    output.print_facts(
+        {
+            "machine": found["name"],
+            "state": found["state"],
+            "image": found["image"],
+            "node": found["node_state"],
+            "ramdisk": f"{found['ramdisk_node']} (connected)" if found["in_ramdisk"] else None,
+            "site": found["site"],
+            "agent": found["agent"],
+            "mac": found["mac"],
+            "serial": found["serial"],
+            "bmc": found["bmc"],
+            "bmc user": found["bmc_user"],
+            "labels": _pairs(found["labels"]),
+            "variables": _pairs(found["variables"]),
+        }
+    )
+    output.print_facts(
+        {
+            "inspected": dated(found["inspected_at"]) or f"never: better-compute machines inspect {found['name']}",
+            "uuid": found["uuid"],
+            "firmware": found["firmware"],
+            "disks": "\n".join(map(_describe_disk, found["disks"])),
+        },
+        title="hardware",
+    )
+    if workflow := found["workflow"]:
+        output.print_facts(
+            {
+                "state": workflow["state"],
+                "step": describe_step(found),
+                "reason": ": ".join(filter(None, (workflow["reason"], workflow["message"]))),
+                "changed": "\n".join(workflow["differences"]),
+                "rollout": workflow["rollout_id"],
+            },
+            title=workflow["type"],
+        )
+
+
+def _describe_disk(disk: dict[str, Any]) -> str:
+    words = (format_size(disk["size_bytes"]), disk["transport"], disk["model"], "removable" * disk["removable"])
+    return output.one_line("  ".join(filter(None, (disk["serial"] or disk["wwn"] or "(no serial)", *words))))
+
+
+def _pairs(values: Mapping[str, str]) -> str:
+    return ",".join(f"{key}={value}" for key, value in sorted(values.items()))
+
+
+app.command()(workflows.inspect)
+app.command()(workflows.deploy)
+app.command()(workflows.wipe)
+
+
+@app.command()
+def cancel(machine: _Machines, api: Api = None, json: Json = False) -> None:
+    """Cancel the workflow of machines that have not begun to write. Their old systems boot again."""
+    client = ApiClient.from_environment(api)
+    names = expand(name.lower() for name in machine)
+    sent, exit_code = send_each(names, lambda name: (name, client.post(path_of("machines", name, "cancel"), {})))
+    for name, answer in sent:
+        if json:
+            output.print_json(answer)
+        else:
+            output.console.print(f"{name}: cancelled")
+    if exit_code:
+        raise typer.Exit(exit_code)
+
+
+@app.command()
+def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List the wipes of a machine, also of one that was removed. --json has the signatures."""
+    records = ApiClient.from_environment(api).pages(path_of("machines", machine.lower(), "erasures"))
+    if json:
+        for record in records:
+            output.print_json(record)
+        return
+    output.print_table(
+        (Column(name="ended", show=local), "level", "disk", "model", "method", "by", "signature"),
+        (
+            (
+                record["ended_at"],
+                record["level"],
+                disk["serial"] or disk["wwn"],
+                disk["model"],
+                disk["method"],
+                record["asked_by"],
+                "verified" if record["verified"] else "INVALID",
+            )
+            for record in records
+            for disk in record["disks"]
+        ),
+        order=("ended", "disk", "level", "signature", "method", "by", "model"),
+        wide=wide,
+        empty=f"no wipe of {machine} is recorded",
+    )
+
+
+@app.command()
+def remove(machine: _Machines, yes: confirmation.Yes = False, api: Api = None, json: Json = False) -> None:
+    """Remove machines from the list. Their disks, their nodes and the records of their wipes remain."""
+    names = expand(name.lower() for name in machine)
+    if confirmation.should_prompt(yes=yes):
+        confirmation.confirm(f"the inspection, variables and BMC password of {fold(names)} will be deleted")
+    remove_each(ApiClient.from_environment(api), "machines", names, json=json)

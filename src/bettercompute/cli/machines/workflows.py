@@ -1,0 +1,369 @@
+"""`better-compute machines inspect`, `deploy` and `wipe`: show the plan, ask, begin a rollout and follow it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import confirmation, node_names, output, rollouts
+from bettercompute.cli.batch_run import RESTART_S, retry_unavailable
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances import guest_files
+from bettercompute.cli.instances.options import SshKeys, UserData, given
+from bettercompute.cli.options import Api, Json
+from bettercompute.cli.rollout_watch import follow_own_rollout
+from bettercompute.system import system_world
+from bettercompute.text.quantities import format_size
+
+__all__ = ["deploy", "inspect", "wipe"]
+
+_PATH: Final = "/v1/rollouts/machines"
+_LEVELS: Final = "signatures|clear|purge"
+
+_Names = Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="One, several, or rack7-u[1-40].")]
+_Selector = Annotated[str | None, typer.Option("--selector", help="The machines with these labels: rack=7,site=fra.")]
+_All = Annotated[bool, typer.Option("--all", help="Every machine.")]
+_Interrupt = Annotated[
+    bool, typer.Option("--interrupt", help="Also take machines that are in use. Without it they are left alone.")
+]
+_AtOnce = Annotated[str | None, typer.Option(metavar="N|P%", help="At most this many machines at once. Default: 10.")]
+_Failures = Annotated[
+    str | None,
+    typer.Option(metavar="N|P%", help="Halt when more machines than this have failed. Default: 0; inspect goes on."),
+]
+_Canary = Annotated[
+    str | None, typer.Option(metavar="N|P%|LABELS", help="These go first. If one fails, the others do not start.")
+]
+_Why = Annotated[str | None, typer.Option(help="The reason, for the audit log.")]
+_DryRun = Annotated[bool, typer.Option("--dry-run", help="List the machines and their disks, and change nothing.")]
+_Detach = Annotated[bool, typer.Option("--detach", help="Print the rollout's id and do not wait.")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Options:
+    """The options that the three commands share."""
+
+    names: Sequence[str] | None
+    selector: str | None
+    all_machines: bool
+    interrupt: bool
+    max_concurrency: str | None
+    max_failures: str | None
+    canary: str | None
+    why: str | None
+    dry_run: bool
+    detach: bool
+    yes: bool
+    api: str | None
+    json: bool
+
+
+def inspect(
+    names: _Names = None,
+    selector: _Selector = None,
+    all_machines: _All = False,
+    stay: Annotated[
+        bool, typer.Option("--stay", help="Remain in the ramdisk, where `exec`, `cp` and scripts then run as root.")
+    ] = False,
+    interrupt: _Interrupt = False,
+    max_concurrency: _AtOnce = None,
+    max_failures: _Failures = None,
+    canary: _Canary = None,
+    why: _Why = None,
+    dry_run: _DryRun = False,
+    detach: _Detach = False,
+    yes: confirmation.Yes = False,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Boot machines into the ramdisk and record their hardware. No disk is written.
+
+    \b
+    Examples:
+      better-compute machines inspect --all
+      better-compute machines inspect rack7-u12 --stay --interrupt
+    """
+    options = _Options(
+        names=names,
+        selector=selector,
+        all_machines=all_machines,
+        interrupt=interrupt,
+        max_concurrency=max_concurrency,
+        max_failures=max_failures,
+        canary=canary,
+        why=why,
+        dry_run=dry_run,
+        detach=detach,
+        yes=yes,
+        api=api,
+        json=json,
+    )
+    _run({"action": "inspect", "stay": stay}, options)
+
+
+def deploy(
+    image: Annotated[str, typer.Option(help="As `images list` shows it.")],
+    names: _Names = None,
+    selector: _Selector = None,
+    all_machines: _All = False,
+    disks: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--disk",
+            metavar="SERIAL|smallest|mirror",
+            help="Two serials become a mirror; `mirror` takes the two smallest disks. Default: the only disk.",
+        ),
+    ] = None,
+    wipe_level: Annotated[
+        str | None, typer.Option("--wipe", metavar=_LEVELS, help="Wipe these disks first, and record it.")
+    ] = None,
+    ssh_keys: SshKeys = None,
+    user_data: UserData = None,
+    network_config: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="cloud-init's, with ${name}, ${mac} and variables. Default: DHCP."),
+    ] = None,
+    start: Annotated[
+        str | None, typer.Option(metavar="firmware|kexec", help="kexec skips the self-test. Default: firmware.")
+    ] = None,
+    interrupt: _Interrupt = False,
+    max_concurrency: _AtOnce = None,
+    max_failures: _Failures = None,
+    canary: _Canary = None,
+    why: _Why = None,
+    dry_run: _DryRun = False,
+    detach: _Detach = False,
+    yes: confirmation.Yes = False,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Write an image onto inspected machines, and wait until they are connected nodes.
+
+    \b
+    Examples:
+      better-compute machines deploy --all --image debian-12 --disk smallest --ssh-key ~/.ssh/id_ed25519.pub
+      better-compute machines deploy --selector rack=7 --image debian-12 --disk mirror --network-config bond.yaml
+    """
+    options = _Options(
+        names=names,
+        selector=selector,
+        all_machines=all_machines,
+        interrupt=interrupt,
+        max_concurrency=max_concurrency,
+        max_failures=max_failures,
+        canary=canary,
+        why=why,
+        dry_run=dry_run,
+        detach=detach,
+        yes=yes,
+        api=api,
+        json=json,
+    )
+    if [*(ssh_keys or ()), user_data, network_config].count("-") > 1:
+        raise typer.BadParameter("only one of --ssh-key, --user-data and --network-config can be standard input")
+    work = {
+        "action": "deploy",
+        "image": image,
+        "disks": _disks(disks),
+        "wipe": _choice(wipe_level, option="--wipe", choices=_LEVELS),
+        "ssh_keys": guest_files.read_ssh_keys(ssh_keys),
+        "user_data": guest_files.read_user_data(user_data),
+        "network_config": guest_files.read_network_config(network_config),
+        "start": _choice(start, option="--start", choices="firmware|kexec"),
+    }
+    _run(work, options)
+
+
+def wipe(
+    names: _Names = None,
+    selector: _Selector = None,
+    all_machines: _All = False,
+    disks: Annotated[
+        list[str] | None,
+        typer.Option("--disk", metavar="SERIAL", help="May be repeated. Default: all but removable and USB disks."),
+    ] = None,
+    level: Annotated[
+        str | None,
+        typer.Option(metavar=_LEVELS, help="Only labels, all data, or also what a laboratory finds. Default: clear."),
+    ] = None,
+    interrupt: _Interrupt = False,
+    max_concurrency: _AtOnce = None,
+    max_failures: _Failures = None,
+    canary: _Canary = None,
+    why: _Why = None,
+    dry_run: _DryRun = False,
+    detach: _Detach = False,
+    yes: confirmation.Yes = False,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Erase the disks of inspected machines, and keep a signed record of it.
+
+    \b
+    Examples:
+      better-compute machines wipe rack7-u12 --level purge --interrupt
+    """
+    options = _Options(
+        names=names,
+        selector=selector,
+        all_machines=all_machines,
+        interrupt=interrupt,
+        max_concurrency=max_concurrency,
+        max_failures=max_failures,
+        canary=canary,
+        why=why,
+        dry_run=dry_run,
+        detach=detach,
+        yes=yes,
+        api=api,
+        json=json,
+    )
+    level = _choice(level, option="--level", choices=_LEVELS)
+    _run({"action": "wipe", "disks": _disks(disks), "level": level}, options)
+
+
+def _disks(values: Sequence[str] | None) -> list[str] | None:
+    """Split at commas only, because a serial may contain spaces."""
+    disks = [part.strip() for value in values or () for part in value.split(",")]
+    # An unset shell variable must not turn a wipe of one disk into a wipe of all.
+    if "" in disks:
+        raise typer.BadParameter("--disk is empty: give a serial from `better-compute machines show NAME`")
+    return disks or None
+
+
+def _choice(value: str | None, *, option: str, choices: str) -> str | None:
+    if value is not None and value.lower() not in choices.split("|"):
+        raise typer.BadParameter(f"{option} is one of {choices.replace('|', ', ')}, not {value[:60]!a}")
+    return value and value.lower()
+
+
+def _which(options: _Options) -> dict[str, Any]:
+    try:
+        names = [name for text in options.names or () for name in node_names.unfold(text.lower())]
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    if [bool(names), options.selector is not None, options.all_machines].count(True) != 1:
+        raise typer.BadParameter("name the machines: NAME..., --selector LABELS or --all; one of the three")
+    if names:
+        return {"machines": list(dict.fromkeys(names))}
+    return {"all": True} if options.all_machines else {"selector": options.selector}
+
+
+def _run(work: dict[str, Any], options: _Options) -> None:
+    which = _which(options)
+    pace = {"max_concurrency": options.max_concurrency, "max_failures": options.max_failures, "canary": options.canary}
+    request = given(work | pace | {"interrupt": options.interrupt, "why": options.why})
+    action, client = work["action"], ApiClient.from_environment(options.api)
+    plan = client.post(_PATH, request | which | {"dry_run": True})
+    if options.dry_run:
+        _print_dry_run(plan, action=action, json=options.json)
+        return
+    chosen = [machine for machine in plan["machines"] if not machine["skipped"]]
+    _note_plan(plan["machines"])
+    if not chosen:
+        output.note(f"there is no machine to {action}")
+        return
+    if image := plan["image"]:
+        output.note(_describe_image(image))
+        request["image_sha256"] = image["sha256"]
+    # As in `run`, work that approvers review needs no prompt.
+    if confirmation.should_prompt(yes=options.yes) and not plan["approvals_required"]:
+        _confirm(action, chosen)
+    rollout = _begin(client, request, chosen)
+    rollout_id = rollout["rollout_id"]
+    if rollout["approvals_required"]:
+        output.note(
+            f"APPROVAL_REQUIRED: {output.pluralize(rollout['approvals_required'], 'approver')} must sign before any "
+            f"machine goes down: better-compute approve {rollout_id}"
+        )
+    if not options.detach:
+        rollouts.finish(client, follow_own_rollout(client, rollout, quiet=options.json), json=options.json)
+    elif options.json:
+        output.print_json(rollout)
+    else:
+        output.console.print(rollout_id)
+        output.note(f"to follow it: better-compute rollouts watch {rollout_id}")
+
+
+def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Begin the rollout on the machines and disks that were shown, even if others would be chosen by now."""
+    shown = {name: value for name, value in request.items() if name != "disks"}
+    shown["machines"] = [machine["name"] for machine in chosen]
+    if disks := {machine["name"]: list(map(_disk_name, machine["disks"])) for machine in chosen if machine["disks"]}:
+        shown["disks_by_machine"] = disks
+    key = system_world().ids.uuid7()
+    answer = retry_unavailable(
+        lambda: client.post(_PATH, shown, idempotency_key=key), until=time.monotonic() + RESTART_S
+    )
+    rollout: dict[str, Any] = answer["rollout"]
+    return rollout
+
+
+def _confirm(action: str, chosen: Sequence[dict[str, Any]]) -> None:
+    disks = sum(len(machine["disks"]) for machine in chosen)
+    in_use = [machine["name"] for machine in chosen if machine["in_use"]]
+    losses = [f"destroys the data on {output.pluralize(disks, 'disk')}"] if disks else []
+    losses += [f"interrupts {node_names.fold(in_use)}"] if in_use else []
+    if losses:
+        sentence = f"{action} of {output.pluralize(len(chosen), 'machine')} {' and '.join(losses)}"
+        confirmation.confirm_nodes(sentence, len(chosen), what="machines")
+
+
+def _note_plan(machines: Sequence[dict[str, Any]]) -> None:
+    skipped: dict[str, list[str]] = {}
+    for machine in machines:
+        if machine["skipped"]:
+            skipped.setdefault(_why_skipped(machine), []).append(machine["name"])
+        elif machine["disks"]:
+            output.note(output.one_line(f"{machine['name']}: {_describe_disks(machine)}"))
+    for why, names in skipped.items():
+        output.note(output.one_line(f"{node_names.fold(names)}: {why}"))
+
+
+def _print_dry_run(plan: dict[str, Any], *, action: str, json: bool) -> None:
+    if json:
+        for machine in plan["machines"]:
+            output.print_json(machine)
+        return
+    output.print_table(
+        ("machine", "disks", "note"),
+        (
+            (
+                machine["name"],
+                _describe_disks(machine),
+                _why_skipped(machine) if machine["skipped"] else "in use" if machine["in_use"] else "",
+            )
+            for machine in plan["machines"]
+        ),
+        wide=True,
+        empty="no machines",
+    )
+    if plan["image"]:
+        output.note(_describe_image(plan["image"]))
+    count = output.pluralize(sum(not machine["skipped"] for machine in plan["machines"]), "machine")
+    signers = plan["approvals_required"]
+    approvals = f"; {output.pluralize(signers, 'approver')} would have to sign" if signers else ""
+    output.note(f"{action} would run on {count}; nothing was changed{approvals}")
+
+
+def _why_skipped(machine: dict[str, Any]) -> str:
+    return f"skipped, {machine['skipped']}: {machine['message']}"
+
+
+def _describe_image(image: dict[str, Any]) -> str:
+    return output.one_line(f"image {image['name']}, SHA-256 {image['sha256'][:12]}, added by {image['created_by']}")
+
+
+def _describe_disks(machine: dict[str, Any]) -> str:
+    return ", ".join(
+        f"{_disk_name(disk)} ({' '.join(filter(None, (format_size(disk['size_bytes']), disk['model'])))})"
+        for disk in machine["disks"]
+    )
+
+
+def _disk_name(disk: dict[str, Any]) -> str:
+    return str(disk["serial"] or disk["wwn"])
