@@ -63,6 +63,8 @@ MAX_INSTANCES = 4_096
 MAX_DEVICES = 256
 # Unknown machines that one site agent reports.
 MAX_DISCOVERED = 1_024
+# Boot entries that one site agent reports.
+MAX_BOOT_LEASES = 5_000
 # Certificates from a leaf to its root, both included.
 MAX_CHAIN_CERTIFICATES = 8
 MAX_CERTIFICATE_BYTES = 16 * KIB

@@ -19,6 +19,7 @@ from math import isfinite
 from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import DecodeError
 
 from bettercompute.protocol import limits, messages
 from bettercompute.protocol.frames import ProtocolCode, ProtocolError, refuse_oversize
@@ -72,6 +73,7 @@ COUNTS: Mapping[str, int] = {
     "NetworkRule.cidrs": limits.MAX_ADDRESSES,
     "SectionState.units": limits.MAX_SPEC_SECTIONS,
     "Signature.certificate_chain": limits.MAX_CHAIN_CERTIFICATES,
+    "SiteStatus.leases": limits.MAX_BOOT_LEASES,
     "StatusReport.conditions": limits.MAX_CONDITIONS,
     "StatusReport.discovered": limits.MAX_DISCOVERED,
     "StatusReport.instances": limits.MAX_INSTANCES,
@@ -182,8 +184,20 @@ def _single_check(name: str, field: FieldDescriptor) -> Check | None:
     if field.type == FieldDescriptor.TYPE_DOUBLE:
         return _check_finite
     if field.type == FieldDescriptor.TYPE_MESSAGE:
-        return _check_message
+        return _check_site_status if name == "StatusReport.site" else _check_message
     return None
+
+
+def _check_site_status(path: Path, packed: messages.PackedMessage) -> None:
+    """Check what is packed, because workflows unpack it and store its texts."""
+    status = messages.site.SiteStatus()
+    try:
+        unpacked = packed.Unpack(status)
+    except DecodeError:
+        unpacked = False
+    if not unpacked:
+        raise ProtocolError(f"{path} does not decode as {status.DESCRIPTOR.full_name}")
+    _check_message(path, status)
 
 
 def _text_check(chars_max: int) -> Check:

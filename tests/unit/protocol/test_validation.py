@@ -281,6 +281,8 @@ def reachable(descriptor, seen):
 def test_every_list_and_byte_string_of_a_daemons_frame_has_a_bound():
     """Builds the checks of every message reachable from AgentFrame: one without a bound is a KeyError here."""
     found = reachable(messages.AttestedReportBody.DESCRIPTOR, reachable(messages.AgentFrame.DESCRIPTOR, {}))
+    del found[messages.PackedMessage.DESCRIPTOR.full_name]  # StatusReport.site is checked as what it holds
+    found = reachable(messages.site.SiteStatus.DESCRIPTOR, found)
     rows = set()
     for descriptor in found.values():
         if descriptor.GetOptions().map_entry or descriptor.name == "AgentFrame":
@@ -289,3 +291,25 @@ def test_every_list_and_byte_string_of_a_daemons_frame_has_a_bound():
         rows |= {f"{descriptor.name}.{field.name}" for field in descriptor.fields}
     unused = (set(validation.COUNTS) | set(validation.EXACT_BYTES) | set(validation.MAX_FIELD_BYTES)) - rows
     assert not unused
+
+
+def site_report(*leases):
+    report = messages.StatusReport()
+    report.site.Pack(messages.site.SiteStatus(leases=leases))
+    return messages.AgentFrame(status=report)
+
+
+def test_the_status_of_a_site_agent_is_checked_inside_its_packing():
+    lease = {"mac_address": "52:54:00:00:00:01", "last_step": "kernel", "at_ms": 5}
+    validation.validate_for_store(site_report(*[lease] * limits.MAX_BOOT_LEASES))
+    garbled, foreign = site_report(), site_report()
+    garbled.status.site.value = b"\xff"
+    foreign.status.site.Pack(messages.site.SiteSpec())
+    for frame, said in (
+        (site_report(*[lease] * (limits.MAX_BOOT_LEASES + 1)), "StatusReport.site.leases has 5001 entries"),
+        (site_report(lease | {"last_step": "a\0"}), "last_step contains a NUL"),
+        (garbled, "StatusReport.site does not decode"),
+        (foreign, "StatusReport.site does not decode"),
+    ):
+        with pytest.raises(ProtocolError, match=said):
+            validation.validate_for_store(frame)
