@@ -1,0 +1,157 @@
+"""Wipe disks, and believe it only after reading back: marks are written first, and must be gone afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, TypeVar
+
+from bettercompute.daemon.blocking import BlockingCalls
+from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
+from bettercompute.daemon.ramdisk.erase_methods import Method, choose_method
+from bettercompute.daemon.ramdisk.machine import FoundDisk, Machine
+from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.daemon.tasks import run_all
+from bettercompute.protocol import messages
+from bettercompute.world import Ids
+
+__all__ = ["wipe"]
+
+_LEVELS: Final = (messages.WIPE_LEVEL_SIGNATURES, messages.WIPE_LEVEL_CLEAR, messages.WIPE_LEVEL_PURGE)
+_MARKS: Final = 64
+_MARK_BYTES: Final = 4_096
+# The furthest label from an end is the last spare header of LUKS2, 4 MiB from the start.
+_END_BYTES: Final = 5 << 20
+
+_T = TypeVar("_T")
+
+
+async def wipe(context: HandlerContext, machine: Machine, payload: messages.DiskWipePayload) -> messages.DiskWipeResult:
+    """Wipe all disks of the payload at once. None is changed unless each has a method for the level."""
+    machine.check(payload.machine)
+    if payload.level not in _LEVELS:
+        raise HandlerFailed("erase-not-supported", f"this ramdisk does not know the level {payload.level}: rebuild it")
+    disks = machine.disks(payload.disks)
+    spared = machine.other_disks(disks)
+    drives: dict[str, tuple[Method, list[FoundDisk]]] = {}
+    for disk in disks:
+        method = await choose_method(context, machine, disk, level=payload.level, spared=spared)
+        drive = disk.facts.serial if method.whole_drive and disk.facts.serial else str(disk.path)
+        drives.setdefault(drive, (method, []))[1].append(disk)
+    await machine.release(context, disks)
+
+    wiped: dict[str, messages.WipedDisk] = {}
+    failures: list[str] = []
+
+    async def wipe_drive(method: Method, members: Sequence[FoundDisk]) -> None:
+        began_ms = context.world.clock.monotonic_ms()
+        # One bad disk does not stop the others: an erase that is cut may leave its disk locked.
+        try:
+            await _erase(context, method, members, marked=payload.level != messages.WIPE_LEVEL_SIGNATURES)
+        except (HandlerFailed, OSError) as error:
+            why = error.message if isinstance(error, HandlerFailed) else error.strerror
+            failures.append(f"{members[0]} was not erased by {method.name}: {why}")
+            return
+        for disk in members:
+            wiped[disk.facts.name] = _record(disk, method, context.world.clock.monotonic_ms() - began_ms)
+        await context.progress(f"{len(wiped)} of {len(disks)} disks are wiped")
+
+    await context.progress(f"0 of {len(disks)} disks are wiped")
+    await run_all(*(wipe_drive(*drive) for drive in drives.values()))
+    if failures:
+        raise HandlerFailed("erase-failed", f"{'; '.join(sorted(failures))}; wipe again, or destroy the disk")
+    return messages.DiskWipeResult(
+        machine=machine.claims(), level=payload.level, disks=[wiped[disk.facts.name] for disk in disks]
+    )
+
+
+async def _erase(context: HandlerContext, method: Method, disks: Sequence[FoundDisk], *, marked: bool) -> None:
+    if method.unlock is not None:
+        await method.unlock()
+    marks = [_draw_marks(disk.facts.size_bytes, context.world.ids) if marked else {} for disk in disks]
+    for disk, its_marks in zip(disks, marks, strict=True):
+        await _in_thread(_prepare, disk, its_marks)
+    await method.run()
+    for disk, its_marks in zip(disks, marks, strict=True):
+        if left := await _in_thread(_count_left, disk, its_marks, method.leaves_zeroes):
+            raise HandlerFailed("erase-failed", f"it reports success, but {left} of {len(its_marks)} marks are left")
+        if not marked and (labels := await run_tool(context, "wipefs", "--noheadings", "--output", "TYPE", disk.path)):
+            raise HandlerFailed("erase-failed", f"it still has the label of {labels.split()[0]}")
+
+
+def _draw_marks(size_bytes: int, ids: Ids) -> dict[int, bytes]:
+    """Return random blocks by their offsets: one in each 64th of the disk, so that no large part goes unchecked."""
+    blocks = size_bytes // _MARK_BYTES
+    share = max(blocks // _MARKS, 1)
+    return {
+        (first + int.from_bytes(ids.random_bytes(8)) % share) * _MARK_BYTES: ids.random_bytes(_MARK_BYTES)
+        for first in range(0, blocks, share)[:_MARKS]
+    }
+
+
+def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
+    """Zero both ends of the disk and of each partition, so that a wipe that is cut leaves nothing that boots."""
+    extents = [(0, disk.facts.size_bytes), *((part.start_bytes, part.size_bytes) for part in disk.facts.partitions)]
+    with _opened(disk, os.O_WRONLY) as descriptor:
+        for start, size in extents:
+            end = min(start + size, disk.facts.size_bytes)
+            zeroes = bytes(max(min(_END_BYTES, end - start), 0))
+            _write(descriptor, zeroes, start)
+            _write(descriptor, zeroes, end - len(zeroes))
+        for offset, mark in marks.items():
+            _write(descriptor, mark, offset)
+        os.fsync(descriptor)
+    # On a disk that drops writes, missing marks would prove nothing.
+    if _read(disk, marks) != marks:
+        raise HandlerFailed("erase-failed", "it does not keep what is written to it")
+
+
+def _count_left(disk: FoundDisk, marks: Mapping[int, bytes], zeroes: bool) -> int:
+    found = _read(disk, marks)
+    return sum(any(found[offset]) if zeroes else found[offset] == mark for offset, mark in marks.items())
+
+
+def _read(disk: FoundDisk, marks: Mapping[int, bytes]) -> dict[int, bytes]:
+    with _opened(disk, os.O_RDONLY) as descriptor:
+        # The disk must answer, not the kernel's cache.
+        os.fsync(descriptor)
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        found = {offset: os.pread(descriptor, _MARK_BYTES, offset) for offset in marks}
+    if any(len(block) < _MARK_BYTES for block in found.values()):
+        raise HandlerFailed("erase-failed", "it has become smaller")
+    return found
+
+
+def _write(descriptor: int, data: bytes, offset: int) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.pwrite(descriptor, rest, offset + len(data) - len(rest)) :]
+
+
+@contextlib.contextmanager
+def _opened(disk: FoundDisk, mode: int) -> Iterator[int]:
+    # With O_EXCL, the kernel refuses a block device that is mounted or part of an array.
+    descriptor = os.open(disk.path, mode | os.O_EXCL | os.O_CLOEXEC)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+async def _in_thread(work: Callable[..., _T], *arguments: object) -> _T:
+    """Run `work` in a thread of its own: a machine may have more disks than the daemon's pool has threads."""
+    return await asyncio.get_running_loop().run_in_executor(BlockingCalls(1), work, *arguments)
+
+
+def _record(disk: FoundDisk, method: Method, duration_ms: int) -> messages.WipedDisk:
+    facts = disk.facts
+    return messages.WipedDisk(
+        serial=facts.serial,
+        wwn=facts.wwn,
+        size_bytes=facts.size_bytes,
+        model=facts.model,
+        method=method.name,
+        duration_ms=duration_ms,
+    )
