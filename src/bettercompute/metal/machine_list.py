@@ -93,13 +93,14 @@ class _Header:
 def parse_mac(text: str) -> str:
     """Return a hardware address in lower case with colons. Raises `Refused`, which does not quote the text."""
     groups = re.split(r"[:. \-\u2010-\u2013]", text.strip().lower())
-    # The BSDs and macOS leave out the leading zero of each byte.
-    digits = "".join(group.zfill(2) if group and len(groups) == 6 else group for group in groups)
+    if len(groups) == 6:  # macOS leaves out the leading zero of each byte
+        groups = [group and group.zfill(2) for group in groups]
+    digits = "".join(groups)
     if _EXPONENT.fullmatch(text.strip()):
         cause = _ROUNDED
     elif len(groups) == 1 and digits.isdecimal() and len(digits) < 12:
         cause = f"it has {len(digits)} digits of 12; if a spreadsheet dropped its zeros, format the column as text"
-    elif not re.fullmatch("[0-9a-f]{12}", digits) or (len(groups) < 6 and len(set(map(len, groups))) > 1):
+    elif not re.fullmatch("[0-9a-f]{12}", digits) or set(map(len, groups)) not in ({2}, {4}, {6}, {12}):
         cause = "write 12 hexadecimal digits, like 52:54:00:12:34:56"
     elif int(digits[:2], 16) & 1 or not int(digits, 16):
         cause = "it is zero or a multicast address, which no network card has; look for a typing error"
