@@ -38,7 +38,7 @@ from bettercompute.daemon.status import control
 from bettercompute.daemon.units.telemetry import parse_headers
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
-from bettercompute.metal import dcgm
+from bettercompute.metal import dcgm, machine_list
 from bettercompute.pki import (
     certificates,
     cloud_documents,
@@ -93,6 +93,7 @@ from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
+from tests.unit.metal import test_machine_list
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -255,6 +256,11 @@ def payload_file(data: bytes) -> None:
 def ssh_key_file(data: bytes) -> None:
     with suppress(ValueError):
         guest_files.parse_ssh_keys(data.decode(errors="replace"))
+
+
+def list_of_machines(data: bytes) -> None:
+    found = machine_list.read(data.decode(errors="replace"), columns={})
+    assert found.rows or found.faults
 
 
 def future_time(data: bytes) -> None:
@@ -685,6 +691,7 @@ TARGETS = {
         lambda: [b"203.0.113.8/29", b"10.0.0.5-10.0.1.9", b"2001:db8::/48", b"2001:db8::1:0 - 2001:db8::9:ffff"],
     ),
     "ssh_key_file": Target(ssh_key_file, lambda: [test_guest_files.KEY.encode(), test_guest_files.RFC_4716.encode()]),
+    "list_of_machines": Target(list_of_machines, lambda: [text.encode() for text in test_machine_list.SAVED.values()]),
     "network_rule": Target(
         lambda data: rules.format_rule(rules.parse_rule(_text(data))),
         lambda: [b"tcp/80", b"udp/6000-6100@203.0.113.0/24", b"all@2001:db8::/32"],
