@@ -219,8 +219,8 @@ def _read_rows(lines: Sequence[str], header: _Header) -> Iterator[ListedMachine 
 
 
 def _is_comment(cells: Sequence[str]) -> bool:
-    """Return whether a row is a remark. A row that begins with a running number like #7 is none."""
-    return cells[0].startswith("#") and not any(cells[1:])
+    """Return whether a row is a remark or a Markdown fence. A row that begins with a running number like #7 is none."""
+    return cells[0].startswith(("#", "```")) and not any(cells[1:])
 
 
 def _values(cells: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:

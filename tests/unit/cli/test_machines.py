@@ -199,6 +199,7 @@ def test_a_network_configuration_from_windows_is_read_like_a_clean_one(tmp_path)
     [
         ("", "lacks `version: 2`"),
         ("#cloud-config\n# version: 2\nruncmd: []\n", "lacks `version: 2`"),
+        (NETWORK.replace("2", '"2"'), "without quotes"),
         (NETWORK.replace("    match", "\tmatch"), "line 4 has a tab"),
         (NETWORK.replace("'", "\u2019"), "line 4 has U+2019"),
         (f"```yaml\n{NETWORK}```", "line 1 is a Markdown code fence"),

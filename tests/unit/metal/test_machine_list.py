@@ -52,6 +52,7 @@ SAVED = {
     "title": 'Delivery 4711; 19" rack, name\n"unclosed\n\n' + CLEAN,
     "separator line": "sep=;\n" + CLEAN.replace(",", ";"),
     "empty rows and a remark": f"\n{HEADER}\n,,,,,,,\n{FIRST}\n\n# second shelf\n{SECOND}\n \n",
+    "Markdown fence": f"```csv\n{CLEAN}```",
     "empty columns": "".join(f",{line},,\n" for line in CLEAN.splitlines()),
     "short rows": CLEAN.replace(",,,,,", ""),
     "padding": CLEAN.replace(",", " \u00a0, "),

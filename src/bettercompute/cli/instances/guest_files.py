@@ -25,7 +25,8 @@ _GZIP: Final = b"\x1f\x8b"
 _CLOUD_INIT: Final = re.compile(
     r"\s*(#!|#cloud-|#include|#part-handler|## *template: *jinja|content-type:|mime-version:|from )", re.IGNORECASE
 )
-_NETWORK_VERSION: Final = re.compile(r"""^[^#\n]*\bversion["']? *: *["']?[12]\b""", re.MULTILINE)
+_NETWORK_VERSION: Final = re.compile(r"""^[^#\n]*\bversion["']? *: *[12]\b""", re.MULTILINE)
+_TYPOGRAPHIC: Final = re.compile("[\u00a0\u00ab\u00bb\u2000-\u201f\u202f\u2060\u2212\ufeff]")
 
 _PRIVATE: Final = re.compile(r"BEGIN [A-Z0-9 ]*PRIVATE KEY|PuTTY-User-Key-File")
 _KEY_TYPE: Final = r"(?:ssh|ecdsa|sk)-[a-z0-9@.-]+"
@@ -167,12 +168,12 @@ def _check_network_config(text: str) -> None:
             raise ValueError(f"line {number} has a tab, which cloud-init's YAML forbids: use spaces")
         if content.startswith("```"):
             raise ValueError(f"line {number} is a Markdown code fence: remove it")
-        if odd := next((letter for letter in content if not letter.isascii() and not letter.isalnum()), ""):
+        if odd := _TYPOGRAPHIC.search(content):
             raise ValueError(
-                f"line {number} has U+{ord(odd):04X}, a typographic quote, dash or space: write a plain one"
+                f"line {number} has U+{ord(odd[0]):04X}, a typographic quote, dash or space: write a plain one"
             )
     if not _NETWORK_VERSION.search(text):
-        raise ValueError("it is not a network configuration of cloud-init: it lacks `version: 2` or `version: 1`")
+        raise ValueError("it lacks `version: 2` or `version: 1`, without quotes, which cloud-init needs")
 
 
 def read_bytes(name: str) -> bytes:
