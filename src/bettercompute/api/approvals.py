@@ -49,6 +49,7 @@ class ApprovalShape(BaseModel):
 
     batch_id: str
     kind: str
+    """The batch of a deployment or a wipe has several kinds, separated by commas."""
     scope_root: str
     """The Merkle root of the batch's commands, in hex."""
     scope_size: int
@@ -82,6 +83,8 @@ class ScopeShape(BaseModel):
     kind: str
     body: str
     """The serialized CommandBody that the node will get, in base64."""
+    machine: str = ""
+    """The name of the machine, if the node is its ramdisk. No signature covers it."""
 
 
 class ApproveRequest(Body):
@@ -135,6 +138,7 @@ async def scope(
             node_id=item.node_id,
             kind=item.kind,
             body=base64.b64encode(item.body).decode(),
+            machine=item.machine,
         )
         for item in page
     ]

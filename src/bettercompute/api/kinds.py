@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import KINDS, SNAPSHOT_KIND, CommandKind
+from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.versions import RELEASE_KINDS
 from bettercompute.services import scripts
 from bettercompute.services.commands.payloads import describe_accepted_values
@@ -49,7 +49,7 @@ class KindShape(BaseModel):
 @router.get("")
 async def list_kinds(_: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]) -> list[KindShape]:
     """List the kinds of command that can be run."""
-    return [_shape(kind) for kind in KINDS.values() if kind.name not in {*RELEASE_KINDS, SNAPSHOT_KIND}]
+    return [_shape(kind) for kind in KINDS.values() if kind.name not in RELEASE_KINDS and not kind.internal]
 
 
 def _shape(kind: CommandKind) -> KindShape:

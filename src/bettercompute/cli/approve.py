@@ -55,7 +55,7 @@ def approve(
     private_key = approver_keys.read(key)
     review = output.run(lambda: _build_review(client, pending))
     _print_review(review, pending, everything=everything)
-    if len(review.payloads) > PAYLOADS_SHOWN_MAX and not everything:
+    if len(review.payloads) > PAYLOADS_SHOWN_MAX and not (everything or review.machines):
         output.fail(f"the batch has {len(review.payloads)} payloads: read them all, with --all", code=output.EXIT_USAGE)
     approver_keys.confirm("Approve exactly this?", yes=yes)
     approved = output.run(
@@ -113,6 +113,7 @@ def _build_review(client: ApiClient, pending: dict[str, Any]) -> Review:
             node_id=item["node_id"],
             kind=item["kind"],
             body=base64.b64decode(item["body"]),
+            machine=item.get("machine", ""),
         )
         for item in client.pages(path_of("approvals", pending["batch_id"], "scope"))
     ]
@@ -134,26 +135,22 @@ def _signature(review: Review, key: Any) -> dict[str, str]:
 
 def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) -> None:
     """Print the batch on standard error, where the confirmation prompt follows."""
+    from bettercompute.cli import machine_review
     from bettercompute.cli.durations import format_age
 
     approval, printable = review.approval, partial(output.printable, keep="")  # a name must not fake a line of output
-    nodes_shown = len(review.node_ids) if everything else NODES_SHOWN_MAX
-    payloads_shown = len(review.payloads) if everything else PAYLOADS_SHOWN_MAX
-    names = printable(", ".join(review.node_ids[:nodes_shown]))
-    more = len(review.node_ids) - nodes_shown
+    tiers = sorted({tier for kind in review.kinds for tier in kind.destructive_tiers})
+    targets = (len(review.machines), "machine") if review.machines else (len(review.node_ids), "node")
     output.note(f"You are asked to approve batch {printable(approval.batch_id)}.")
-    output.note(f"  kind       {review.kind.name}: {tier_names(sorted(review.kind.destructive_tiers))}")
+    output.note(f"  kind       {', '.join(kind.name for kind in review.kinds)}: {tier_names(tiers)}")
     output.note(
-        f"  commands   {approval.scope_size}, on {output.pluralize(len(review.node_ids), 'node')} "
-        f"of {printable(review.trust_domain)}"
+        f"  commands   {approval.scope_size}, on {output.pluralize(*targets)} of {printable(review.trust_domain)}"
     )
-    output.note(f"  nodes      {names}" + (f" and {more} more: --all names them" if more > 0 else ""))
-    for payload, count in review.payloads[:payloads_shown]:
-        count_note = f"  ({count} of them)" if len(review.payloads) > 1 else ""
-        for name, text in _payload(review.kind.name, payload).items():
-            output.note(f"  {name:<9}  {f'{chr(10)}{chr(32) * 13}'.join(text.splitlines())}{count_note}")
-    if len(review.payloads) > payloads_shown:
-        output.note(f"  payload    and {len(review.payloads) - payloads_shown} other payloads: --all shows them")
+    if review.machines:
+        for line in machine_review.describe(review.machines):
+            output.note(printable(line))
+    else:
+        _print_nodes_and_payloads(review, everything=everything)
     output.note(f"  asked by   {printable(', '.join(review.issued_by))}, at {_format_time(review.issued_at_ms)}")
     begins = f"not before {_format_time(review.not_before_ms)}, and " if review.not_before_ms > 0 else ""
     output.note(f"  begins     {begins}until {_format_time(approval.not_after_ms)} at the latest")
@@ -163,6 +160,20 @@ def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) 
         output.note(f"  {name:<9}  {printable(text)}")
     output.note(f"  approved   by {signers}; {pending['approvals_required']} required")
     output.note(f"  scope root {approval.scope_root.hex()}")
+
+
+def _print_nodes_and_payloads(review: Review, *, everything: bool) -> None:
+    nodes_shown = len(review.node_ids) if everything else NODES_SHOWN_MAX
+    payloads_shown = len(review.payloads) if everything else PAYLOADS_SHOWN_MAX
+    names = output.printable(", ".join(review.node_ids[:nodes_shown]), keep="")
+    more = len(review.node_ids) - nodes_shown
+    output.note(f"  nodes      {names}" + (f" and {more} more: --all names them" if more > 0 else ""))
+    for payload, count in review.payloads[:payloads_shown]:
+        count_note = f"  ({count} of them)" if len(review.payloads) > 1 else ""
+        for name, text in _payload(review.kind.name, payload).items():
+            output.note(f"  {name:<9}  {f'{chr(10)}{chr(32) * 13}'.join(text.splitlines())}{count_note}")
+    if len(review.payloads) > payloads_shown:
+        output.note(f"  payload    and {len(review.payloads) - payloads_shown} other payloads: --all shows them")
 
 
 def _describe_pace(pending: dict[str, Any]) -> dict[str, str]:

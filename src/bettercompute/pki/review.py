@@ -7,7 +7,7 @@ instead of being shown in part. See docs/approvals.md.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -17,8 +17,12 @@ from bettercompute.errors import Refused
 from bettercompute.pki import quorum
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import has_unknown_fields
-from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
+from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, WIPE_KIND, CommandKind, unpack_payload
 from bettercompute.protocol.statuses import Reason, refuse
+
+# A batch with one of the first is a deployment or a wipe. Only that may mix kinds.
+_DISK_KINDS = frozenset({WIPE_KIND, IMAGE_KIND})
+_MACHINE_KINDS = _DISK_KINDS | {"node.reboot"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +33,17 @@ class OfferedCommand:
     node_id: str
     kind: str
     body: bytes
+    machine: str = ""
+    """The machine whose ramdisk the node is. It only groups the commands: their payloads identify the hardware."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineReview:
+    """The commands for one machine."""
+
+    name: str
+    commands: tuple[tuple[str, messages.ProtoMessage], ...]
+    """The node and the payload of each, in the order in which they were made."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +54,7 @@ class Review:
     """The content to sign, without signatures."""
     trust_domain: str
     kind: CommandKind
+    """The first of `kinds`."""
     node_ids: tuple[str, ...]
     payloads: tuple[tuple[messages.ProtoMessage, int], ...]
     """Each distinct payload with its number of commands, the most frequent first."""
@@ -49,6 +65,9 @@ class Review:
     """No command starts earlier. 0: they start at once."""
     timeout_ms: int
     """The longest timeout of any command."""
+    kinds: tuple[CommandKind, ...] = ()
+    machines: tuple[MachineReview, ...] = ()
+    """All commands by machine, if the batch writes to disks."""
 
 
 def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Sequence[OfferedCommand]) -> Review:
@@ -64,26 +83,40 @@ def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Seq
         raise _bad_batch(batch_id, "its scope root does not match its commands")
     if any(body.not_before_ms >= not_after_ms for body in bodies):
         raise _bad_batch(batch_id, "some commands are scheduled to start after the approval expires")
-    kinds, domains = {body.kind for body in bodies}, {body.trust_domain for body in bodies}
-    if len(kinds) != 1 or len(domains) != 1:
-        raise _bad_batch(batch_id, f"it mixes kinds or trust domains: {', '.join(sorted(kinds | domains))}")
-    kind = KINDS.get(kinds.pop())
-    if kind is None:
+    names, domains = {body.kind for body in bodies}, {body.trust_domain for body in bodies}
+    of_machines = names <= _MACHINE_KINDS and not names.isdisjoint(_DISK_KINDS)
+    if (len(names) != 1 and not of_machines) or len(domains) != 1:
+        raise _bad_batch(batch_id, f"it mixes kinds or trust domains: {', '.join(sorted(names | domains))}")
+    if bodies[0].kind not in KINDS:
         raise _bad_batch(batch_id, f"kind {bodies[0].kind} is not known to this release: approve it with a newer one")
-    payloads = Counter(_payload_bytes(batch_id, kind, body) for body in bodies)
+    kinds = tuple(kind for kind in KINDS.values() if kind.name in names)
+    payloads = Counter((body.kind, _payload_bytes(batch_id, KINDS[body.kind], body)) for body in bodies)
     return Review(
         approval=messages.BatchApproval(
             batch_id=batch_id, scope_root=scope_root, scope_size=len(commands), not_after_ms=not_after_ms
         ),
         trust_domain=domains.pop(),
-        kind=kind,
+        kind=kinds[0],
         node_ids=tuple(sorted({body.node_id for body in bodies})),
-        payloads=tuple((kind.payload.FromString(payload), count) for payload, count in payloads.most_common()),
+        payloads=tuple(
+            (KINDS[kind].payload.FromString(payload), count) for (kind, payload), count in payloads.most_common()
+        ),
         issued_by=tuple(sorted({body.issued_by for body in bodies})),
         issued_at_ms=min(body.issued_at_ms for body in bodies),
         not_before_ms=min(body.not_before_ms for body in bodies),
         timeout_ms=max(body.timeout_ms for body in bodies),
+        kinds=kinds,
+        machines=_by_machine(commands, bodies) if of_machines else (),
     )
+
+
+def _by_machine(
+    commands: Sequence[OfferedCommand], bodies: Sequence[messages.CommandBody]
+) -> tuple[MachineReview, ...]:
+    found: dict[str, list[tuple[str, messages.ProtoMessage]]] = defaultdict(list)
+    for command, body in sorted(zip(commands, bodies, strict=True), key=lambda pair: pair[1].seq):
+        found[command.machine or body.node_id].append((body.node_id, unpack_payload(KINDS[body.kind], body)))
+    return tuple(MachineReview(name=name, commands=tuple(found[name])) for name in sorted(found))
 
 
 def _body(batch_id: str, command: OfferedCommand) -> messages.CommandBody:

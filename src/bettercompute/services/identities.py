@@ -18,21 +18,35 @@ _HOUR_MS: Final = 3_600_000
 async def check_replacement(transaction: Transaction, *, node_id: str, granted_by: str) -> None:
     """Refuse a join in the place of a connected or locked node, unless an administrator made its join token.
 
-    `granted_by` is that of the attestor's `Grant`. A node that proves its own identity replaces nobody.
+    The same holds for the nodes that deployments rely on. `granted_by` is that of the attestor's `Grant`. A node that
+    proves its own identity replaces nobody.
     """
     if granted_by == f"node/{node_id}" or not await nodes.lock_session(transaction, node_id=node_id):
         return
     standing = await identities.standing(transaction, node_id=node_id, window_ms=_HOUR_MS)
     assert standing is not None, "its session's row is locked"
-    in_use = standing.locked or (standing.connected and not standing.revoked)
-    if in_use and not await identities.made_by_admin(transaction, token_id=granted_by.removeprefix("token/")):
-        state = "is locked, or was within the last hour" if standing.locked else "is connected"
+    if standing.discovered and granted_by.startswith("node/"):
+        return  # the machine has booted again, and its last ramdisk is gone, even if the session has not ended yet
+    state = _protected_state(standing)
+    if state and not await identities.made_by_admin(transaction, token_id=granted_by.removeprefix("token/")):
         raise refuse(
             Reason.ACCESS_DENIED,
             f"node {node_id} {state}, and joining in its place revokes its certificate: use a join token that an "
             f"administrator made with `better-compute token create --node-id {node_id}`, or another node id",
         )
     await count_ending(transaction, node_id=node_id)
+
+
+def _protected_state(standing: identities.Standing) -> str:
+    """Return why only an administrator may replace the node, or an empty text."""
+    if standing.locked:
+        return "is locked, or was within the last hour"
+    if standing.connected and not standing.revoked:
+        return "is connected"
+    # In their place, an operator would get the user data of deployments, and could then join as the deployed nodes.
+    if standing.discovered:
+        return "is the ramdisk of a machine"
+    return "is the agent of a site with machines" if standing.boots_machines else ""
 
 
 async def count_ending(transaction: Transaction, *, node_id: str) -> None:
@@ -47,6 +61,8 @@ async def count_ending(transaction: Transaction, *, node_id: str) -> None:
     standing = await identities.standing(transaction, node_id=node_id, window_ms=_HOUR_MS)
     if standing is None or standing.revoked or not (standing.connected or standing.seen_lately or standing.locked):
         return
+    if standing.overwritten:
+        return  # a refusal would not bring the old system back, and would strand the new one
     if not await identities.take_slot(transaction, slots=ENDINGS_PER_HOUR_MAX, window_ms=_HOUR_MS):
         raise refuse(
             Reason.ACCESS_DENIED,

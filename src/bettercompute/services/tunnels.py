@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki import certificates
+from bettercompute.pki.identity import ROLE_RAMDISK
 from bettercompute.pki.tickets import Ticket, sign_ticket, write_point
 from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSealer, accept_key
 from bettercompute.protocol import capabilities, messages
@@ -157,6 +158,8 @@ class TunnelService:
             check_login(tunnel.caller, root=isinstance(tunnel.request, ExecRequest) and tunnel.request.root)
         self._count_for_customer(tunnel.caller)
         node = await self._accessible_node(tunnel.node_id)
+        if node.role == ROLE_RAMDISK:
+            check_login(tunnel.caller, root=True)  # a ramdisk has no other user
         _check_session(node, tunnel.request)
         await self._record(tunnel)  # before waiting, so that the tunnel can be ended meanwhile
         async with self._slot(tunnel):

@@ -78,6 +78,8 @@ class ScopedCommand:
     node_id: str
     kind: str
     body: bytes
+    machine: str = ""
+    """The machine whose ramdisk the node is. It is no part of the leaf."""
 
 
 async def current(queries: Queries) -> StoredSet | None:

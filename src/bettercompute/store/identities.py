@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from bettercompute.store.database import Queries, Transaction
 
-__all__ = ["Standing", "made_by_admin", "standing", "take_slot"]
+__all__ = ["Standing", "agent_of_ramdisk", "made_by_admin", "standing", "take_slot"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -18,12 +18,24 @@ class Standing:
     seen_lately: bool
     locked: bool
     """It is locked, or its lock ended within the window and it has not connected since."""
+    discovered: bool
+    """It is a ramdisk that a site agent has vouched for."""
+    boots_machines: bool
+    """It is an agent of a site that has machines."""
+    overwritten: bool
+    """An image was written to its machine after it had joined."""
 
 
 async def standing(queries: Queries, *, node_id: str, window_ms: int) -> Standing | None:
     """Return the standing of a node. None: there is no such node."""
     row = await queries.fetch_one("identities.standing", node_id=node_id, window_ms=window_ms)
     return None if row is None else Standing(**{name: row[name] for name in Standing.__dataclass_fields__})
+
+
+async def agent_of_ramdisk(queries: Queries, *, ramdisk_id: str) -> str | None:
+    """Return the agent of the ramdisk's machine. Empty: the only one of its site. None: the machine is not known."""
+    row = await queries.fetch_one("identities.agent_of_ramdisk", ramdisk_id=ramdisk_id)
+    return None if row is None else str(row["agent_id"])
 
 
 async def made_by_admin(queries: Queries, *, token_id: str) -> bool:

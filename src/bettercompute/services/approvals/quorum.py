@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from bettercompute.pki.quorum import ApproverSet, batch_leaf, batch_proofs, scope_root
-from bettercompute.protocol.kinds import CommandKind
+from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import approvers as stored_approvers
 from bettercompute.store.commands import NewCommand
@@ -73,11 +73,11 @@ async def open_batch(
     needs_approval: bool = True,
 ) -> None:
     """Record that these commands are held until they are approved, released in steps (`stepwise`), or both."""
-    first = commands[0]
+    first, kinds = commands[0], {command.kind for command in commands}
     await stored_approvers.insert_batch(
         transaction,
         batch_id=batch_id,
-        kind=", ".join(dict.fromkeys(command.kind for command in sorted(commands, key=lambda command: command.seq))),
+        kind=", ".join(name for name in KINDS if name in kinds),
         scope_root=root,
         scope_size=len(commands),
         not_after_ms=first.not_after_ms,

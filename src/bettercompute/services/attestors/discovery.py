@@ -30,7 +30,7 @@ from bettercompute.services.attestors.challenges import Challenges, SealedSecret
 from bettercompute.services.attestors.port import Deferral, Grant, JoinContext
 from bettercompute.services.issuing import IssuedIdentity, Issuer, Request, check_still_valid, find_previous_identity
 from bettercompute.store import certificates as stored_certificates
-from bettercompute.store import nodes, replay
+from bettercompute.store import identities, nodes, replay, specs
 from bettercompute.store.database import Transaction
 
 NAME = "discovery"
@@ -67,6 +67,7 @@ class DiscoveryClaim:
             return self.challenges.give(self.sealed, self.request, now_ms=context.now_ms)
         await self.challenges.use(transaction, self.sealed.answered, context)
         node_id = discovered_node_id(site=assertion.site_agent.site, mac_address=assertion.mac_address)
+        await _check_agent_of_machine(transaction, agent_id=assertion.site_agent.node_id, ramdisk_id=node_id)
         first_use = await replay.consume(
             transaction,
             purpose=SignaturePurpose.DISCOVERY_ASSERTION,
@@ -146,6 +147,22 @@ async def _check_agent(transaction: Transaction, assertion: VerifiedAssertion, *
     if agent.quarantined_at_ms is not None:
         raise refuse(Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, is quarantined")
     check_still_valid(certificate, identity_generation=agent.identity_generation, now_ms=now_ms)
+
+
+async def _check_agent_of_machine(transaction: Transaction, *, agent_id: str, ramdisk_id: str) -> None:
+    """Refuse an agent that vouches for a known machine although no workflow has asked it to boot any.
+
+    Any operator can join a site agent. Only the control plane writes the section `site`, for the agents of machines.
+    """
+    assigned = await identities.agent_of_ramdisk(transaction, ramdisk_id=ramdisk_id)
+    if assigned is None:
+        return
+    newest = await specs.newest(transaction, node_id=agent_id)
+    boots = newest is not None and messages.DesiredStateBody.FromString(newest.body).full.HasField("site")
+    if not boots or assigned not in {"", agent_id}:
+        raise refuse(
+            Reason.ATTESTATION, f"site agent {agent_id}, which signed the assertion, does not boot this machine"
+        )
 
 
 def discovered_node_id(*, site: str, mac_address: str) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from bettercompute.pki.identity import ROLE_RAMDISK
 from bettercompute.pki.intent import IntentSigner
 from bettercompute.pki.quorum import ApproverSet
 from bettercompute.protocol import messages
@@ -22,6 +23,7 @@ from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_COMMAND_BODY
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.services import audit_content, downgrades, scripts
+from bettercompute.services.access import check_login
 from bettercompute.services.approvals import quorum
 from bettercompute.services.commands import payloads
 from bettercompute.services.commands.targets import Targets as Targets  # noqa: PLC0414 - requests are made with it
@@ -163,6 +165,8 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     check_times(not_before_in_ms=request.not_before_in_ms, not_after_in_ms=request.not_after_in_ms)
     payload = payloads.read(kind, request.payload)
     nodes = await choose(queries, kind, request.targets)
+    if scripts.is_script(kind) and any(node.role == ROLE_RAMDISK for node in nodes):
+        check_login(request, root=True)  # a ramdisk has no other user
     _check_size(payload, nodes_count=len(nodes))
     approvers = await quorum.approvers_for(queries, kind, unbatched=request.unbatched)
     if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:

@@ -70,7 +70,7 @@ async def hold(
 ) -> list[str]:
     """Make one batch that approvers sign as a whole, and return the ids of its commands in the given order.
 
-    No command is sent before `store.approvers.release_step` names it. Their nodes need not have joined yet.
+    No command is sent before `store.approvers.release_step` names it. Raises `Refused` for an unknown node.
     """
     now_ms = await controller_runs.now_ms(transaction)
     signer = await signer_of(context.signing, transaction)

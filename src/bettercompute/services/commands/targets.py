@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bettercompute.delivery.selectors import Requirement
-from bettercompute.pki.identity import role_of
+from bettercompute.pki.identity import ROLE_RAMDISK, role_of
 from bettercompute.protocol.kinds import CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.scripts import is_script
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import nodes
 from bettercompute.store.database import Queries
@@ -33,6 +34,9 @@ async def choose(queries: Queries, kind: CommandKind, targets: Targets) -> list[
     Raises `Refused` if a named node is unknown or cannot run the kind, or if there are no nodes or too many.
     """
     roles = {name for role in kind.roles if (name := role_of(role)) is not None}
+    if is_script(kind) and targets.node_ids is None and all(term.key != "role" for term in targets.requirements):
+        # A script for the fleet is not meant for the machines that happen to be in a ramdisk, where it would be root.
+        roles.discard(ROLE_RAMDISK)
     return await choose_by_role(queries, targets, roles=roles, work=kind.name)
 
 

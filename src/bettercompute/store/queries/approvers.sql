@@ -103,5 +103,7 @@ SELECT id AS command_id FROM commands WHERE batch_id = :batch_id AND state = 1 O
 
 -- name: approvers.scope
 -- other: read by an approver, who computes the Merkle root from it; in the order of the leaves
-SELECT id AS command_id, node_id, kind, body FROM commands WHERE batch_id = :batch_id AND id > :after
- ORDER BY id LIMIT :page_size;
+SELECT c.id AS command_id, c.node_id, c.kind, c.body,
+       coalesce((SELECT m.name FROM machines m WHERE m.ramdisk_id = c.node_id), '') AS machine
+  FROM commands c WHERE c.batch_id = :batch_id AND c.id > :after
+ ORDER BY c.id LIMIT :page_size;

@@ -38,7 +38,7 @@ SELECT c.node_id, to_ms(c.not_after) - to_ms(compute_now()) AS left_ms
 -- other: read; disconnected nodes that have no certificate to reconnect with
 SELECT n.node_id
   FROM (SELECT node_id, identity_generation, quarantined_at, revoked_at FROM nodes
-         WHERE state IN ('disconnected', 'unreachable') ORDER BY node_id LIMIT :looked_at_max) n
+         WHERE state IN ('disconnected', 'unreachable') AND role <> 'ramdisk' ORDER BY node_id LIMIT :looked_at_max) n
  WHERE n.quarantined_at IS NULL AND n.revoked_at IS NULL
    AND NOT EXISTS (SELECT FROM node_certs c WHERE c.node_id = n.node_id AND c.identity_generation = n.identity_generation
                       AND c.superseded_at IS NULL AND c.revoked_at IS NULL
@@ -56,6 +56,7 @@ SELECT node_id, count(*) AS ends
   FROM (SELECT node_id, type FROM outbox WHERE created_at > compute_now() - ms(:within_ms)
          ORDER BY created_at DESC LIMIT :looked_at_max) newest
  WHERE type = :event_type
+   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = newest.node_id AND n.role = 'ramdisk')
  GROUP BY node_id HAVING count(*) >= :ends_min
  ORDER BY count(*) DESC, node_id LIMIT :named_max;
 
@@ -77,7 +78,8 @@ SELECT s.node_id, s.trust_version FROM node_sessions s
 SELECT count(*) AS expected, count(*) FILTER (WHERE state <> 'connected') AS offline,
        coalesce((array_agg(node_id ORDER BY node_id) FILTER (WHERE state = 'unreachable'))[1:(:named_max::int)], '{}') AS unreachable
   FROM nodes
- WHERE state <> 'joined' AND revoked_at IS NULL AND (locked_at IS NULL OR locked_until <= compute_now());
+ WHERE state <> 'joined' AND revoked_at IS NULL AND (locked_at IS NULL OR locked_until <= compute_now())
+   AND (role <> 'ramdisk' OR state = 'connected');
 
 -- name: doctor.not_told
 -- other: read; connected daemons that learn addresses only with a certificate, and got theirs before the newest address

@@ -92,7 +92,7 @@ WITH drained AS (
     FROM node_sessions s JOIN nodes n ON n.node_id = s.node_id
    WHERE s.node_id IN (SELECT unnest(drained_nodes) FROM leases WHERE name = :name)
      AND s.gateway_id IS DISTINCT FROM :name AND n.revoked_at IS NULL AND n.quarantined_at IS NULL
-     AND (n.locked_at IS NULL OR n.locked_until <= compute_now()))
+     AND (n.locked_at IS NULL OR n.locked_until <= compute_now()) AND (n.role <> 'ramdisk' OR n.state = 'connected'))
 SELECT count(*) FILTER (WHERE arrived) AS arrived, count(*) FILTER (WHERE NOT arrived) AS missing,
        coalesce((array_agg(node_id ORDER BY node_id) FILTER (WHERE NOT arrived))[1:(:names_max::int)], '{}') AS names,
        coalesce((array_agg(node_id ORDER BY node_id) FILTER (WHERE NOT arrived AND NOT learns))[1:(:names_max::int)], '{}')

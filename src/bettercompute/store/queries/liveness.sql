@@ -15,11 +15,11 @@ ORDER BY s.node_id
 LIMIT :page_size;
 
 -- name: liveness.long_disconnected
--- other: read; nodes that have been disconnected for a long time
+-- other: read; nodes that have been disconnected for a long time; a ramdisk is not expected back
 SELECT s.node_id, s.session_id, s.session_epoch, to_ms(compute_now()) - to_ms(n.state_changed_at) AS disconnected_age_ms
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
 WHERE n.state = 'disconnected' AND n.state_changed_at < compute_now() - ms(:unreachable_after_ms)
-  AND s.gateway_id IS NULL
+  AND s.gateway_id IS NULL AND n.role <> 'ramdisk'
 ORDER BY n.state_changed_at
 LIMIT :page_size;
 

@@ -1,4 +1,5 @@
 -- Nodes: their join records, and their operator and system labels.
+-- A ramdisk that is not connected has left, as it should. Its row stays, but is neither listed, selected nor counted.
 
 -- name: nodes.lock_session
 -- other: serializes a node's joins, renewals and revocations with its Hello
@@ -53,7 +54,7 @@ SELECT driver_methods::text AS driver_methods FROM node_sessions WHERE node_id =
 -- other: read; the nodes that meet all requirements, in the order of node ids
 SELECT n.node_id, n.role, n.state
   FROM nodes n
- WHERE n.node_id > :after
+ WHERE n.node_id > :after AND (n.role <> 'ramdisk' OR n.state = 'connected')
    AND NOT EXISTS (
          SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
                      AS wanted (key, source, value_set, negated)
@@ -73,7 +74,7 @@ SELECT n.node_id, n.role, n.state
 SELECT n.node_id, n.role, n.state
   FROM node_labels carried JOIN nodes n ON n.node_id = carried.node_id
  WHERE carried.key = :label_key AND carried.value = :label_value AND carried.source = :label_source
-   AND carried.node_id > :after
+   AND carried.node_id > :after AND (n.role <> 'ramdisk' OR n.state = 'connected')
    AND NOT EXISTS (
          SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
                      AS wanted (key, source, value_set, negated)
@@ -111,7 +112,7 @@ SELECT node_id FROM nodes
 
 -- name: nodes.state_counts
 -- other: read
-SELECT state, count(*) AS nodes FROM nodes GROUP BY state ORDER BY state;
+SELECT state, count(*) AS nodes FROM nodes n WHERE (n.role <> 'ramdisk' OR n.state = 'connected') GROUP BY state ORDER BY state;
 
 -- name: nodes.set_labels
 -- other: labels of one source, written by that source's owner
@@ -145,4 +146,5 @@ SELECT n.node_id, n.state, to_ms(n.state_changed_at) AS since_ms, n.site, n.role
   JOIN node_sessions s ON s.node_id = n.node_id
   LEFT JOIN (SELECT node_id, json_object_agg(key, value ORDER BY key)::text AS labels
                FROM node_labels GROUP BY node_id) l ON l.node_id = n.node_id
+ WHERE (n.role <> 'ramdisk' OR n.state = 'connected')
  ORDER BY n.node_id;

@@ -57,6 +57,7 @@ SELECT s.node_id AS name, count(*) OVER () AS total FROM node_sessions s
    AND (s.node_id = ANY (:excepted::text[])) = :of_excepted::boolean AND EXISTS (
    SELECT FROM node_certs c WHERE c.node_id = s.node_id AND c.revoked_at IS NULL AND c.superseded_at IS NULL
      AND c.not_after > compute_now() - ms(:grace_ms::bigint))
+   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = s.node_id AND n.role = 'ramdisk' AND n.state <> 'connected')
  ORDER BY s.node_id LIMIT :named_max;
 
 -- name: trust.issued_before
@@ -70,6 +71,7 @@ SELECT old.node_id AS name, count(*) OVER () AS total FROM (
   SELECT s.node_id FROM node_sessions s
    WHERE s.gateway_id IS NOT NULL AND NOT EXISTS (SELECT FROM node_certs c WHERE c.serial = s.cert_serial)) old
  WHERE (old.node_id = ANY (:excepted::text[])) = :of_excepted::boolean
+   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = old.node_id AND n.role = 'ramdisk' AND n.state <> 'connected')
  ORDER BY old.node_id LIMIT :named_max;
 
 -- name: trust.gateways_serving_under
@@ -107,11 +109,14 @@ SELECT n.node_id FROM nodes n
 -- name: trust.holders
 -- other: read; the number of nodes that hold each version
 SELECT s.trust_version, count(*) FILTER (WHERE s.gateway_id IS NOT NULL) AS connected, count(*) AS nodes
-  FROM node_sessions s GROUP BY s.trust_version ORDER BY s.trust_version DESC LIMIT :versions_max;
+  FROM node_sessions s
+ WHERE NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = s.node_id AND n.role = 'ramdisk' AND n.state <> 'connected')
+ GROUP BY s.trust_version ORDER BY s.trust_version DESC LIMIT :versions_max;
 
 -- name: trust.nodes
 -- other: read for users, ordered by node id
 SELECT s.node_id, s.trust_version, s.gateway_id IS NOT NULL AS connected, s.approver_set_epoch, s.approver_set_sha256
   FROM node_sessions s
  WHERE s.node_id > :after AND (:behind_only::boolean IS NOT TRUE OR s.trust_version < :version::bigint)
+   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = s.node_id AND n.role = 'ramdisk' AND n.state <> 'connected')
  ORDER BY s.node_id LIMIT :page_size;

@@ -1,0 +1,54 @@
+"""Describe to an approver what a deployment or a wipe does to each machine. No field of a payload is left out."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+
+from google.protobuf.json_format import MessageToDict
+
+from bettercompute.pki.review import MachineReview
+from bettercompute.protocol import messages
+from bettercompute.text.quantities import format_size
+
+__all__ = ["describe"]
+
+
+def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
+    """Yield the lines. They hold the control plane's texts, so the caller must make them printable."""
+    first_with: dict[str, str] = {}
+    for machine in machines:
+        yield f"  machine    {machine.name}"
+        told: set[str] = set()
+        for node_id, payload in machine.commands:
+            rest = MessageToDict(payload, preserving_proto_field_name=True)
+            if isinstance(payload, messages.DiskWipePayload | messages.DeployImagePayload):
+                if (identity := _identity(node_id, payload.machine)) not in told:
+                    told.add(identity)
+                    yield f"    is       {identity}"
+                yield _deed(payload)
+                for name in ("machine", "disks", "level", "image_sha256", "hostname", "with_bcd"):
+                    rest.pop(name, None)
+            else:
+                yield f"    restart  node {node_id}"
+            for name, value in rest.items():
+                # Keys and network configurations are long, and usually the same for all machines.
+                text = f"{name} {json.dumps(value, ensure_ascii=True)}"
+                first = first_with.setdefault(text, machine.name)
+                yield f"             {text if first == machine.name else f'{name} as for {first}'}"
+
+
+def _identity(node_id: str, guard: messages.MachineGuard) -> str:
+    facts = {"serial": guard.serial, "UUID": guard.uuid, "address": " or ".join(guard.mac_addresses)}
+    return ", ".join([f"ramdisk {node_id}", *(f"{name} {value}" for name, value in facts.items() if value)])
+
+
+def _deed(payload: messages.DiskWipePayload | messages.DeployImagePayload) -> str:
+    disks = " and ".join(
+        f"{' '.join(filter(None, (disk.serial, disk.wwn)))} ({format_size(disk.size_bytes)})" for disk in payload.disks
+    )
+    if isinstance(payload, messages.DiskWipePayload):
+        level = MessageToDict(payload).get("level", "unspecified")
+        return f"    wipe     {disks}, level {str(level).removeprefix('WIPE_LEVEL_').lower()}"
+    joins = "with" if payload.with_bcd else "without"
+    return f"    write    {disks}: image {payload.image_sha256.hex()}, as host {payload.hostname}, {joins} bcd"
