@@ -122,6 +122,20 @@ def node(options: argparse.Namespace) -> int:
     return 0
 
 
+def site(options: argparse.Namespace) -> int:
+    """Run the daemon as a site agent, or say at once why this host cannot be one."""
+    from bettercompute.daemon.identity.store import IdentityStore
+    from bettercompute.daemon.identity.tpm import Tpm
+    from bettercompute.daemon.site.host import check_host
+    from bettercompute.pki.identity import ROLE_SITE
+
+    config = _config(options)
+    identity = IdentityStore(config.state_dir, tpm=Tpm(config.tpm_device)).load()
+    # The daemon imports a missing identity, or says how to get one.
+    check_host(config.boot, role=ROLE_SITE if identity is None else identity.record.role)
+    return node(options)
+
+
 def check(options: argparse.Namespace) -> int:
     """Say whether this bcd can run on this host."""
     from bettercompute.daemon.agent import Agent
@@ -137,6 +151,10 @@ def check(options: argparse.Namespace) -> int:
         raise refuse(Reason.NOT_JOINED, f"this node has no identity in {config.state_dir}: join it with `bcd join`")
     if identity is not None:
         tpm_tls.prepare(identity.key)  # not every OpenSSL can use a key in a TPM
+    if identity is not None and config.boot.configured:
+        from bettercompute.daemon.site.host import check_host
+
+        check_host(config.boot, role=identity.record.role)
     # Import these modules to detect an incomplete installation.
     parts = {Agent.__module__, *(name for name, _ in handler_modules())}
     facts = {
@@ -202,7 +220,8 @@ def join(options: argparse.Namespace) -> int:
             "`bcd rejoin` would give it a new identity"
         )
     else:
-        start = units.start_command("bcd", options.config) or f"bcd node{_config_option(options.config)}"
+        daemon = "site" if joined.role == "site" else "node"
+        start = units.start_command("bcd", options.config) or f"bcd {daemon}{_config_option(options.config)}"
         _note(f"joined as {joined.node_id} (site {joined.site}, role {joined.role}); run `{start}` if it is not up")
     return 0
 
@@ -316,10 +335,13 @@ def _parser() -> PlainParser:
         )
         join_parser.add_argument("--json", action="store_true", help="print JSON")
 
-    node_parser = _command(commands, "node", node, "run the daemon until it is stopped")
-    node_parser.add_argument(
-        "--adopt", action="store_true", help="run although the identity belongs to another machine"
-    )
+    for daemon_parser in (
+        _command(commands, "node", node, "run the daemon until it is stopped"),
+        _command(commands, "site", site, "run the daemon as a site agent, which answers machines that boot by PXE"),
+    ):
+        daemon_parser.add_argument(
+            "--adopt", action="store_true", help="run although the identity belongs to another machine"
+        )
     status_parser = _command(commands, "status", status, "show the daemon's status; exits 0 only when it is connected")
     status_parser.add_argument("--json", action="store_true", help="print JSON")
 

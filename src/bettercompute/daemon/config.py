@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bettercompute.daemon.access import LOCAL_TCP, OPS, AccessSettings, parse_tcp_rule
+from bettercompute.daemon.boot_settings import HTTP_PORT, BootNetwork, BootSettings, parse_networks
 from bettercompute.daemon.device_settings import DevicesSettings
 from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, FILES, LIBVIRT_KVM, NO_RUNTIME, InstancesSettings
 from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
@@ -120,6 +121,7 @@ class DaemonConfig:
     """Empty: the metadata service of the cloud."""
     instances: InstancesSettings = field(default_factory=InstancesSettings)
     devices: DevicesSettings = field(default_factory=DevicesSettings)
+    boot: BootSettings = field(default_factory=BootSettings)
 
 
 def load(path: Path) -> DaemonConfig:
@@ -229,8 +231,16 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             ),
             pretend=reader.integer("devices.pretend", 0, _PRETENDED_GPUS_MAX, default=0),
         ),
+        boot=BootSettings(
+            interface=reader.interface("boot.interface"),
+            listen=reader.ipv4_address("boot.listen", example=f"10.0.7.1:{HTTP_PORT}"),
+            cache_dir=reader.path("boot.cache_dir"),
+            networks=reader.boot_networks("boot.networks"),
+        ),
     )
     reader.refuse_unknown()
+    if config.boot.networks and not config.boot.interface:
+        raise _config_error(path, "boot.networks needs boot.interface: name the interface that hears their requests")
     if bool(config.reboot.command) != (config.reboot.boot_id_file is not None):
         raise _config_error(
             path,
@@ -399,6 +409,18 @@ class _Reader:
 
         return self._take(key, default, requirement, is_valid)
 
+    def ipv4_address(self, key: str, *, example: str) -> str:
+        requirement = f"must be empty or an IPv4 address with its port, as in {example}"
+        return self._take(key, "", requirement, lambda text: text == "" or _is_ipv4_address(text))
+
+    def boot_networks(self, key: str) -> tuple[BootNetwork, ...]:
+        empty: list[object] = []
+        tables = self._take(key, empty, f"must be a list of tables: write [[{key}]], with two brackets", lambda _: True)
+        try:
+            return parse_networks(tables)
+        except ValueError as error:
+            raise _config_error(self._path, str(error)) from None
+
     def texts(
         self, key: str, kind: str, accepts: Callable[[str], bool], *, default: tuple[str, ...] = ()
     ) -> tuple[str, ...]:
@@ -463,6 +485,10 @@ def _is_tcp_rule(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def _is_ipv4_address(text: str) -> bool:
+    return re.fullmatch(r"[0-9.]+:[0-9]+", text) is not None and _is_tcp_rule(text)
 
 
 def _is_network(text: str) -> bool:

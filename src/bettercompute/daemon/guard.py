@@ -64,7 +64,7 @@ def _main(home: Path, arguments: list[str]) -> NoReturn:
         folder = folder / FILES_FOLDER if (folder / FILES_FOLDER).is_dir() else folder
         program = [str(folder / "bin/bcd"), *arguments] if before else installed
         launch |= {"release": before, "failed_release": home.name}
-    if arguments[:1] != ["node"] or {"-h", "--help"} & set(arguments):
+    if arguments[:1] not in (["node"], ["site"]) or {"-h", "--help"} & set(arguments):
         os.execve(program[0], program, {**os.environ, _HANDOVER_VARIABLE: json.dumps(launch)})  # noqa: S606
     if falls_back:
         sys.stderr.write(f"release {home.name} failed to start {failed_starts} times: running the previous version\n")

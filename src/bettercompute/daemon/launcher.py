@@ -112,7 +112,7 @@ def launch(arguments: Sequence[str]) -> Launch:
         _execute(folder, replace(installed, release=switch.release), arguments)
         return installed
     left_ms = trial.left_ms(now_ms)
-    if command == "node" and not trial.failure and trial.starts < STARTS_MAX and left_ms > 0:
+    if command in ("node", "site") and not trial.failure and trial.starts < STARTS_MAX and left_ms > 0:
         # Do not start the release if the count of starts cannot be stored: it would be retried for ever.
         with contextlib.suppress(OSError):
             write_switch(folder, replace(switch, trial=replace(trial, starts=trial.starts + 1)))

@@ -4,8 +4,8 @@ The order of `start` matters. First it ends the programs that an earlier process
 the commands of that process, and only then is a gateway dialed. `close` ends programs before the stream, and the caller
 closes the journal last. See docs/architecture.md, "Layers".
 
-`units/` and the optional parts (drivers, the metadata service, instances and devices) are imported only on nodes that
-use them.
+`units/` and the optional parts (drivers, the metadata service, instances, devices and the site agent) are imported only
+on nodes that use them.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ from bettercompute.daemon.tunnels.tunnels import TunnelParts, Tunnels
 from bettercompute.daemon.tunnels.used_tickets import USED_TICKETS_DOCUMENT, UsedTickets
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
+from bettercompute.pki.identity import ROLE_SITE
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import (
     BINDING_KUBERNETES,
@@ -90,6 +91,7 @@ if TYPE_CHECKING:
     from bettercompute.daemon.drivers.registry import DriverRegistry
     from bettercompute.daemon.instances.hosting import Hosting
     from bettercompute.daemon.instances.part import InstancesPart
+    from bettercompute.daemon.site.part import SitePart
     from bettercompute.daemon.units.runner import UnitRunner
 
 log = structlog.get_logger("bcd")
@@ -189,11 +191,16 @@ class NodeRuntime:
         self._drivers: DriverRegistry | None = None
         self._instances: InstancesPart | None = None
         self._devices: DevicesPart | None = None
+        self._site: SitePart | None = None
         self._optional = OptionalParts(
             PartKind(configured=lambda config: bool(config.drivers), make=self._make_drivers, early=True),
             PartKind(configured=lambda config: bool(config.metadata_listen), make=self._make_metadata),
             PartKind(configured=lambda config: self._hosting(config) is not None, make=self._make_instances),
             PartKind(configured=self._needs_devices, make=self._make_devices),
+            PartKind(
+                configured=lambda config: identity.record.role == ROLE_SITE and config.boot.configured,
+                make=self._make_site,
+            ),
         )
         self._reconfigured = asyncio.Event()
         self.tunnels: Tunnels
@@ -358,6 +365,7 @@ class NodeRuntime:
             connection=lambda: None if self._stream is None else self._stream.connection,
             drivers=lambda: {} if self._drivers is None else self._drivers.links,
             allow_spec_values=self.spec.allow,
+            site=lambda: self._site,
             instances=lambda: self._instances,
             other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
@@ -448,7 +456,7 @@ class NodeRuntime:
             sections=lambda: self.spec.desired.states,
             now_ms=self._parts.world.clock.now_ms,
             report=self.driver.submit,
-            add=lambda report: None if self._instances is None else self._instances.add_to_report(report),
+            add=self._add_to_report,
         )
         self._journal.on_health = reporter.journal_health
         reporter.journal_health(self._journal.health)
@@ -557,6 +565,33 @@ class NodeRuntime:
         )
         return self._devices
 
+    def _make_site(self) -> OptionalPart:
+        from bettercompute.daemon.site.part import SiteDependencies, SitePart
+
+        def server_time_ms() -> int:
+            clock, host = self.driver.state.clock, self._parts.world.clock
+            session_ms = session_clock.session_time(clock, now_ms=host.monotonic_ms())
+            # Before a session, the time that the daemon was down does not count. No lease may come back because of it.
+            return session_ms if clock.session_ms is not None else max(session_ms, host.now_ms())
+
+        self._site = SitePart(
+            SiteDependencies(
+                config=lambda: self._parts.config.value,
+                identity=lambda: self.identity.present,
+                spec=lambda: self.spec.desired.site,
+                fetch_join_string=self.secrets.fetch_for_boot,
+                documents=self._journal.contents.documents,
+                starter=ProgramStarter(space=process_space(self._boot_id), write=self._journal.write),
+                conditions=self.conditions,
+                reconcile_soon=self.spec.desired.reconcile_soon,
+                clock=self._parts.world.clock,
+                server_time_ms=server_time_ms,
+            )
+        )
+        self.spec.desired.add_section("site", self._site)
+        self.spec.on_site = self._site.spec_changed
+        return self._site
+
     def _devices_changed(self) -> None:
         if self._devices is not None:
             self._devices.spec_changed()
@@ -581,6 +616,11 @@ class NodeRuntime:
         if self._devices is None:
             raise InstanceFailed("no-device", "this host has found no GPUs: check `nodes show`")
         await self._devices.lend(entry)
+
+    def _add_to_report(self, report: messages.StatusReport) -> None:
+        for part in (self._instances, self._site):
+            if part is not None:
+                part.add_to_report(report)
 
     def _add_to_statement(self, body: messages.AttestedReportBody) -> None:
         body.knows_assignments = True

@@ -244,6 +244,16 @@ class InstanceHost(Protocol):
         ...
 
 
+class SiteAgent(Protocol):
+    """The daemon's part for machines that boot from the network: `site.part.SitePart`."""
+
+    async def prepare(
+        self, payload: messages.site.BootPrepareRamdiskPayload, *, progress: Callable[[str], Awaitable[None]]
+    ) -> messages.site.BootPrepareRamdiskResult:
+        """Fetch and verify a ramdisk and an image; raises `HandlerFailed`."""
+        ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandlerDependencies:
     """The parts of the daemon that a handler can be constructed with.
@@ -273,6 +283,8 @@ class HandlerDependencies:
     """Stores values of the spec as approved. None: this daemon holds no spec."""
     instances: Callable[[], InstanceHost | None] = lambda: None
     """Returns None on a node without a runtime."""
+    site: Callable[[], SiteAgent | None] = lambda: None
+    """Returns None unless this is a site agent with `[boot]`."""
     machine: Machine | None = None
     """None: this daemon is no ramdisk."""
 

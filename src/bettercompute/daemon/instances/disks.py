@@ -45,7 +45,7 @@ from bettercompute.protocol import messages
 from bettercompute.system import SystemClock
 from bettercompute.world import Clock
 
-__all__ = ["FileDisks"]
+__all__ = ["FileDisks", "checked_header", "convert_to_raw"]
 
 # libvirt's AppArmor helper may read files outside its own folders only if they end in .qcow2, .iso and the like.
 _CIDATA = "cidata.iso"
@@ -251,7 +251,7 @@ class FileDisks:
             else self._images.use(image, file_bytes_max=_file_bytes_max(image_bytes_max))
         )
         async with file as source:
-            header = await asyncio.to_thread(_checked_header, source, image.format, image_bytes_max)
+            header = await asyncio.to_thread(checked_header, source, image.format, image_bytes_max)
             size_bytes = header.disk_bytes + _RESCUE_SPARE_BYTES if disk_bytes is None else disk_bytes
             formats = ("-f", header.format, "-O", "qcow2")
             if header.format == "qcow2":
@@ -336,16 +336,24 @@ def _file_bytes_max(disk_bytes: int) -> int:
     return disk_bytes + disk_bytes // 50 + HEADER_BYTES
 
 
-def _checked_header(image: Path, stated_format: str, disk_bytes: int) -> Header:
+def checked_header(image: Path, stated_format: str, disk_bytes: int | None = None) -> Header:
+    """Return the header of an image that QEMU may open, and that fits a disk. Raises `InstanceFailed`."""
     if not stated_format:
         raise InstanceFailed("image-unreadable", "the image has no format: add it again with `--format`")
     with image.open("rb") as file:
         try:
             header = read_header(file.read(HEADER_BYTES), file_bytes=image.stat().st_size, stated_format=stated_format)
-            check_fits(header.disk_bytes, disk_bytes=disk_bytes)
+            if disk_bytes is not None:
+                check_fits(header.disk_bytes, disk_bytes=disk_bytes)
         except Refused as refusal:
             raise InstanceFailed(refusal.reason, refusal.message) from None
     return header
+
+
+async def convert_to_raw(image: Path, target: Path) -> None:
+    """Write the disk of a qcow2 file that has passed `checked_header` as a sparse file."""
+    await _check_tables(image)
+    await _qemu_img("convert", "-O", "raw", _without_backing(image), target)
 
 
 async def _check_tables(image: Path) -> None:

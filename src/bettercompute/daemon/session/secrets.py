@@ -22,7 +22,7 @@ from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
-from bettercompute.protocol.references import HOST_SECRET_FIELDS
+from bettercompute.protocol.references import DISCOVERY_STEP, HOST_SECRET_FIELDS
 from bettercompute.world import World
 
 # Attempts per secret. The first may fail because the node is switching gateways.
@@ -73,6 +73,11 @@ class SecretClient:
     async def fetch_for_instance(self, ref: str, *, allocation_id: str) -> bytes:
         """Like `fetch`, for an entry of the spec's section `instances`."""
         need = messages.SecretRequest(ref=ref, allocation_id=allocation_id)
+        return await self._fetch(need, kind=intent.DESIRED_STATE)
+
+    async def fetch_for_boot(self, entry: messages.site.BootEntry) -> bytes:
+        """Like `fetch`, for an entry of the spec's section `site`. The value is a new join string each time."""
+        need = messages.SecretRequest(ref=entry.token_ref, workflow_id=entry.workflow_id, step_id=DISCOVERY_STEP)
         return await self._fetch(need, kind=intent.DESIRED_STATE)
 
     async def _fetch(self, need: messages.SecretRequest, *, kind: str) -> bytes:

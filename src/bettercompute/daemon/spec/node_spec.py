@@ -53,6 +53,8 @@ class NodeSpec:
         self.on_change: Callable[[], None] = lambda: None
         self.on_devices: Callable[[], None] = lambda: None
         """Called on the event loop when the section `devices` or the consent to it may have changed."""
+        self.on_site: Callable[[], None] = lambda: None
+        """The same for the section `site`."""
         self.access = AccessSection()
         self.daemon = DaemonSection(configured_log=lambda: config().log)
         self._config = config
@@ -159,6 +161,7 @@ class NodeSpec:
     def _hosted_changed(self) -> None:
         self._instances_changed()
         self.on_devices()
+        self.on_site()
 
     def _pass_to_units(self, body: messages.DesiredStateBody) -> None:
         self._hosted_changed()

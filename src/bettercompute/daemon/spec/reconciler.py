@@ -80,7 +80,7 @@ class DesiredState:
         self._owner = owner
         self._write = write
         self._store_applied_generation = raise_floor
-        self._sections = sections
+        self._sections = dict(sections)
         self._body = messages.DesiredStateBody.FromString(kept)
         self.signed = hashlib.sha256(kept).digest() == signed_sha256
         """Whether the control plane has signed all of the stored spec. A spec may predate the start of signing."""
@@ -116,9 +116,21 @@ class DesiredState:
         return self._body.full.devices if self.signed else messages.DevicesSection()
 
     @property
+    def site(self) -> messages.site.SiteSpec:
+        """The boot entries that the newest spec has for this site agent, if the spec is signed."""
+        section = messages.site.SiteSpec()
+        if self.signed:
+            self._body.full.site.Unpack(section)
+        return section
+
+    @property
     def joins_cluster(self) -> bool:
         """Whether the newest spec has `host.k8s_join`."""
         return self._body.full.host.HasField("k8s_join")
+
+    def add_section(self, name: str, section: SpecSection) -> None:
+        """Add the reconciler of an optional part. Until then its section is reported as unsupported."""
+        self._sections[name] = section
 
     def forget_refusal(self) -> None:
         """Clear the refusal, because another gateway or another generation has come."""

@@ -1,0 +1,117 @@
+"""What a machine may fetch below `/boot/MAC/`. Without a lease there is nothing.
+
+A request chooses among a few fixed names, and the lease chooses the folder, so no text of a client becomes a path.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final
+
+import structlog
+
+from bettercompute.daemon.config import WebSocketSettings
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.identity.store import LoadedIdentity
+from bettercompute.daemon.site.cache import BootCache
+from bettercompute.daemon.site.http import Request, Response, error_response
+from bettercompute.daemon.site.leases import Lease, Leases, ServedScript
+from bettercompute.daemon.site.unpacking import IMAGE, MANIFEST
+from bettercompute.errors import BetterComputeError
+from bettercompute.metal.boot_file import BootFile
+from bettercompute.metal.boot_script import folder_of
+from bettercompute.metal.dhcp import firmware_uuid
+from bettercompute.pki import discovery, join_token
+from bettercompute.protocol import messages
+from bettercompute.protocol.envelopes import sha256
+
+__all__ = ["BootServer"]
+
+log = structlog.get_logger("bcd.site")
+
+_PATH: Final = re.compile(
+    r"/boot/(?P<mac>[0-9a-f]{2}(-[0-9a-f]{2}){5})/(?P<name>script|kernel|ramdisk|secret|image|image/manifest)"
+)
+# A large server takes minutes to unpack its ramdisk and find its disks.
+_ASSERTION_MS: Final = 30 * 60_000
+_NO_LEASE: Final = error_response(HTTPStatus.NOT_FOUND, "no lease: `better-compute machines inspect` makes one")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BootServer:
+    """Answers the requests of iPXE and of ramdisks."""
+
+    leases: Leases
+    cache: BootCache
+    identity: Callable[[], LoadedIdentity]
+    websocket: Callable[[], WebSocketSettings]
+    fetch_join_string: Callable[[messages.site.BootEntry], Awaitable[bytes]]
+    store_leases: Callable[[], Awaitable[None]]
+    now_ms: Callable[[], int]
+
+    async def answer(self, request: Request) -> Response:
+        """Return the answer, and record the step."""
+        if (found := _PATH.fullmatch(request.path)) is None:
+            return error_response(HTTPStatus.NOT_FOUND, "a machine begins at /boot/MAC/script")
+        mac_address, name = found["mac"].replace("-", ":"), found["name"]
+        if name.startswith("image"):
+            lease = self.leases.unexpired(mac_address)
+            if lease is None or not lease.entry.image_sha256:
+                return _NO_LEASE
+            return Response(self.cache.image(lease.entry.image_sha256) / (IMAGE if name == "image" else MANIFEST))
+        if (lease := self.leases.bootable(mac_address)) is None:
+            return _NO_LEASE
+        if name == "script":
+            lease.script = ServedScript(address=request.peer, uuid=firmware_uuid(request.query.removeprefix("uuid=")))
+            self.leases.note(lease, "script")
+            return Response(lease.entry.ipxe_script.encode())
+        if name == "secret":
+            return await self._secret(lease, request)
+        self.leases.note(lease, "kernel" if name == "kernel" else "ramdisk")
+        return Response(self.cache.ramdisk(lease.entry.ramdisk_sha256) / name)
+
+    async def _secret(self, lease: Lease, request: Request) -> Response:
+        script, entry = lease.script, lease.entry
+        if script is None or script.address != request.peer:
+            return error_response(HTTPStatus.FORBIDDEN, "the secret is served once, to the address that has the script")
+        lease.script = None
+        try:
+            # It is fetched only now, so that it is fresh and a script never waits for the control plane.
+            boot = self._boot_file(entry, (await self.fetch_join_string(entry)).decode(), script, request)
+        except (HandlerFailed, BetterComputeError, OSError, ValueError) as error:
+            log.warning("a machine cannot be given its secret", mac_address=entry.mac_address, why=str(error))
+            return error_response(HTTPStatus.SERVICE_UNAVAILABLE, "no secret: the site agent's log says why")
+        if self.leases.bootable(entry.mac_address) is not lease:
+            return _NO_LEASE
+        self.leases.note(lease, "secret")
+        await self.store_leases()  # before it is sent, so that a kill cannot lose the count
+        log.info("a machine boots its ramdisk", mac_address=entry.mac_address, address=request.peer)
+        return Response(boot.as_initramfs())
+
+    def _boot_file(
+        self, entry: messages.site.BootEntry, join_string: str, script: ServedScript, request: Request
+    ) -> BootFile:
+        identity, websocket, now_ms = self.identity(), self.websocket(), self.now_ms()
+        assertion = messages.site.DiscoveryAssertion(
+            site_node_id=identity.record.node_id,
+            site=identity.record.site,
+            mac_address=entry.mac_address,
+            uuid=script.uuid,
+            nonce_sha256=sha256(join_token.parse_token(join_string).secret),
+            issued_at_ms=now_ms,
+            not_after_ms=now_ms + _ASSERTION_MS,
+        )
+        return BootFile(
+            workflow_id=entry.workflow_id,
+            mac_address=entry.mac_address,
+            join_string=join_string,
+            assertion=discovery.sign_assertion(assertion, key=identity.key, chain_der=identity.chain_der),
+            approvers=identity.record.approvers,
+            stay=entry.stay,
+            websocket_url=websocket.url,
+            proxy_ca_pem=websocket.proxy_ca_file.read_text("latin-1") if websocket.proxy_ca_file else "",
+            image_url=f"{request.origin}{folder_of(entry.mac_address)}/image" if entry.image_sha256 else "",
+        )

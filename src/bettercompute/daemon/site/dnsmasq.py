@@ -1,0 +1,160 @@
+"""DHCP and TFTP, by a dnsmasq that lives no longer than the agent.
+
+Firmware gets an answer only if its hardware address is in the file of hosts, which follows the leases. It loads iPXE
+by TFTP, and iPXE asks again and is sent to its script. Where the agent gives addresses too, every client that is not
+firmware gets one, because a ramdisk or a deployed system needs it without a lease.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from bettercompute.daemon.boot_settings import BootSettings
+from bettercompute.daemon.commands.programs import Program, ProgramStarter
+from bettercompute.daemon.site.host import search_path
+from bettercompute.daemon.site.unpacking import BIOS_LOADER, UEFI_LOADER
+from bettercompute.metal.dhcp import PXE_CLASS
+
+__all__ = ["Dnsmasq", "configuration"]
+
+log = structlog.get_logger("bcd.site")
+
+# A running system renews its address after half of this, so it does not notice an agent that is dead for months.
+_ADDRESS_LEASE: Final = "365d"
+
+
+class Dnsmasq:
+    """Keeps dnsmasq's files in `folder`, and runs it."""
+
+    def __init__(self, folder: Path, starter: ProgramStarter) -> None:
+        self._folder = folder
+        self._starter = starter
+        self._process_id: int | None = None
+        """Set once it has its handler for SIGHUP."""
+        self._hosts: str | None = None
+        self._loaders: Path | None = None
+
+    def allow(self, mac_addresses: Iterable[str], *, loaders: Path | None) -> None:
+        """Let these machines boot, with the iPXE files of this folder. Raises OSError."""
+        if loaders is not None and loaders != self._loaders:
+            with contextlib.suppress(FileNotFoundError):  # the boot server reports what is gone from the cache
+                for name in (BIOS_LOADER, UEFI_LOADER):
+                    self._write(f"tftp/{name}", (loaders / name).read_bytes())
+                self._loaders = loaders
+        hosts = "".join(f"{mac_address},set:leased\n" for mac_address in sorted(mac_addresses))
+        if hosts != self._hosts:
+            self._write("hosts", hosts.encode())
+            self._hosts = hosts
+            self._reload()
+
+    async def run(self, settings: BootSettings, *, address: str, port: int, ready: Callable[[], None]) -> None:
+        """Serve until cancelled. Raises OSError with its last words if it ends. `allow` must have been called."""
+        text = configuration(settings, folder=self._folder, address=address, port=port)
+        self._write("dnsmasq.conf", os.fsencode(text))
+        program = Program(
+            argv=("setpriv", "--pdeathsig", "KILL", "dnsmasq", f"--conf-file={self._folder / 'dnsmasq.conf'}"),
+            environment={"PATH": search_path(), "LC_ALL": "C"},
+        )
+        said = ""
+        async with self._starter.run(program, owner_id="site.dnsmasq") as running:
+            assert running.errors is not None, "it has no terminal"
+            try:
+                while output := await running.errors.read():
+                    for said in filter(None, output.decode(errors="replace").splitlines()):
+                        log.debug("dnsmasq", said=said)
+                    if self._process_id is None and b"started, version" in output:
+                        self._process_id = running.process_id
+                        self._reload()
+                        ready()
+            finally:
+                self._process_id = None
+            code = await running.finish()
+        raise OSError(0, f"dnsmasq has ended with the status {code}: {said}")
+
+    def _reload(self) -> None:
+        if self._process_id is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._process_id, signal.SIGHUP)
+
+    def _write(self, name: str, data: bytes) -> None:
+        (self._folder / "tftp").mkdir(parents=True, exist_ok=True)
+        partial = self._folder / "partial"
+        partial.write_bytes(data)
+        partial.chmod(0o644)  # as root, dnsmasq sends only what everybody may read
+        partial.replace(self._folder / name)
+
+
+def configuration(settings: BootSettings, *, folder: Path, address: str, port: int) -> str:
+    """Return dnsmasq's whole configuration. `address` and `port` are those of HTTP."""
+    # iPXE fills in the variables.
+    script_url = f"http://{address}:{port}/boot/${{netX/mac:hexhyp}}/script?uuid=${{uuid}}"
+    lines = [
+        "keep-in-foreground",
+        "log-facility=-",
+        "pid-file=",
+        # A change of user would clear the signal that ends it with the agent.
+        "user=root",
+        "group=root",
+        "port=0",
+        f"interface={settings.interface}",
+        "except-interface=lo",
+        "bind-interfaces",
+        "enable-tftp",
+        f"tftp-root={_quoted(folder / 'tftp')}",
+        "tftp-max=256",
+        f"dhcp-hostsfile={_quoted(folder / 'hosts')}",
+        f"dhcp-leasefile={_quoted(folder / 'addresses')}",
+        f"dhcp-vendorclass=set:firmware,{PXE_CLASS}",
+        "dhcp-vendorclass=set:unsupported,HTTPClient",
+        "dhcp-userclass=set:ipxe,iPXE",
+        "dhcp-match=set:bios,option:client-arch,0",
+        "dhcp-match=set:uefi,option:client-arch,7",
+        "dhcp-match=set:uefi,option:client-arch,9",
+        "dhcp-ignore=tag:firmware,tag:!leased",
+        "dhcp-ignore=tag:firmware,tag:!bios,tag:!uefi",
+        "dhcp-ignore=tag:unsupported",
+        f"dhcp-boot=tag:bios,tag:!ipxe,{BIOS_LOADER},,{address}",
+        f"dhcp-boot=tag:uefi,tag:!ipxe,{UEFI_LOADER},,{address}",
+        f"dhcp-boot=tag:ipxe,{script_url},,{address}",
+        # Some firmware does not look for the file's name among the options.
+        "dhcp-no-override",
+        *_networks(settings),
+    ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _networks(settings: BootSettings) -> Iterator[str]:
+    addresses = 0
+    for number, network in enumerate(settings.networks):
+        if network.range is None:
+            yield f"dhcp-range=set:proxy,{network.cidr.network_address},proxy,{network.cidr.netmask}"
+            continue
+        first, last = network.range
+        addresses += int(last) - int(first) + 1
+        yield f"dhcp-range=set:network{number},{first},{last},{network.cidr.netmask},{_ADDRESS_LEASE}"
+        if network.router is not None:
+            yield f"dhcp-option=tag:network{number},option:router,{network.router}"
+        if network.dns:
+            yield f"dhcp-option=tag:network{number},option:dns-server,{','.join(map(str, network.dns))}"
+    if addresses:
+        yield f"dhcp-lease-max={addresses}"
+        yield "dhcp-authoritative"
+        # Firmware, ramdisk and system name themselves differently, and would each hold an address for a year.
+        yield "dhcp-ignore-clid"
+        # dnsmasq answers nobody while it waits for a ping, so the iPXE of a rack that starts at once would give up.
+        yield "no-ping"
+    if any(network.range is None for network in settings.networks):
+        # Only with a service does dnsmasq act as a proxy. BIOS and iPXE take `dhcp-boot`, and need no menu.
+        for architecture in (7, 9):
+            yield f"pxe-service=tag:proxy,tag:!ipxe,{architecture},iPXE,{UEFI_LOADER}"
+
+
+def _quoted(path: Path) -> str:
+    return '"' + str(path).replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'

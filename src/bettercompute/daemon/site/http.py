@@ -1,0 +1,168 @@
+"""A small HTTP server for firmware and ramdisks: one GET for each connection, and files straight from the kernel."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import socket
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import h11
+import structlog
+
+from bettercompute.daemon.tasks import cancel_all
+
+__all__ = ["CONNECTIONS_PER_ADDRESS_MAX", "Request", "Response", "error_response", "serve"]
+
+log = structlog.get_logger("bcd.site")
+
+# Each may hold a socket and a file, and a process has 1,024 descriptors unless it is given more.
+_CONNECTIONS_MAX: Final = 384
+# A machine needs one at a time, but pretend machines share an address, as do those behind a NAT.
+CONNECTIONS_PER_ADDRESS_MAX: Final = 128
+_REQUEST_BYTES_MAX: Final = 8 * 1024
+_REQUEST_TIMEOUT_S: Final = 10
+# A client must take each piece within this time. A ramdisk whose disk is slower than that resumes.
+_PIECE_BYTES: Final = 1 << 20
+_PIECE_TIMEOUT_S: Final = 120
+_RANGE: Final = re.compile(rb"bytes=(\d{1,18})-")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """A GET request."""
+
+    path: str
+    query: str
+    peer: str
+    """The client's IP address."""
+    origin: str
+    """How this client reaches the server, as in `http://10.0.7.1:8680`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """The answer to a request. A file that does not exist becomes 404."""
+
+    body: bytes | Path = field(repr=False)
+    status: HTTPStatus = HTTPStatus.OK
+
+
+def error_response(status: HTTPStatus, sentence: str) -> Response:
+    """Return an answer for a person who tries the address by hand."""
+    return Response(f"{sentence}\n".encode(), status)
+
+
+async def serve(listener: socket.socket, answer: Callable[[Request], Awaitable[Response]]) -> None:
+    """Answer until cancelled. Then the listener and every connection are closed."""
+    tasks: set[asyncio.Task[None]] = set()
+    counts = Counter[str]()
+
+    async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
+        try:
+            await _converse(reader, writer, answer, peer=peer)
+        except (OSError, TimeoutError) as error:
+            log.debug("a request was not finished", peer=peer, error=repr(error))
+        except Exception:
+            log.exception("a request failed", peer=peer)
+
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer = (writer.get_extra_info("peername") or ("",))[0]
+        if len(tasks) >= _CONNECTIONS_MAX or counts[peer] >= CONNECTIONS_PER_ADDRESS_MAX:
+            writer.transport.abort()
+            return
+
+        def ended(task: asyncio.Task[None]) -> None:
+            nonlocal counts
+            tasks.remove(task)
+            counts -= Counter([peer])  # drops an address at 0
+            writer.transport.abort()
+
+        counts[peer] += 1
+        tasks.add(task := asyncio.create_task(connected(reader, writer, peer)))
+        task.add_done_callback(ended)
+
+    server = await asyncio.start_server(accept, sock=listener, limit=_REQUEST_BYTES_MAX, backlog=_CONNECTIONS_MAX)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        server.close()
+        await cancel_all(*tasks)
+
+
+async def _converse(
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    answer: Callable[[Request], Awaitable[Response]],
+    *,
+    peer: str,
+) -> None:
+    # So `drain` returns only when the kernel has everything, and the connection can be dropped without loss.
+    writer.transport.set_write_buffer_limits(0)
+    try:
+        head = await _read(reader)
+    except h11.RemoteProtocolError:
+        return await _send(writer, error_response(HTTPStatus.BAD_REQUEST, "this is not an HTTP request"))
+    if head is None:
+        return None
+    if head.method != b"GET":
+        return await _send(writer, Response(b"", HTTPStatus.METHOD_NOT_ALLOWED), "allow: GET")
+    path, _, query = head.target.decode("latin-1").partition("?")
+    origin = "http://{}:{}".format(*writer.get_extra_info("sockname"))
+    response = await answer(Request(path=path, query=query, peer=peer, origin=origin))
+    if not isinstance(response.body, Path):
+        return await _send(writer, response)
+    with contextlib.suppress(FileNotFoundError), response.body.open("rb", buffering=0) as file:
+        wanted = _RANGE.fullmatch(dict(head.headers).get(b"range", b""))
+        return await _send_file(writer, file, first=int(wanted[1]) if wanted else None)
+    log.warning("a file is gone from the cache: cancel the workflow and begin again", file=str(response.body))
+    return await _send(writer, error_response(HTTPStatus.NOT_FOUND, "the file is gone from the site agent's cache"))
+
+
+async def _read(reader: asyncio.StreamReader) -> h11.Request | None:
+    connection = h11.Connection(h11.SERVER, max_incomplete_event_size=_REQUEST_BYTES_MAX)
+    async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+        while (event := connection.next_event()) is h11.NEED_DATA:
+            connection.receive_data(await reader.read(_REQUEST_BYTES_MAX))
+    return event if isinstance(event, h11.Request) else None
+
+
+async def _send(writer: asyncio.StreamWriter, response: Response, *headers: str) -> None:
+    assert isinstance(response.body, bytes), "files are sent by `_send_file`"
+    writer.write(_head(response.status, len(response.body), *headers) + response.body)
+    async with asyncio.timeout(_PIECE_TIMEOUT_S):
+        await writer.drain()
+
+
+async def _send_file(writer: asyncio.StreamWriter, file: BinaryIO, *, first: int | None) -> None:
+    size = os.fstat(file.fileno()).st_size
+    if first is None:
+        writer.write(_head(HTTPStatus.OK, size))
+    elif first < size:
+        writer.write(_head(HTTPStatus.PARTIAL_CONTENT, size - first, f"content-range: bytes {first}-{size - 1}/{size}"))
+    else:
+        await _send(writer, Response(b"", HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE), f"content-range: bytes */{size}")
+        return
+    for offset in range(first or 0, size, _PIECE_BYTES):
+        if writer.is_closing():
+            return
+        async with asyncio.timeout(_PIECE_TIMEOUT_S):
+            await asyncio.get_running_loop().sendfile(writer.transport, file, offset, min(_PIECE_BYTES, size - offset))
+
+
+def _head(status: HTTPStatus, body_bytes: int, *headers: str) -> bytes:
+    lines = (
+        f"HTTP/1.1 {status.value} {status.phrase}",
+        f"content-length: {body_bytes}",
+        "cache-control: no-store",
+        "connection: close",
+        *headers,
+    )
+    return "".join(f"{line}\r\n" for line in (*lines, "")).encode()

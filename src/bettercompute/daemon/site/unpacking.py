@@ -1,0 +1,102 @@
+"""Turn a verified download into the files that machines fetch. Every function raises `InstanceFailed`."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import os
+import shutil
+import tarfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.instances.disks import checked_header, convert_to_raw
+from bettercompute.daemon.instances.folders import disk_full
+from bettercompute.daemon.instances.programs import ProgramFailed, run_program
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.metal.image_manifest import ImageManifest
+from bettercompute.protocol import messages
+from bettercompute.text.quantities import format_size
+
+__all__ = ["BIOS_LOADER", "IMAGE", "MANIFEST", "UEFI_LOADER", "convert_image", "unpack_ramdisk"]
+
+BIOS_LOADER: Final = "undionly.kpxe"
+UEFI_LOADER: Final = "ipxe.efi"
+IMAGE: Final = "image.zst"
+MANIFEST: Final = "manifest"
+
+_RAMDISK_FILES: Final = ("kernel", "ramdisk", BIOS_LOADER, UEFI_LOADER)
+_MEMBERS_MAX: Final = 64
+# Every byte of the disk is hashed and compressed, also its holes. More would not end within the command's hour.
+_DISK_BYTES_MAX: Final = 512 << 30
+# The data of a compressed qcow2 seldom grows more. If it does, the conversion fails `no-disk`.
+_GROWTH: Final = 4
+_PIECE_BYTES: Final = 4 << 20
+_COMPRESS_TIMEOUT_S: Final = 3600
+
+
+def unpack_ramdisk(archive: Path, folder: Path) -> None:
+    """Copy the four files of a ramdisk's archive. No name or link in the archive chooses where anything is written."""
+    missing = list(_RAMDISK_FILES)
+    try:
+        with tarfile.open(archive, "r:") as members:
+            for member in itertools.islice(members, _MEMBERS_MAX):
+                name = member.name.removeprefix("./")
+                if name in missing and member.isreg() and not member.issparse():
+                    source = members.extractfile(member)
+                    assert source is not None, "it is a regular file"
+                    with (folder / name).open("wb") as file:
+                        shutil.copyfileobj(source, file)
+                    missing.remove(name)
+    except tarfile.TarError:
+        raise _not_a_ramdisk("is not a whole, uncompressed tar archive") from None
+    if missing:
+        raise _not_a_ramdisk(f"lacks {', '.join(missing)}")
+
+
+async def convert_image(
+    source: messages.site.ImageSource, file: Path, folder: Path, *, make_room: Callable[[int], Awaitable[None]]
+) -> None:
+    """Write the raw image as zstd, and its manifest. `file` is used up."""
+    header = await asyncio.to_thread(checked_header, file, source.format)
+    if header.disk_bytes > _DISK_BYTES_MAX:
+        raise InstanceFailed(
+            "image-too-large",
+            f"the image is a disk of {format_size(header.disk_bytes)}, and the limit is "
+            f"{format_size(_DISK_BYTES_MAX)}: shrink it, because its root grows at the first boot",
+        )
+    file_bytes = (await asyncio.to_thread(file.stat)).st_size
+    if header.format == "qcow2":
+        await make_room(min(header.disk_bytes, _GROWTH * file_bytes))
+        raw = folder / "raw"
+        await convert_to_raw(file, raw)
+        await asyncio.to_thread(raw.replace, file)
+    os.truncate(file, header.disk_bytes)  # to whole sectors
+    await make_room(file_bytes)
+    try:
+        await run_program("zstd", "-q", "-3", "-T0", file, "-o", folder / IMAGE, timeout_s=_COMPRESS_TIMEOUT_S)
+    except ProgramFailed as failure:
+        raise (disk_full() if "No space left on device" in failure.problem else failure) from None
+    with file.open("rb", buffering=0) as disk:
+        digest = hashlib.sha256()
+
+        def hash_piece() -> bytes:
+            digest.update(piece := disk.read(_PIECE_BYTES))
+            return piece[:1]
+
+        while await asyncio.to_thread(hash_piece):  # in pieces, so that a cancel ends it
+            pass
+        manifest = await asyncio.to_thread(
+            ImageManifest.of,
+            lambda at, length: os.pread(disk.fileno(), length, at),
+            sha256=source.sha256.hex(),
+            raw_sha256=digest.hexdigest(),
+            raw_bytes=header.disk_bytes,
+        )
+    await asyncio.to_thread((folder / MANIFEST).write_bytes, manifest.encode())
+
+
+def _not_a_ramdisk(predicate: str) -> InstanceFailed:
+    return InstanceFailed("image-unreadable", f"the image `ramdisk` {predicate}: add the file of `build-ramdisk`")
