@@ -2,15 +2,45 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Any
 
+from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 
-__all__ = ["Machine", "MachineState", "NewMachine", "get", "named", "set_hardware", "set_state"]
+__all__ = [
+    "Agent",
+    "Claimant",
+    "Machine",
+    "MachineState",
+    "MachineSummary",
+    "NewMachine",
+    "OpenRollout",
+    "agent_reports",
+    "agents",
+    "choose",
+    "claimants",
+    "delete",
+    "forget_hardware",
+    "get",
+    "hold",
+    "hosting",
+    "lock",
+    "lock_named",
+    "named",
+    "open_rollouts",
+    "put",
+    "rollout_with_image",
+    "set_hardware",
+    "set_state",
+    "summaries",
+    "with_addresses",
+]
 
 
 class MachineState(StrEnum):
@@ -45,16 +75,52 @@ class NewMachine:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Machine(NewMachine):
-    """A row of `machines`."""
+class MachineSummary(NewMachine):
+    """A row of `machines` without the hardware, which is large."""
 
     state: MachineState
     image: str
-    hardware: messages.NodeInventory | None
-    """None: it was never inspected."""
     inspected_at_ms: int | None
     created_at_ms: int
     created_by: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Machine(MachineSummary):
+    """A row of `machines`."""
+
+    hardware: messages.NodeInventory | None
+    """None: it was not inspected since it got its hardware address."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agent:
+    """A site agent that is not revoked."""
+
+    node_id: str
+    site: str
+    connected: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claimant:
+    """A node that named a hardware address as its own when it joined."""
+
+    mac_address: str
+    node_id: str
+    connected: bool
+    deployed: bool
+    """It is the system of a deployed machine."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenRollout:
+    """The rollout in which a machine's workflow waits or runs."""
+
+    name: str
+    rollout_id: str
+    type: str
+    state: str
 
 
 async def get(queries: Queries, *, name: str) -> Machine | None:
@@ -78,11 +144,105 @@ async def set_hardware(transaction: Transaction, *, name: str, hardware: message
     await transaction.execute("machines.set_hardware", name=name, hardware=hardware.SerializeToString())
 
 
+async def lock(transaction: Transaction) -> None:
+    """Take the lock under which machines are added, changed and removed."""
+    await transaction.execute("machines.lock")
+
+
+async def hold(transaction: Transaction) -> None:
+    """Keep all machines from being changed or removed until the transaction ends."""
+    await transaction.execute("machines.hold")
+
+
+async def lock_named(transaction: Transaction, *, names: Sequence[str]) -> None:
+    """Make other plans for these machines wait until the transaction ends."""
+    await transaction.execute("machines.lock_named", names=list(names))
+
+
+async def summaries(queries: Queries, *, names: Sequence[str]) -> list[MachineSummary]:
+    """Return those of the named machines that exist, by name."""
+    return [MachineSummary(**_decoded(row)) for row in await queries.fetch("machines.listed", names=list(names))]
+
+
+async def choose(
+    queries: Queries, requirements: Sequence[Requirement], *, after: str = "", page_size: int
+) -> list[str]:
+    """Return the next names of machines that meet every requirement. The keys `site` and `state` are no labels."""
+    rows = await queries.fetch(
+        "machines.choose",
+        after=after,
+        page_size=page_size,
+        keys=[item.key for item in requirements],
+        value_sets=[None if item.values is None else json.dumps(item.values) for item in requirements],
+        negations=[item.negated for item in requirements],
+    )
+    return [row["name"] for row in rows]
+
+
+async def with_addresses(queries: Queries, *, mac_addresses: Sequence[str]) -> dict[str, str]:
+    """Return, by hardware address, the names of the machines that boot from one of these."""
+    rows = await queries.fetch("machines.with_addresses", mac_addresses=list(mac_addresses))
+    return {row["mac_address"]: row["name"] for row in rows}
+
+
+async def put(transaction: Transaction, machines: Sequence[NewMachine], *, created_by: str) -> None:
+    """Add machines, or replace what was said about them. Their states and hardware stay."""
+    rows = [{name: getattr(machine, name) for name in NewMachine.__dataclass_fields__} for machine in machines]
+    await transaction.execute("machines.put", rows=json.dumps(rows), created_by=created_by)
+
+
+async def forget_hardware(transaction: Transaction, *, names: Sequence[str]) -> None:
+    """Drop the inspections of these machines. They become `new`, unless they are deployed."""
+    await transaction.execute("machines.forget_hardware", names=list(names))
+
+
+async def delete(transaction: Transaction, *, name: str) -> bool:
+    """Delete a machine, and return whether there was one."""
+    return await transaction.fetch_one("machines.delete", name=name) is not None
+
+
+async def open_rollouts(queries: Queries, *, names: Sequence[str]) -> dict[str, OpenRollout]:
+    """Return, by name, the rollouts of those machines that have one."""
+    rows = await queries.fetch("machines.open_rollouts", names=list(names))
+    return {row["name"]: OpenRollout(**dict(row)) for row in rows}
+
+
+async def rollout_with_image(queries: Queries, *, image: str) -> str | None:
+    """Return the id of a rollout of machines that needs this image and has not ended."""
+    row = await queries.fetch_one("machines.rollout_with_image", image=image)
+    return None if row is None else str(row["rollout_id"])
+
+
+async def agents(queries: Queries) -> list[Agent]:
+    """Return all site agents, by id."""
+    return [Agent(**dict(row)) for row in await queries.fetch("machines.agents")]
+
+
+async def agent_reports(queries: Queries) -> dict[str, messages.StatusReport]:
+    """Return the last report of each site agent, by id."""
+    rows = await queries.fetch("machines.agent_reports")
+    return {row["node_id"]: messages.StatusReport.FromString(row["report"]) for row in rows}
+
+
+async def claimants(queries: Queries, *, mac_addresses: Sequence[str]) -> list[Claimant]:
+    """Return the nodes that have one of these hardware addresses."""
+    rows = await queries.fetch("machines.claimants", mac_addresses=list(mac_addresses))
+    return [Claimant(**dict(row)) for row in rows]
+
+
+async def hosting(queries: Queries, *, node_ids: Sequence[str]) -> set[str]:
+    """Return those of the nodes that have instances or bookings."""
+    return {row["node_id"] for row in await queries.fetch("machines.hosting", node_ids=list(node_ids))}
+
+
 def _machine(row: Row) -> Machine:
-    decoded = {
+    hardware = None if row["hardware"] is None else messages.NodeInventory.FromString(row["hardware"])
+    return Machine(**_decoded(row) | {"hardware": hardware})
+
+
+def _decoded(row: Row) -> dict[str, Any]:
+    return dict(row) | {
         "labels": json_columns.decode(row["labels"]),
         "variables": json_columns.decode(row["variables"]),
         "state": MachineState(row["state"]),
-        "hardware": None if row["hardware"] is None else messages.NodeInventory.FromString(row["hardware"]),
     }
-    return Machine(**dict(row) | decoded)

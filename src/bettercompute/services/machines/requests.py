@@ -50,6 +50,8 @@ class MachineRequest:
     """None: all machines that meet the `requirements`."""
     requirements: tuple[Requirement, ...] = ()
     image: str = ""
+    image_sha256: bytes = b""
+    """The image that was shown to the operator. Empty: whichever has the name."""
     disks: Sequence[str] = ()
     """Serials or WWNs, or one of `smallest` and `mirror`. Empty: the only disk for an image, and all for a wipe."""
     disks_by_machine: Mapping[str, Sequence[str]] = field(default_factory=dict)

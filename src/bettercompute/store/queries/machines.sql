@@ -14,3 +14,96 @@ UPDATE machines SET state = :state, image = :image WHERE name = :name;
 -- name: machines.set_hardware
 -- other: by the machine's one running workflow
 UPDATE machines SET hardware = :hardware, inspected_at = compute_now() WHERE name = :name;
+
+-- name: machines.lock
+-- other: whoever adds or removes machines excludes all others who do, and all plans
+SELECT pg_advisory_xact_lock(hashtextextended('machines', 1));
+
+-- name: machines.hold
+-- other: no machine changes or goes before the workflows that are planned for it have been committed
+SELECT pg_advisory_xact_lock_shared(hashtextextended('machines', 1));
+
+-- name: machines.lock_named
+-- other: two plans for one machine take turns, so that the second sees the first's workflow
+SELECT name FROM machines WHERE name = ANY (:names::text[]) ORDER BY name FOR NO KEY UPDATE;
+
+-- name: machines.listed
+-- other: read; without the hardware, which is large
+SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
+       variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
+       to_ms(created_at) AS created_at_ms, created_by
+  FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
+
+-- name: machines.choose
+-- other: read; the machines that meet all requirements
+SELECT m.name
+  FROM machines m
+ WHERE m.name > :after
+   AND NOT EXISTS (
+         SELECT FROM unnest(:keys::text[], :value_sets::text[], :negations::boolean[]) AS wanted (key, value_set, negated)
+         CROSS JOIN LATERAL (
+           SELECT CASE wanted.key WHEN 'site' THEN m.site WHEN 'state' THEN m.state
+                                  ELSE m.labels ->> wanted.key END AS value) held
+          WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
+                = wanted.negated)
+ ORDER BY m.name LIMIT :page_size;
+
+-- name: machines.with_addresses
+-- other: read
+SELECT mac_address, name FROM machines WHERE mac_address = ANY (:mac_addresses::text[]);
+
+-- name: machines.put
+-- other: under machines.lock
+INSERT INTO machines (name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels,
+                      variables, created_by)
+SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels, variables,
+       :created_by
+  FROM jsonb_populate_recordset(NULL::machines, :rows::text::jsonb) ORDER BY name
+ON CONFLICT (name) DO UPDATE
+   SET site = excluded.site, agent_id = excluded.agent_id, mac_address = excluded.mac_address,
+       ramdisk_id = excluded.ramdisk_id, serial = excluded.serial, bmc = excluded.bmc, bmc_user = excluded.bmc_user,
+       bmc_password_ref = excluded.bmc_password_ref, labels = excluded.labels, variables = excluded.variables;
+
+-- name: machines.forget_hardware
+-- other: under machines.lock, for machines without a workflow
+UPDATE machines SET hardware = NULL, inspected_at = NULL, state = CASE state WHEN 'deployed' THEN state ELSE 'new' END
+ WHERE name = ANY (:names::text[]);
+
+-- name: machines.delete
+-- other: under machines.lock
+DELETE FROM machines WHERE name = :name RETURNING name;
+
+-- name: machines.open_rollouts
+-- other: read; few rollouts have not ended
+SELECT w.subject AS name, r.rollout_id, r.type, r.state
+  FROM rollouts r JOIN workflows w ON w.rollout_id = r.rollout_id
+ WHERE r.ended_at IS NULL AND r.type IN ('inspect', 'deploy', 'wipe') AND w.state IN ('waiting', 'running')
+   AND w.subject = ANY (:names::text[]);
+
+-- name: machines.rollout_with_image
+-- other: read; every workflow of a machine boots the ramdisk
+SELECT rollout_id FROM rollouts
+ WHERE ended_at IS NULL AND type IN ('inspect', 'deploy', 'wipe') AND :image::text IN ('ramdisk', payload ->> 'image')
+ LIMIT 1;
+
+-- name: machines.agents
+-- other: read
+SELECT node_id, site, state = 'connected' AS connected FROM nodes
+ WHERE role = 'site' AND revoked_at IS NULL ORDER BY node_id;
+
+-- name: machines.agent_reports
+-- other: read
+SELECT n.node_id, t.report FROM nodes n JOIN node_status t ON t.node_id = n.node_id COLLATE "default"
+ WHERE n.role = 'site' AND n.revoked_at IS NULL;
+
+-- name: machines.claimants
+-- other: read; the nodes that named one of these hardware addresses when they joined
+SELECT lower(claimed) AS mac_address, n.node_id, n.state = 'connected' AS connected,
+       EXISTS (SELECT FROM machines m WHERE m.name = n.node_id AND m.state = 'deployed') AS deployed
+  FROM nodes n CROSS JOIN jsonb_array_elements_text(n.hardware_claims -> 'mac_addresses') AS claimed
+ WHERE lower(claimed) = ANY (:mac_addresses::text[])
+ ORDER BY n.node_id;
+
+-- name: machines.hosting
+-- other: read; the nodes that have instances or bookings
+SELECT DISTINCT node_id FROM allocations WHERE node_id = ANY (:node_ids::text[]) AND state <> 'ended';

@@ -1,0 +1,56 @@
+"""Which site agent boots a machine, and the unknown machines that the agents have heard."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bettercompute.protocol import messages
+from bettercompute.store import machines
+from bettercompute.store.database import Queries
+from bettercompute.store.machines import Agent, NewMachine
+
+__all__ = ["UnknownMachine", "agent_of", "unknown_machines", "why_none"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnknownMachine:
+    """A machine that has asked to boot from the network, and that nobody has added."""
+
+    agent: Agent
+    heard: messages.DiscoveredMachine
+
+
+def agent_of(machine: NewMachine, agents: Sequence[Agent]) -> Agent | None:
+    """Return the agent that the machine names, or else the only one of its site."""
+    found = [agent for agent in agents if agent.site == machine.site and machine.agent_id in {"", agent.node_id}]
+    return found[0] if len(found) == 1 else None
+
+
+def why_none(machine: NewMachine, agents: Sequence[Agent]) -> str:
+    """Say why `agent_of` finds no agent, and what to do."""
+    of_site = ", ".join(agent.node_id for agent in agents if agent.site == machine.site)
+    if not of_site:
+        return (
+            f"the site {machine.site} has no site agent: join a host there with a token from `better-compute token "
+            f"create --role site --site {machine.site}`, and run `bcd site` on it"
+        )
+    problem = f"{machine.agent_id} is no site agent of" if machine.agent_id else "there are several site agents at"
+    return (
+        f"{problem} the site {machine.site}: choose one of {of_site} with `machines add --agent`, or in a column agent"
+    )
+
+
+async def unknown_machines(queries: Queries) -> list[UnknownMachine]:
+    """Return them by hardware address, each with the agent that has heard it last."""
+    reports = await machines.agent_reports(queries)
+    sightings = [
+        UnknownMachine(agent=agent, heard=heard)
+        for agent in await machines.agents(queries)
+        if agent.node_id in reports
+        for heard in reports[agent.node_id].discovered
+        if heard.mac_address.isprintable()  # PostgreSQL takes no NUL
+    ]
+    latest = {one.heard.mac_address: one for one in sorted(sightings, key=lambda one: one.heard.last_seen_ms)}
+    known = await machines.with_addresses(queries, mac_addresses=list(latest))
+    return [latest[mac_address] for mac_address in sorted(latest.keys() - known.keys())]

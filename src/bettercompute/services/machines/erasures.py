@@ -1,0 +1,57 @@
+"""Read the record of a wipe, and verify its signature.
+
+The record is judged by what it holds. The ramdisk's certificate was trusted when the wipe ended; years later it has
+expired, the next boot has revoked it, and its authority may have been retired. None of that changes what was signed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cryptography.hazmat.primitives.asymmetric import ec
+from google.protobuf.message import DecodeError
+
+from bettercompute.errors import Refused
+from bettercompute.pki import attestation, certificates
+from bettercompute.pki.attestation import Attestation
+from bettercompute.pki.identity import ROLE_RAMDISK, identity_of
+from bettercompute.protocol import messages
+from bettercompute.store.erasures import Erasure
+
+__all__ = ["Reading", "read"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reading:
+    """What a record says, and whether the ramdisk has signed just that."""
+
+    result: messages.DiskWipeResult
+    verified: bool
+
+
+def read(erasure: Erasure) -> Reading:
+    """Never fails, so that one damaged record hides no other."""
+    try:
+        update = messages.CommandUpdate.FromString(erasure.signed_update)
+        result = messages.DiskWipeResult.FromString(update.result)
+    except DecodeError:
+        return Reading(result=messages.DiskWipeResult(), verified=False)
+    verdict = attestation.verify_update(
+        command_id=erasure.command_id,
+        state=messages.COMMAND_STATE_SUCCEEDED,
+        result=update.result,
+        signature=update.signature.SerializeToString(),
+        keys=_keys_of_ramdisk(erasure),
+    )
+    return Reading(result=result, verified=verdict.attestation is Attestation.VERIFIED)
+
+
+def _keys_of_ramdisk(erasure: Erasure) -> list[ec.EllipticCurvePublicKey]:
+    try:
+        certificate = certificates.load_certificate(erasure.certificate)
+        identity = identity_of(certificate)
+    except Refused:
+        return []
+    key = certificate.public_key()
+    is_ramdisk = (identity.node_id, identity.role) == (erasure.ramdisk_id, ROLE_RAMDISK)
+    return [key] if is_ramdisk and isinstance(key, ec.EllipticCurvePublicKey) else []

@@ -1,0 +1,61 @@
+"""The nodes that a workflow would disturb: the one with a machine's name, and those with its hardware."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from bettercompute.pki.identity import ROLE_NODE
+from bettercompute.protocol import messages
+from bettercompute.services.machines.lookup import refuse_each
+from bettercompute.store import machines as stored_machines
+from bettercompute.store import nodes
+from bettercompute.store.database import Queries
+from bettercompute.store.machines import MachineState, MachineSummary, NewMachine
+from bettercompute.store.nodes import Node
+
+__all__ = ["check_names", "in_use"]
+
+
+async def check_names(
+    queries: Queries, machines: Sequence[NewMachine], *, inspections: Mapping[str, messages.NodeInventory]
+) -> None:
+    """Refuse a machine with the name of a node on other hardware, which would be restarted and replaced in its place."""
+    by_name = {machine.name: machine for machine in machines}
+    problems = {}
+    for node in await nodes.get_many(queries, node_ids=list(by_name)):
+        if node.role != ROLE_NODE:
+            problems[node.node_id] = f"the node of this name has the role {node.role}"
+        elif not _is_on(node, by_name[node.node_id], inspections.get(node.node_id)):
+            problems[node.node_id] = "the node of this name joined from other hardware"
+    refuse_each(
+        "name-taken",
+        problems,
+        cure="check the hardware address, or choose another name; if that node is gone for good, first run "
+        "`better-compute nodes forget NAME`",
+    )
+
+
+async def in_use(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
+    """Return, by name, why those of the machines are in use that are."""
+    by_address = {machine.mac_address: machine for machine in machines}
+    found = {}
+    for node in await stored_machines.claimants(queries, mac_addresses=list(by_address)):
+        machine = by_address[node.mac_address]
+        if node.node_id != machine.ramdisk_id and (node.connected or node.deployed):
+            which = "connected node" if node.connected else "deployed machine"
+            found[machine.name] = f"the {which} {node.node_id} has its hardware address"
+    # Removing a machine and adding it again must not make it free, and neither must installing it by hand.
+    unwritten = [machine.name for machine in machines if machine.state in {MachineState.NEW, MachineState.INSPECTED}]
+    found |= {node.node_id: "it is a node" for node in await nodes.existing(queries, node_ids=unwritten)}
+    return found | {machine.name: "it is deployed" for machine in machines if machine.state is MachineState.DEPLOYED}
+
+
+def _is_on(node: Node, machine: NewMachine, inspection: messages.NodeInventory | None) -> bool:
+    """Return whether the node joined from this machine. A card may be replaced, and a bond hides an address."""
+    claims = node.hardware_claims
+    uuid = "" if inspection is None else inspection.system.uuid
+    return (
+        machine.mac_address in (str(address).lower() for address in claims.get("mac_addresses", ()))
+        or (machine.serial != "" and machine.serial.casefold() == str(claims.get("serial", "")).strip().casefold())
+        or (uuid != "" and uuid == str(claims.get("dmi_uuid", "")).lower())
+    )

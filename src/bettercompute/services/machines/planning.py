@@ -1,0 +1,265 @@
+"""Check a request to inspect, deploy or wipe, and choose its machines and their disks.
+
+All that can be known in advance is refused here, for all machines, before the first of them goes down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from bettercompute.capacity import entries
+from bettercompute.errors import Refused
+from bettercompute.metal import disk_choice, network_config
+from bettercompute.metal.disk_choice import DiskRefused
+from bettercompute.metal.network_config import Template
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, Status, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import lookup
+from bettercompute.services.machines.agents import agent_of, why_none
+from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
+from bettercompute.services.machines.occupants import check_names, in_use
+from bettercompute.services.machines.requests import (
+    IN_USE,
+    RAMDISK_IMAGE,
+    Action,
+    MachineRequest,
+    PlannedMachine,
+    Start,
+)
+from bettercompute.store import images
+from bettercompute.store import machines as stored_machines
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.images import Image
+from bettercompute.store.machines import Machine
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import shown
+
+__all__ = ["in_use", "plan"]
+
+
+async def plan(context: ServiceContext, transaction: Transaction, request: MachineRequest) -> list[PlannedMachine]:
+    """Return what the request means for each of its machines, by name. Raises `Refused`.
+
+    The machines and the images stay as they are until the transaction ends.
+    """
+    _check_options(request)
+    template = network_config.parse(request.network_config)
+    if context.signing is None:
+        raise _conflict(
+            "signing-off",
+            "this installation does not sign commands, and machines take only signed ones: set `command_signing = "
+            "true` in [pki] of the configuration of every api and worker process, and restart them",
+        )
+    chosen = await _choose(transaction, request)
+    await _hold_ramdisk(transaction)
+    image = await _hold_image(transaction, request) if request.action is Action.DEPLOY else None
+    used = await in_use(transaction, chosen)
+    skipped = {} if request.interrupt else used
+    machines = [machine for machine in chosen if machine.name not in skipped]
+    if request.names is not None:
+        await lookup.check_idle(transaction, list(skipped))
+        loses = "restart it" if request.action is Action.INSPECT else "restart it and destroy what its disks hold"
+        refuse_each(IN_USE, skipped, cure=f"add --interrupt to {loses}")
+    await _check_machines(transaction, request.action, machines)
+    agent_ids = await _agents(transaction, machines)
+    disks = {} if request.action is Action.INSPECT else _disks(request, machines)
+    if image is not None:
+        _check_fit(image, disks)
+    configs = _network_configs(template, machines)
+    planned = [
+        PlannedMachine(machine=machine, in_use=machine.name in used, message=used.get(machine.name, ""))
+        for machine in chosen
+    ]
+    return [
+        replace(one, skipped=IN_USE, message=f"{one.message}: add --interrupt to include it")
+        if (name := one.machine.name) in skipped
+        else replace(one, agent_id=agent_ids[name], disks=disks.get(name, ()), network_config=configs[name])
+        for one in planned
+    ]
+
+
+def _check_options(request: MachineRequest) -> None:
+    deploy, writing = {Action.DEPLOY}, {Action.DEPLOY, Action.WIPE}
+    for option, given, actions in (
+        ("an image", request.image or request.image_sha256, deploy),
+        ("SSH keys", request.ssh_keys, deploy),
+        ("user data", request.user_data, deploy),
+        ("a network configuration", request.network_config, deploy),
+        ("a way to start", request.start is not Start.FIRMWARE, deploy),
+        ("disks", request.disks or any(request.disks_by_machine.values()), writing),
+        ("a level of wiping", request.wipe_level, writing),
+        ("`stay`", request.stay, {Action.INSPECT}),
+    ):
+        if given and request.action not in actions:
+            raise refuse(Reason.BAD_REQUEST, f"`{request.action}` does not take {option}: leave that out")
+    if request.action is Action.DEPLOY and not request.image:
+        raise refuse(Reason.BAD_REQUEST, "a deployment needs an image: `better-compute images list` shows them")
+    entries.parse_ssh_keys(request.ssh_keys)
+    entries.check_user_data(request.user_data)
+
+
+async def _choose(transaction: Transaction, request: MachineRequest) -> list[Machine]:
+    await stored_machines.hold(transaction)
+    if request.names is None:
+        names = await lookup.choose(transaction, request.requirements, limit=MACHINES_MAX + 1)
+    else:
+        names = sorted(set(request.names))
+    if not names:
+        cure = "matches: `better-compute machines list` shows their labels"
+        cure = cure if request.requirements else "was added yet: `better-compute machines add` adds some"
+        raise refuse(Reason.NOT_FOUND, f"no machine {cure}")
+    if len(names) > MACHINES_MAX:
+        raise refuse(Reason.BAD_REQUEST, f"one rollout takes at most {MACHINES_MAX:,} machines: select fewer at a time")
+    # A misspelt name would leave a wipe with all disks of the machine that was meant.
+    if stray := sorted(request.disks_by_machine.keys() - set(names)):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"disks are named for {shown(stray[0])}, which is not among the machines: check the name",
+        )
+    await stored_machines.lock_named(transaction, names=names)
+    found = await stored_machines.named(transaction, names=names)
+    if unknown := sorted(set(names) - {machine.name for machine in found}):
+        raise lookup.no_machine(unknown)
+    return found
+
+
+async def _hold_ramdisk(transaction: Transaction) -> None:
+    image = await _hold(transaction, RAMDISK_IMAGE)
+    if image is None or image.format != RAMDISK_IMAGE:
+        raise _conflict(
+            "no-ramdisk",
+            "machines boot the image `ramdisk` of the format ramdisk, and there is none: make it with "
+            "packaging/build-ramdisk, and add it with `better-compute images add ramdisk --url URL`",
+        )
+
+
+async def _hold_image(transaction: Transaction, request: MachineRequest) -> Image:
+    image = await _hold(transaction, request.image)
+    if image is None:
+        raise refuse(
+            Reason.NOT_FOUND, f"there is no image {shown(request.image)}: `better-compute images list` shows them"
+        )
+    for is_unfit, what in (
+        (image.format == RAMDISK_IMAGE, "runs only in memory"),
+        (image.backup_of, "is the backup of an instance"),
+        (image.owner, f"is only for the instances of {image.owner}"),
+    ):
+        if is_unfit:
+            raise refuse(Reason.BAD_REQUEST, f"image {image.name} {what}: deploy a cloud image that is for everybody")
+    if request.image_sha256 not in {b"", image.sha256}:
+        raise _conflict(
+            "image-replaced",
+            f"{image.created_by} has replaced the image {image.name} meanwhile: check it with `better-compute images "
+            "list --wide`, and ask again",
+        )
+    return image
+
+
+async def _hold(transaction: Transaction, name: str) -> Image | None:
+    return await images.get(transaction, name) if await images.hold(transaction, name) else None
+
+
+async def _check_machines(queries: Queries, action: Action, machines: Sequence[Machine]) -> None:
+    names = [machine.name for machine in machines]
+    await lookup.check_idle(queries, names)
+    inspections = {machine.name: machine.hardware for machine in machines if machine.hardware is not None}
+    await check_names(queries, machines, inspections=inspections)
+    if action is Action.INSPECT:
+        return
+    refuse_each(
+        "not-inspected",
+        {name: "nobody has looked at its disks yet" for name in names if name not in inspections},
+        cure="run `better-compute machines inspect NAME` first",
+    )
+    refuse_each(
+        "has-instances",
+        dict.fromkeys(await stored_machines.hosting(queries, node_ids=names), "its node has instances or bookings"),
+        cure="move them away with `better-compute capacity drain NAME`, or give them up with `capacity lost NAME`",
+    )
+
+
+async def _agents(queries: Queries, machines: Sequence[Machine]) -> dict[str, str]:
+    agents = await stored_machines.agents(queries)
+    found = {machine.name: agent.node_id for machine in machines if (agent := agent_of(machine, agents))}
+    refuse_each("no-agent", {one.name: why_none(one, agents) for one in machines if one.name not in found})
+    claimants = await stored_machines.claimants(queries, mac_addresses=[machine.mac_address for machine in machines])
+    claimed = {(node.node_id, node.mac_address) for node in claimants}
+    refuse_each(
+        "own-agent",
+        {
+            machine.name: f"it is the host of its own site agent {found[machine.name]}, so nothing would boot it"
+            for machine in machines
+            if (found[machine.name], machine.mac_address) in claimed
+        },
+        cure="give it an agent on another host with `machines add --agent`",
+    )
+    return found
+
+
+def _disks(request: MachineRequest, machines: Sequence[Machine]) -> dict[str, Sequence[messages.Disk]]:
+    choose = disk_choice.for_image if request.action is Action.DEPLOY else disk_choice.for_wipe
+    chosen: dict[str, Sequence[messages.Disk]] = {}
+    problems: dict[str, dict[str, str]] = {}
+    for machine in machines:
+        assert machine.hardware is not None, "others were refused"
+        wanted = request.disks_by_machine.get(machine.name) or request.disks
+        try:
+            chosen[machine.name] = choose(machine.hardware.disks.disks, wanted)
+        except DiskRefused as refused:
+            problems.setdefault(refused.reason, {})[machine.name] = refused.message
+    for reason, of_machines in problems.items():
+        refuse_each(reason, of_machines)
+    return chosen
+
+
+def _check_fit(image: Image, disks: dict[str, Sequence[messages.Disk]]) -> None:
+    """Refuse what the image's row already shows. The ramdisk, which reads the image, checks the rest."""
+    refuse_each(
+        "no-mdadm",
+        {
+            name: f"a mirror boots only if the image has mdadm, and nobody has stated that of {image.name}"
+            for name, chosen in disks.items()
+            if len(chosen) > 1 and not image.mdadm
+        },
+        cure="if its initramfs has it, add the image again with `--mdadm --replace`; otherwise name one disk",
+    )
+    needed_bytes = image.disk_bytes or 0
+    refuse_each(
+        "too-small",
+        {
+            name: f"its disk has {format_size(disk.size_bytes)}, and {image.name} needs {format_size(needed_bytes)}"
+            for name, chosen in disks.items()
+            for disk in chosen
+            if disk.size_bytes < needed_bytes
+        },
+        cure="name a larger disk with --disk, or deploy a smaller image",
+    )
+
+
+def _network_configs(template: Template, machines: Sequence[Machine]) -> dict[str, str]:
+    values = {one.name: {**one.variables, "name": one.name, "mac": one.mac_address} for one in machines}
+    refuse_each(
+        "missing-variable",
+        {
+            name: f"the network configuration needs a value for {', '.join(sorted(missing))}"
+            for name, known in values.items()
+            if (missing := template.variables - known.keys())
+        },
+        cure="give it with `machines add --var KEY=VALUE`, or in a column var.KEY of the list",
+    )
+    configs = {}
+    for name, known in values.items():
+        configs[name] = template.fill(known)
+        if len(configs[name]) > network_config.CHARACTERS_MAX:
+            raise refuse(
+                Reason.BAD_REQUEST,
+                f"with the values of {name}, the network configuration has {len(configs[name]):,} characters, and the "
+                f"limit is {network_config.CHARACTERS_MAX:,}: shorten it",
+            )
+    return configs
+
+
+def _conflict(reason: str, message: str) -> Refused:
+    return Refused(f"{reason}: {message}", status=Status.FAILED_PRECONDITION, reason=reason)

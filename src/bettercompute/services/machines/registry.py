@@ -1,0 +1,270 @@
+"""Add, change and remove machines. Nothing here touches a machine or its node."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from bettercompute.delivery.selectors import check_label
+from bettercompute.errors import Refused
+from bettercompute.metal.machine_list import parse_mac, variable_name
+from bettercompute.pki.identity import check_node_id, check_site
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.attestors.discovery import discovered_node_id
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import lookup
+from bettercompute.services.machines.agents import agent_of, why_none
+from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
+from bettercompute.services.machines.occupants import check_names
+from bettercompute.services.secrets import machines as machine_secrets
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import machines
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import Agent, NewMachine
+from bettercompute.text.quoting import shown
+
+__all__ = ["Added", "Entry", "add", "remove"]
+
+# Far below a node's limit, which also counts the labels that it gets later.
+_LABELS_MAX: Final = 64
+_VARIABLES_MAX: Final = 64
+_TEXT_CHARACTERS_MAX: Final = 256
+_RAMDISK_ID: Final = re.compile("m-[a-z2-7]{16}")
+_VARIABLE: Final = re.compile("[a-z_][a-z0-9_]{0,62}")
+# A workflow has been planned with these.
+_IDENTITY: Final = ("mac_address", "site", "agent_id", "serial")
+_SAID: Final = tuple(NewMachine.__dataclass_fields__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Entry:
+    """What a request says about a machine. None keeps a stored value, and an empty text clears it."""
+
+    name: str
+    mac: str | None = None
+    serial: str | None = None
+    site: str | None = None
+    agent: str | None = None
+    bmc: str | None = None
+    bmc_user: str | None = None
+    bmc_password: str | None = field(default=None, repr=False)
+    labels: Mapping[str, str | None] = field(default_factory=dict)
+    """Merged into the stored ones. None removes one."""
+    variables: Mapping[str, str | None] = field(default_factory=dict)
+    """As `labels`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Added:
+    """The names of a request's machines, by what happens to them."""
+
+    added: Sequence[str]
+    updated: Sequence[str]
+    unchanged: Sequence[str]
+
+
+async def add(
+    context: ServiceContext,
+    transaction: Transaction,
+    entries: Sequence[Entry],
+    *,
+    asked_by: str,
+    default_site: str,
+    secrets: SecretStore | None,
+    replace_passwords: bool = False,
+    dry_run: bool = False,
+) -> Added:
+    """Add or update all of the machines, or refuse them all."""
+    _check_list(entries)
+    await machines.lock(transaction)
+    agents = await machines.agents(transaction)
+    stored = {one.name: one for one in await machines.summaries(transaction, names=[entry.name for entry in entries])}
+    passwords = {
+        entry.name: entry.bmc_password
+        for entry in entries
+        if entry.bmc_password is not None
+        and (replace_passwords or entry.name not in stored or not stored[entry.name].bmc_password_ref)
+    }
+    if secrets is None and any(passwords.values()):
+        raise refuse(Reason.CONFLICT, "this api process stores no secrets: leave the passwords out, or ask another")
+    wanted = []
+    for entry in entries:
+        try:
+            machine = _merged(entry, stored.get(entry.name), agents=agents, default_site=default_site)
+        except Refused as refused:
+            raise refuse(Reason.BAD_REQUEST, f"machine {shown(entry.name)}: {refused.message}") from None
+        if entry.name in passwords:
+            reference = machine_secrets.reference(_password_name(entry.name)) if passwords[entry.name] else ""
+            machine = replace(machine, bmc_password_ref=reference)
+        wanted.append(machine)
+    changes = {machine.name: _changes(stored.get(machine.name), machine) for machine in wanted}
+    changed = [machine for machine in wanted if changes[machine.name] or passwords.get(machine.name)]
+    await _check_addresses(transaction, wanted)
+    moved = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY]
+    exchanged = await _check_moved(transaction, moved, stored)
+    if not dry_run:
+        await machines.put(transaction, changed, created_by=asked_by)
+        await machines.forget_hardware(transaction, names=exchanged)
+        for name, password in passwords.items():
+            await _store_password(transaction, secrets, name=name, password=password)
+        for machine in changed:
+            details = {key: value for key, value in changes[machine.name].items() if key != "bmc_password_ref"}
+            await context.record(
+                transaction,
+                actor=asked_by,
+                action="machine.update" if machine.name in stored else "machine.add",
+                target=f"machine/{machine.name}",
+                details=details | {"new_password": bool(passwords.get(machine.name))},
+            )
+    names = {machine.name for machine in changed}
+    return Added(
+        added=sorted(names - stored.keys()),
+        updated=sorted(names & stored.keys()),
+        unchanged=sorted(stored.keys() - names),
+    )
+
+
+async def remove(context: ServiceContext, name: str, *, asked_by: str) -> None:
+    """Remove a machine and its password. Its node and its erasures stay."""
+    async with context.database.transaction() as transaction:
+        await machines.lock(transaction)
+        machine = await lookup.find(transaction, name)
+        await lookup.check_idle(transaction, [name])
+        await machines.delete(transaction, name=name)
+        await machine_secrets.delete(transaction, name=_password_name(name))
+        await context.record(
+            transaction,
+            actor=asked_by,
+            action="machine.remove",
+            target=f"machine/{name}",
+            details={"mac_address": machine.mac_address, "serial": machine.serial, "state": machine.state},
+        )
+
+
+def _check_list(entries: Sequence[Entry]) -> None:
+    if not 0 < len(entries) <= MACHINES_MAX:
+        raise refuse(Reason.BAD_REQUEST, f"there are {len(entries):,} machines: add 1 to {MACHINES_MAX:,} at a time")
+    [(name, count)] = Counter(entry.name for entry in entries).most_common(1)
+    if count > 1:
+        raise refuse(Reason.BAD_REQUEST, f"{count} machines are named {shown(name)}: give each its own name")
+
+
+def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent], default_site: str) -> NewMachine:
+    if _RAMDISK_ID.fullmatch(check_node_id(entry.name)):
+        raise refuse(Reason.BAD_REQUEST, "names of this form are those of ramdisks: choose another")
+    before = stored or NewMachine(name=entry.name, site="", mac_address="", ramdisk_id="")
+    mac_address = parse_mac(before.mac_address if entry.mac is None else entry.mac)
+    site = check_site(entry.site or before.site or _site_of(entry, agents) or default_site)
+    texts = {"agent_id": entry.agent, "serial": entry.serial, "bmc": entry.bmc, "bmc_user": entry.bmc_user}
+    variables = {variable_name(key): value for key, value in entry.variables.items()}
+    said: dict[str, Any] = {name: getattr(before, name) for name in _SAID}
+    said |= {name: text for name, text in texts.items() if text is not None}
+    said |= {
+        "site": site,
+        "mac_address": mac_address,
+        "ramdisk_id": discovered_node_id(site=site, mac_address=mac_address),
+        "labels": {key: value for key, value in {**before.labels, **entry.labels}.items() if value is not None},
+        "variables": {key: value for key, value in {**before.variables, **variables}.items() if value is not None},
+    }
+    machine = NewMachine(**said)
+    _check_values(machine, password=entry.bmc_password or "")
+    if (
+        machine.agent_id
+        and (machine.agent_id, site) != (before.agent_id, before.site)
+        and not agent_of(machine, agents)
+    ):
+        raise refuse(Reason.BAD_REQUEST, why_none(machine, agents))
+    return machine
+
+
+def _site_of(entry: Entry, agents: Sequence[Agent]) -> str:
+    """Return the one site whose agents could boot a machine that names none, or "" if there is no agent yet."""
+    sites = sorted({agent.site for agent in agents if not entry.agent or entry.agent == agent.node_id})
+    if len(sites) > 1:
+        raise refuse(Reason.BAD_REQUEST, f"it needs a site: give one of {', '.join(sites)} by --site or a column site")
+    return sites[0] if sites else ""
+
+
+def _check_values(machine: NewMachine, *, password: str) -> None:
+    """No refusal quotes a text, because one stray separator in a list moves a password into another column."""
+    for what, count, limit in (
+        ("labels", len(machine.labels), _LABELS_MAX),
+        ("variables", len(machine.variables), _VARIABLES_MAX),
+    ):
+        if count > limit:
+            raise refuse(Reason.BAD_REQUEST, f"it would have {count} {what}, and the limit is {limit}: leave some out")
+    for key, value in machine.labels.items():
+        check_label(key, value)
+    for key in machine.variables:
+        if key in {"name", "mac"} or not _VARIABLE.fullmatch(key):
+            raise refuse(
+                Reason.BAD_REQUEST,
+                f"{shown(key)} cannot name a variable: use up to 63 letters, digits and underscores that begin with a "
+                "letter; name and mac are there already",
+            )
+    texts = {"serial": machine.serial, "bmc": machine.bmc, "bmc_user": machine.bmc_user, "bmc_password": password}
+    for what, text in (texts | {f"the variable {key}": value for key, value in machine.variables.items()}).items():
+        if len(text) > _TEXT_CHARACTERS_MAX or not text.isprintable():
+            raise refuse(
+                Reason.BAD_REQUEST, f"{what} must be one line of at most {_TEXT_CHARACTERS_MAX} printable characters"
+            )
+    if "@" in machine.bmc:
+        raise refuse(Reason.BAD_REQUEST, "bmc has a login in it, which all could read: use bmc_user and bmc_password")
+
+
+def _changes(before: NewMachine | None, after: NewMachine) -> dict[str, Any]:
+    if before is None:
+        return {name: value for name in _SAID if (value := getattr(after, name))}
+    return {name: value for name in _SAID if (value := getattr(after, name)) != getattr(before, name)}
+
+
+async def _check_addresses(queries: Queries, wanted: Sequence[NewMachine]) -> None:
+    """Refuse two names for one machine: a wipe of the one would not know that the other is deployed."""
+    names = {machine.name for machine in wanted}
+    stored = await machines.with_addresses(queries, mac_addresses=[machine.mac_address for machine in wanted])
+    holders = {address: name for address, name in stored.items() if name not in names}
+    problems = {
+        machine.name: f"{machine.mac_address} is the hardware address of {holder}"
+        for machine in wanted
+        if (holder := holders.setdefault(machine.mac_address, machine.name)) != machine.name
+    }
+    refuse_each("mac-taken", problems, cure="correct it, or first run `better-compute machines remove` on the other")
+
+
+async def _check_moved(queries: Queries, moved: Sequence[NewMachine], stored: Mapping[str, NewMachine]) -> list[str]:
+    """Check the machines that are new or change their identity. Return the names that now mean other hardware."""
+    names = [machine.name for machine in moved]
+    await lookup.check_idle(queries, names)
+    inspections = {one.name: one.hardware for one in await machines.named(queries, names=names) if one.hardware}
+    exchanged = [
+        machine.name
+        for machine in moved
+        if machine.name in inspections and not _still_fits(inspections[machine.name], stored[machine.name], machine)
+    ]
+    for name in exchanged:
+        del inspections[name]
+    await check_names(queries, moved, inspections=inspections)
+    return exchanged
+
+
+def _still_fits(inspection: messages.NodeInventory, before: NewMachine, after: NewMachine) -> bool:
+    """Return whether an inspection is still about this machine, which may boot from another of its ports."""
+    ports = inspection.network.interfaces
+    addresses = {before.mac_address, *(port.permanent_mac_address or port.mac_address for port in ports)}
+    serials = {"", before.serial.casefold(), inspection.system.serial.casefold()}
+    return after.mac_address in addresses and after.serial.casefold() in serials
+
+
+async def _store_password(transaction: Transaction, secrets: SecretStore | None, *, name: str, password: str) -> None:
+    if secrets is not None and password:
+        await machine_secrets.put(transaction, secrets, name=_password_name(name), value=password.encode())
+    else:
+        await machine_secrets.delete(transaction, name=_password_name(name))
+
+
+def _password_name(name: str) -> str:
+    return f"bmc.{name}"
