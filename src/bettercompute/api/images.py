@@ -19,8 +19,9 @@ from bettercompute.capacity.images import URL_CHARACTERS_MAX, without_query
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import images, lookup
+from bettercompute.services.machines.requests import RAMDISK_IMAGE
 from bettercompute.store import images as stored_images
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image, NewImage
 from bettercompute.store.instances import Instance
 
@@ -38,7 +39,8 @@ class ImageRequest(Body):
     url: Annotated[str, Field(max_length=URL_CHARACTERS_MAX), Storable]
     sha256: LowerText
     """The digest of the file, in hex."""
-    format: Annotated[Literal["qcow2", "raw"], AnyCase]
+    format: Annotated[Literal["qcow2", "raw", "ramdisk"], AnyCase]
+    """`ramdisk` is the system that machines boot from the network. Only an administrator may change it."""
     firmware: Annotated[Literal["bios", "uefi"], AnyCase] = "bios"
     owner: Text = ""
     """The only customer who may use it. Empty: all."""
@@ -46,6 +48,8 @@ class ImageRequest(Body):
     """The size of the disk in it. With it, a create whose disk is too small is refused at once."""
     replace: bool = False
     """Replace an image of this name and owner. Existing instances are not affected."""
+    mdadm: bool = False
+    """Its initramfs has mdadm, so that a machine boots it from a mirror."""
 
 
 class ImageShape(BaseModel):
@@ -70,6 +74,7 @@ class ImageShape(BaseModel):
     """What a backup takes in the store."""
     volumes: list[VolumeShape] = Field(default_factory=list)
     """The volumes that a backup has."""
+    mdadm: bool = False
 
 
 @router.get("")
@@ -106,6 +111,8 @@ async def add_image(
     """Add an image. Adding the same one again changes nothing."""
     if not _SHA256.fullmatch(request.sha256):
         raise refuse(Reason.BAD_REQUEST, "sha256 is not 64 hexadecimal digits: `sha256sum FILE` prints them")
+    if request.name == RAMDISK_IMAGE:
+        await _check_ramdisk(context.database, caller, adds_one=request.format == RAMDISK_IMAGE)
     image = NewImage(
         **request.model_dump(exclude={"sha256", "replace"}),
         sha256=bytes.fromhex(request.sha256),
@@ -123,7 +130,19 @@ async def remove_image(
     name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> None:
     """Remove an image, or delete a backup from the store. Instances that were made from it are not affected."""
+    if name == RAMDISK_IMAGE:
+        await _check_ramdisk(context.database, caller, adds_one=False)
     await images.remove(context, name, removed_by=caller.name)
+
+
+async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_one: bool) -> None:
+    """Refuse an operator a change of the ramdisk: with another one, an inspection could read and write every disk."""
+    stored = await stored_images.get(queries, RAMDISK_IMAGE)
+    if caller.role < Role.ADMIN and (adds_one or (stored is not None and stored.format == RAMDISK_IMAGE)):
+        raise refuse(
+            Reason.ACCESS_DENIED,
+            f"the ramdisk runs as root on every machine, so {caller.name} may not change it: use an admin's token",
+        )
 
 
 def _shape(image: Image, caller: Principal, *, source: Instance | None = None) -> ImageShape:
@@ -142,4 +161,5 @@ def _shape(image: Image, caller: Principal, *, source: Instance | None = None) -
         backup_of_name=None if source is None else source.entry.name,
         size_bytes=image.size_bytes,
         volumes=[VolumeShape(volume_id=volume.volume_id, size_bytes=volume.size_bytes) for volume in image.volumes],
+        mdadm=image.mdadm,
     )

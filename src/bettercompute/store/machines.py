@@ -28,10 +28,8 @@ __all__ = [
     "delete",
     "forget_hardware",
     "get",
-    "hold",
     "hosting",
     "lock",
-    "lock_named",
     "named",
     "open_rollouts",
     "put",
@@ -145,18 +143,8 @@ async def set_hardware(transaction: Transaction, *, name: str, hardware: message
 
 
 async def lock(transaction: Transaction) -> None:
-    """Take the lock under which machines are added, changed and removed."""
+    """Take the lock under which machines are added, changed and removed, and their workflows are planned."""
     await transaction.execute("machines.lock")
-
-
-async def hold(transaction: Transaction) -> None:
-    """Keep all machines from being changed or removed until the transaction ends."""
-    await transaction.execute("machines.hold")
-
-
-async def lock_named(transaction: Transaction, *, names: Sequence[str]) -> None:
-    """Make other plans for these machines wait until the transaction ends."""
-    await transaction.execute("machines.lock_named", names=list(names))
 
 
 async def summaries(queries: Queries, *, names: Sequence[str]) -> list[MachineSummary]:

@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urljoin, urlsplit
 
 import bettercompute
-from bettercompute.capacity.image_header import HEADER_BYTES, Header, read_header
+from bettercompute.capacity.image_header import HEADER_BYTES, read_header
 from bettercompute.capacity.images import check_url, without_query
 from bettercompute.cli import output
 from bettercompute.cli.http_client import HttpClient, HttpError
@@ -30,6 +30,7 @@ FILE_BYTES_MAX: Final = 1 << 40
 _SILENCE_S_MAX: Final = 60.0
 _PIECE_BYTES: Final = 1 << 18
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
+_RAMDISK: Final = "ramdisk"
 _WEB_PAGE: Final = re.compile(rb"(\xef\xbb\xbf)?\s*<(!doctype|!--|html|head|\?xml)", re.IGNORECASE)
 
 
@@ -37,12 +38,13 @@ _WEB_PAGE: Final = re.compile(rb"(\xef\xbb\xbf)?\s*<(!doctype|!--|html|head|\?xm
 class ImageFile:
     """What reading a file has shown. The hashes are in hex."""
 
-    header: Header
+    format: str
+    disk_bytes: int | None
     sha256: str
     sha512: str | None
 
 
-def read(url: str, *, stated_format: str, with_sha512: bool) -> ImageFile:
+def read(url: str, *, stated_format: str, with_sha512: bool, name: str = "") -> ImageFile:
     """Raises `Refused` for a file that no host would take, as early as that shows, and `Unavailable`."""
     sha256, sha512 = hashlib.sha256(), hashlib.sha512() if with_sha512 else None
     with _opened(url) as response, _progress(response.length) as advance:
@@ -52,7 +54,8 @@ def read(url: str, *, stated_format: str, with_sha512: bool) -> ImageFile:
             raise _refuse(
                 "the URL leads to a web page, not to an image: use the link to the .qcow2 or .raw file itself"
             )
-        if len(first) == HEADER_BYTES:
+        is_ramdisk = _is_ramdisk(first, name=name, stated_format=stated_format)
+        if len(first) == HEADER_BYTES and not is_ramdisk:
             read_header(first, file_bytes=announced or sys.maxsize, stated_format=stated_format)
         while piece:
             file_bytes += len(piece)
@@ -65,11 +68,21 @@ def read(url: str, *, stated_format: str, with_sha512: bool) -> ImageFile:
             piece = response.read(_PIECE_BYTES)
     if announced is not None and file_bytes < announced:
         raise Unavailable(f"the download broke off after {file_bytes:,} of {announced:,} bytes: try again")
+    header = None if is_ramdisk else read_header(first, file_bytes=file_bytes, stated_format=stated_format)
     return ImageFile(
-        header=read_header(first, file_bytes=file_bytes, stated_format=stated_format),
+        format=_RAMDISK if header is None else header.format,
+        disk_bytes=None if header is None else header.disk_bytes,
         sha256=sha256.hexdigest(),
         sha512=None if sha512 is None else sha512.hexdigest(),
     )
+
+
+def _is_ramdisk(first_bytes: bytes, *, name: str, stated_format: str) -> bool:
+    """Return whether this is the archive that machines boot. Under another name, an archive is a packed image."""
+    is_tar = first_bytes.startswith(b"ustar", 257)
+    if stated_format == _RAMDISK and not is_tar:
+        raise _refuse("the file is no tar archive: serve what packaging/build-ramdisk has made, without compressing it")
+    return is_tar and (stated_format or name) == _RAMDISK
 
 
 @contextmanager

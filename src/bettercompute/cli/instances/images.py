@@ -39,7 +39,7 @@ def add(
     sha256: Annotated[str | None, typer.Option(metavar="HEX", help="Refuse a file with another SHA-256.")] = None,
     sha512: Annotated[str | None, typer.Option(metavar="HEX", help="Refuse a file with another SHA-512.")] = None,
     image_format: Annotated[
-        str | None, typer.Option("--format", metavar="qcow2|raw", help="Default: what the file is.")
+        str | None, typer.Option("--format", metavar="qcow2|raw|ramdisk", help="Default: what the file is.")
     ] = None,
     firmware: Annotated[str, typer.Option(metavar="bios|uefi", help="How the image boots.")] = "bios",
     owner: Annotated[str | None, typer.Option(help="Only this customer may use it. Default: all.")] = None,
@@ -49,11 +49,14 @@ def add(
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
+    mdadm: Annotated[
+        bool, typer.Option("--mdadm", help="Its initramfs has mdadm, so a machine can boot it from a mirror.")
+    ] = False,
 ) -> None:
     """Add a cloud image by its URL.
 
     This command reads the file once to find its format and SHA-256, unless you give both. Each host downloads the
-    file when it first needs it, and checks that hash.
+    file when it first needs it, and checks that hash. The archive from build-ramdisk is added under the name ramdisk.
 
     \b
     Example:
@@ -67,10 +70,11 @@ def add(
         "name": name,
         "url": url,
         "sha256": sha256,
-        "format": _choice("--format", image_format, "qcow2", "raw"),
+        "format": _choice("--format", image_format, "qcow2", "raw", "ramdisk"),
         "firmware": _choice("--firmware", firmware, "bios", "uefi"),
         "owner": owner,
         "replace": replace,
+        "mdadm": mdadm or None,  # an older API refuses the field
     }
     client = ApiClient.from_environment(api)
     # A wrong token or a taken name should show before a long download.
@@ -80,7 +84,7 @@ def add(
                 f"a different image is already named {name}: choose another name, or add --replace"
             )
     if sha512 or not (sha256 and image_format):
-        request |= _read(url, stated_format=(image_format or "").lower(), sha256=sha256, sha512=sha512)
+        request |= _read(url, name=name, stated_format=(image_format or "").lower(), sha256=sha256, sha512=sha512)
     image = post(client, "/v1/images", given(request))
     _warn_about(url)
     if json:
@@ -88,6 +92,9 @@ def add(
         return
     disk = f", disk {format_size(image['disk_bytes'])}" if image["disk_bytes"] else ""
     output.console.print(f"{name}: {image['format']}{disk}, SHA-256 {image['sha256']}")
+    if image["format"] == "ramdisk":
+        output.note("next: better-compute machines inspect NAME")
+        return
     output.note(f"next: better-compute instances create NAME --image {name}" + (f" --owner {owner}" if owner else ""))
 
 
@@ -110,8 +117,8 @@ def _digest(text: str | None, *, bits: int) -> str | None:
     return found[0]
 
 
-def _read(url: str, *, stated_format: str, sha256: str | None, sha512: str | None) -> dict[str, Any]:
-    file = image_file.read(url, stated_format=stated_format, with_sha512=sha512 is not None)
+def _read(url: str, *, name: str, stated_format: str, sha256: str | None, sha512: str | None) -> dict[str, Any]:
+    file = image_file.read(url, name=name, stated_format=stated_format, with_sha512=sha512 is not None)
     for option, stated, found in (("--sha256", sha256, file.sha256), ("--sha512", sha512, file.sha512)):
         if stated not in (None, found):
             output.fail(
@@ -119,7 +126,7 @@ def _read(url: str, *, stated_format: str, sha256: str | None, sha512: str | Non
                 "they are, the file was damaged or altered. Nothing was added",
                 code=output.EXIT_USAGE,
             )
-    return {"sha256": file.sha256, "format": file.header.format, "disk_bytes": file.header.disk_bytes}
+    return {"sha256": file.sha256, "format": file.format, "disk_bytes": file.disk_bytes}
 
 
 def _warn_about(url: str) -> None:

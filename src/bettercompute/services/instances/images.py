@@ -15,7 +15,8 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import images, instances, nodes
+from bettercompute.services.machines.requests import RAMDISK_IMAGE
+from bettercompute.store import images, instances, machines, nodes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image, NewImage
 from bettercompute.store.instances import Instance
@@ -29,6 +30,10 @@ async def add(context: ServiceContext, transaction: Transaction, image: NewImage
     check_name(image.name)
     check_url(image.url)
     check_owner(image.owner)
+    if image.format == RAMDISK_IMAGE and (image.name, image.owner, image.mdadm) != (RAMDISK_IMAGE, "", False):
+        raise refuse(
+            Reason.BAD_REQUEST, "all machines boot one ramdisk: name it `ramdisk`, and give neither --owner nor --mdadm"
+        )
     before = await images.get(transaction, image.name)
     if before is not None and before.backup_of:
         raise refuse(Reason.CONFLICT, f"a backup is already named {image.name}: choose another name")
@@ -48,10 +53,12 @@ async def add(context: ServiceContext, transaction: Transaction, image: NewImage
             actor=image.created_by,
             action="image.add",
             target=f"image/{image.name}",
-            details=details | ({"replaced_sha256": before.sha256.hex()} if before else {}),
+            details=details
+            | ({"mdadm": True} if image.mdadm else {})
+            | ({"replaced_sha256": before.sha256.hex()} if before else {}),
         )
     stored = await images.get(transaction, image.name)
-    if stored is None or (stored.message, stored.owner) != (image.message, image.owner):
+    if stored is None or (stored.message, stored.owner, stored.mdadm) != (image.message, image.owner, image.mdadm):
         raise refuse(
             Reason.CONFLICT, f"a different image is already named {image.name}: choose another name, or add --replace"
         )
@@ -66,6 +73,13 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
     async with context.database.transaction() as transaction:
         if not await images.delete(transaction, name):
             raise _not_found(name)
+        # After the deletion, which has waited for any plan that holds the image.
+        if rollout_id := await machines.rollout_with_image(transaction, image=name):
+            raise refuse(
+                Reason.CONFLICT,
+                f"the machines of rollout {rollout_id} need the image {name}: wait for its end, or run "
+                f"`better-compute rollouts cancel {rollout_id}`",
+            )
         await context.record(transaction, actor=removed_by, action="image.remove", target=f"image/{name}")
 
 
@@ -85,6 +99,10 @@ async def usable(
         image = image if is_visible and is_theirs and await images.hold(queries, name) else None
     if image is None or (owner and image.owner not in ("", owner)):
         raise _not_found(name, owner=owner)
+    if image.format == RAMDISK_IMAGE:
+        raise refuse(
+            Reason.BAD_REQUEST, f"image {name} has no disk, and only machines boot it: name a qcow2 or raw image"
+        )
     # Only the provider acts on an instance without an owner, so this tells no customer about another.
     if image.owner and not owner:
         raise refuse(Reason.NOT_FOUND, f"image {name} is only for instances that have `--owner {image.owner}`")

@@ -7,6 +7,7 @@ expired, the next boot has revoked it, and its authority may have been retired. 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import DecodeError
@@ -16,9 +17,12 @@ from bettercompute.pki import attestation, certificates
 from bettercompute.pki.attestation import Attestation
 from bettercompute.pki.identity import ROLE_RAMDISK, identity_of
 from bettercompute.protocol import messages
+from bettercompute.services.machines.requests import WipeLevel
 from bettercompute.store.erasures import Erasure
 
 __all__ = ["Reading", "read"]
+
+_LEVELS: Final = {messages.WipeLevel.Value(f"WIPE_LEVEL_{level.name}"): level.value for level in WipeLevel}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +31,11 @@ class Reading:
 
     result: messages.DiskWipeResult
     verified: bool
+
+    @property
+    def level(self) -> str:
+        """Return the level as operators write it, or "" if this release does not know it."""
+        return _LEVELS.get(self.result.level, "")
 
 
 def read(erasure: Erasure) -> Reading:

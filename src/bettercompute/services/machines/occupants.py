@@ -19,7 +19,7 @@ __all__ = ["check_names", "in_use"]
 async def check_names(
     queries: Queries, machines: Sequence[NewMachine], *, inspections: Mapping[str, messages.NodeInventory]
 ) -> None:
-    """Refuse a machine with the name of a node on other hardware, which would be restarted and replaced in its place."""
+    """Refuse a machine with the name of a node on other hardware, which a workflow would restart and replace."""
     by_name = {machine.name: machine for machine in machines}
     problems = {}
     for node in await nodes.get_many(queries, node_ids=list(by_name)):

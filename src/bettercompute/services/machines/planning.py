@@ -101,7 +101,7 @@ def _check_options(request: MachineRequest) -> None:
 
 
 async def _choose(transaction: Transaction, request: MachineRequest) -> list[Machine]:
-    await stored_machines.hold(transaction)
+    await stored_machines.lock(transaction)
     if request.names is None:
         names = await lookup.choose(transaction, request.requirements, limit=MACHINES_MAX + 1)
     else:
@@ -118,7 +118,6 @@ async def _choose(transaction: Transaction, request: MachineRequest) -> list[Mac
             Reason.BAD_REQUEST,
             f"disks are named for {shown(stray[0])}, which is not among the machines: check the name",
         )
-    await stored_machines.lock_named(transaction, names=names)
     found = await stored_machines.named(transaction, names=names)
     if unknown := sorted(set(names) - {machine.name for machine in found}):
         raise lookup.no_machine(unknown)

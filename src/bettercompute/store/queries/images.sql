@@ -19,11 +19,12 @@ SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms
 SELECT name FROM images WHERE name = :name FOR KEY SHARE;
 
 -- name: images.list_page
--- other: read; with an owner, that owner's images and those of nobody, except backups
+-- other: read; with an owner, that owner's images and those of nobody, except backups and the ramdisk
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
        backup_of, size_bytes, volumes, mdadm
   FROM images
- WHERE name > :after AND (:owner::text IS NULL OR owner = :owner OR (owner = '' AND backup_of IS NULL))
+ WHERE name > :after
+   AND (:owner::text IS NULL OR owner = :owner OR (owner = '' AND backup_of IS NULL AND format <> 'ramdisk'))
  ORDER BY name LIMIT :page_size;
 
 -- name: images.backups

@@ -16,16 +16,8 @@ UPDATE machines SET state = :state, image = :image WHERE name = :name;
 UPDATE machines SET hardware = :hardware, inspected_at = compute_now() WHERE name = :name;
 
 -- name: machines.lock
--- other: whoever adds or removes machines excludes all others who do, and all plans
+-- other: no machine changes, goes or is planned for again before a plan's workflows have been committed
 SELECT pg_advisory_xact_lock(hashtextextended('machines', 1));
-
--- name: machines.hold
--- other: no machine changes or goes before the workflows that are planned for it have been committed
-SELECT pg_advisory_xact_lock_shared(hashtextextended('machines', 1));
-
--- name: machines.lock_named
--- other: two plans for one machine take turns, so that the second sees the first's workflow
-SELECT name FROM machines WHERE name = ANY (:names::text[]) ORDER BY name FOR NO KEY UPDATE;
 
 -- name: machines.listed
 -- other: read; without the hardware, which is large
