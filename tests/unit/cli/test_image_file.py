@@ -104,3 +104,13 @@ def test_a_url_that_no_host_would_fetch_is_refused_without_being_repeated(url):
     with pytest.raises(Refused, match="the image's URL") as refused:
         check_url(url)
     assert "made-up" not in refused.value.message
+
+
+def test_an_archive_is_the_ramdisk_only_under_that_name_or_format(server):
+    archive = bytes(257) + b"ustar" + bytes(HEADER_BYTES)
+    server.files |= {"/tar": (200, {}, archive), "/gz": (200, {}, gzip.compress(archive))}
+    assert read(f"{server.url}/tar", name="ramdisk", stated_format="", with_sha512=False).header is None
+    with pytest.raises(Refused, match="is a tar archive: unpack it"):
+        fetch(f"{server.url}/tar")
+    with pytest.raises(Refused, match="without compressing it"):
+        read(f"{server.url}/gz", stated_format="ramdisk", with_sha512=False)

@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urljoin, urlsplit
 
 import bettercompute
-from bettercompute.capacity.image_header import HEADER_BYTES, read_header
+from bettercompute.capacity.image_header import HEADER_BYTES, Header, read_header
 from bettercompute.capacity.images import check_url, without_query
 from bettercompute.cli import output
 from bettercompute.cli.http_client import HttpClient, HttpError
@@ -38,8 +38,8 @@ _WEB_PAGE: Final = re.compile(rb"(\xef\xbb\xbf)?\s*<(!doctype|!--|html|head|\?xm
 class ImageFile:
     """What reading a file has shown. The hashes are in hex."""
 
-    format: str
-    disk_bytes: int | None
+    header: Header | None
+    """None: it is the ramdisk's archive, which holds no disk."""
     sha256: str
     sha512: str | None
 
@@ -68,10 +68,8 @@ def read(url: str, *, stated_format: str, with_sha512: bool, name: str = "") -> 
             piece = response.read(_PIECE_BYTES)
     if announced is not None and file_bytes < announced:
         raise Unavailable(f"the download broke off after {file_bytes:,} of {announced:,} bytes: try again")
-    header = None if is_ramdisk else read_header(first, file_bytes=file_bytes, stated_format=stated_format)
     return ImageFile(
-        format=_RAMDISK if header is None else header.format,
-        disk_bytes=None if header is None else header.disk_bytes,
+        header=None if is_ramdisk else read_header(first, file_bytes=file_bytes, stated_format=stated_format),
         sha256=sha256.hexdigest(),
         sha512=None if sha512 is None else sha512.hexdigest(),
     )

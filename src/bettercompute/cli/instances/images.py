@@ -126,7 +126,9 @@ def _read(url: str, *, name: str, stated_format: str, sha256: str | None, sha512
                 "they are, the file was damaged or altered. Nothing was added",
                 code=output.EXIT_USAGE,
             )
-    return {"sha256": file.sha256, "format": file.format, "disk_bytes": file.disk_bytes}
+    if file.header is None:
+        return {"sha256": file.sha256, "format": "ramdisk"}
+    return {"sha256": file.sha256, "format": file.header.format, "disk_bytes": file.header.disk_bytes}
 
 
 def _warn_about(url: str) -> None:
