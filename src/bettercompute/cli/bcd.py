@@ -136,6 +136,14 @@ def site(options: argparse.Namespace) -> int:
     return node(options)
 
 
+def ramdisk(options: argparse.Namespace) -> int:
+    """Run the daemon in a machine that a site agent has booted."""
+    from bettercompute.daemon.ramdisk.process import run_ramdisk
+
+    run_ramdisk(options.root)
+    return 0
+
+
 def check(options: argparse.Namespace) -> int:
     """Say whether this bcd can run on this host."""
     from bettercompute.daemon.agent import Agent
@@ -342,6 +350,12 @@ def _parser() -> PlainParser:
         daemon_parser.add_argument(
             "--adopt", action="store_true", help="run although the identity belongs to another machine"
         )
+    ramdisk_help = "run the daemon in the system in memory that a site agent boots; it inspects, wipes and writes disks"
+    ramdisk_parser = commands.add_parser("ramdisk", help=ramdisk_help, description=ramdisk_help)
+    ramdisk_parser.set_defaults(command=ramdisk, parser=ramdisk_parser)
+    ramdisk_parser.add_argument(
+        "--root", type=Path, metavar="FOLDER", help="be the pretend machine in this folder, whose disks are files"
+    )
     status_parser = _command(commands, "status", status, "show the daemon's status; exits 0 only when it is connected")
     status_parser.add_argument("--json", action="store_true", help="print JSON")
 

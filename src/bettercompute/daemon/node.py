@@ -70,6 +70,7 @@ from bettercompute.pki.identity import ROLE_SITE
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import (
     BINDING_KUBERNETES,
+    BOOT_PREFIX,
     CDI,
     DEVICES_LIMITS,
     DOWNGRADE,
@@ -91,6 +92,7 @@ if TYPE_CHECKING:
     from bettercompute.daemon.drivers.registry import DriverRegistry
     from bettercompute.daemon.instances.hosting import Hosting
     from bettercompute.daemon.instances.part import InstancesPart
+    from bettercompute.daemon.ramdisk.machine import Machine
     from bettercompute.daemon.site.part import SitePart
     from bettercompute.daemon.units.runner import UnitRunner
 
@@ -137,6 +139,8 @@ class NodeParts:
     """None: this machine, as `[devices]` says."""
     real_handlers: Sequence[Callable[[HandlerDependencies], Handler]] = ()
     """Made and used besides `handlers`."""
+    machine: Machine | None = None
+    """None: this daemon is no ramdisk."""
 
 
 class NodeRuntime:
@@ -308,6 +312,10 @@ class NodeRuntime:
         """Connect to the drivers of the current configuration. It is the same as `reconfigure`."""
         self.reconfigure()
 
+    def is_settled(self, command_id: str) -> bool:
+        """Return whether a command that has run here needs nothing more: the gateway has acknowledged its result."""
+        return bool(self._tasks) and command_id not in self.driver.state.entries
+
     def status(self) -> DaemonStatus:
         """Return what `bcd status` shows."""
         connection, state, identity = self.connection, self.driver.state, self.identity.present
@@ -366,6 +374,7 @@ class NodeRuntime:
             drivers=lambda: {} if self._drivers is None else self._drivers.links,
             allow_spec_values=self.spec.allow,
             site=lambda: self._site,
+            machine=self._parts.machine,
             instances=lambda: self._instances,
             other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
@@ -702,6 +711,8 @@ class NodeRuntime:
         names = [*capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)), SPEC_ALLOW]
         offer = self._optional.advertised()
         names += offer.capabilities
+        if self._parts.machine is not None:
+            names.append(BOOT_PREFIX + self._parts.machine.boot.workflow_id)
         if (releases := self._parts.releases) is not None:
             names.append(DOWNGRADE)
             if releases.started.version != __version__:

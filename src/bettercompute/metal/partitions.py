@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-__all__ = ["MIB", "Layout", "NoRoom", "Partition", "Read", "Table", "lay_out", "read_table", "uuid_text"]
+__all__ = ["MIB", "DiskFull", "Layout", "Partition", "Read", "Table", "TableFull", "lay_out", "read_table", "uuid_text"]
 
 Read: TypeAlias = Callable[[int, int], bytes]
 """Returns so many bytes from an offset, or fewer at the end of the disk."""
@@ -35,8 +35,16 @@ _GPT_LINUX_DATA: Final = bytes.fromhex("af3dc60f838472478e793d69d8477de4")
 _GPT_ENTRIES_BYTES_MAX: Final = MIB // 2
 
 
-class NoRoom(Exception):
-    """The table or the disk has no room for another partition."""
+class TableFull(Exception):
+    """Every entry of the table is in use."""
+
+
+class DiskFull(Exception):
+    """The disk is too small for the image and another partition."""
+
+    def __init__(self, needed_bytes: int) -> None:
+        super().__init__(f"{needed_bytes} bytes are needed")
+        self.needed_bytes = needed_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,20 +109,20 @@ def lay_out(head: bytes, *, image_bytes: int, disk_bytes: int, added_bytes: int,
     """Fit the table in an image's first MiB to a disk, and add a partition as far back as the table reaches.
 
     The space between stays free, so that the image's last partition can grow. `name` and `guid` are for a GPT. The
-    caller has checked that `read_table` finds a table in `head`. Raises `NoRoom`.
+    caller has checked that `read_table` finds a table in `head`. Raises `DiskFull` or `TableFull`.
     """
     changed = bytearray(head)
     gpt = _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
     reach_bytes = disk_bytes if gpt else min(disk_bytes, _MBR_SECTORS_MAX * _MBR_BYTES)
     start_bytes = (reach_bytes - MIB - added_bytes) // MIB * MIB  # the last MiB is for the backup GPT
     if start_bytes < image_bytes:
-        raise NoRoom("the disk has no room behind the image")
+        raise DiskFull(image_bytes + -image_bytes % MIB + added_bytes + MIB)
     sector_bytes = gpt.sector_bytes if gpt else _MBR_BYTES
     first, sectors = start_bytes // sector_bytes, added_bytes // sector_bytes
     if gpt is None:
         slot = next((slot for slot in _MBR_SLOTS if not head[slot + 4]), None)
         if slot is None:
-            raise NoRoom("all four entries of its MBR are in use")
+            raise TableFull
         _MBR_ENTRY.pack_into(changed, slot, 0, _BEYOND_CHS, _MBR_FAT, _BEYOND_CHS, first, sectors)
         return Layout(head=bytes(changed), backup=b"", added_start_bytes=start_bytes)
     entry = _GPT_ENTRY.pack(_GPT_LINUX_DATA, guid, first, first + sectors - 1, 0, name.encode("utf-16-le"))
@@ -195,7 +203,7 @@ def _move_gpt(head: bytearray, gpt: _Gpt, *, entry: bytes, last_sector: int) -> 
     """Add an entry to the GPT in `head`, let that GPT end at `last_sector`, and return its backup."""
     slot = next((slot for slot in gpt.slots() if not any(gpt.entries[slot : slot + 16])), None)
     if slot is None:
-        raise NoRoom("all entries of its GPT are in use")
+        raise TableFull
     entries = gpt.entries[:slot] + entry.ljust(gpt.entry_bytes, b"\0") + gpt.entries[slot + gpt.entry_bytes :]
     entries_sectors = -(-len(entries) // gpt.sector_bytes)
     backup_sector = last_sector - entries_sectors

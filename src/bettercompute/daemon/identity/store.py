@@ -39,7 +39,7 @@ from bettercompute.pki.identity_file import (
     NewerIdentity,
     damaged_error,
 )
-from bettercompute.pki.quorum import NO_APPROVERS
+from bettercompute.pki.quorum import NO_APPROVERS, ApproverSet
 from bettercompute.pki.trust import AcceptedTrust, Trust
 from bettercompute.protocol.statuses import Reason, refuse
 
@@ -144,8 +144,17 @@ class LoadedIdentity:
 class IdentityStore:
     """The identity under one state folder. Its methods block on fsync; they may be called from any thread."""
 
-    def __init__(self, state_dir: Path, *, disk: DurableFiles | None = None, tpm: Tpm | None = None) -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        *,
+        disk: DurableFiles | None = None,
+        tpm: Tpm | None = None,
+        first_approvers: ApproverSet = NO_APPROVERS,
+    ) -> None:
+        """`first_approvers` is the set that the first join must respect. Without one, a new node takes any set."""
         self.state_dir = state_dir
+        self._first_approvers = first_approvers
         self.tpm = Tpm() if tpm is None else tpm
         self._folder = state_dir / _FOLDER
         self._disk: DurableFiles = LocalFiles() if disk is None else disk
@@ -205,7 +214,10 @@ class IdentityStore:
             if replacing is not None and (current is None or current.record.certificate_serial != replacing):
                 raise refuse(Reason.CONFLICT, "this node was given another identity meanwhile: that one is kept")
             identity = _build_identity(request.key, issued, current=current, machine=machine)
-            if current is not None and purpose is not RequestPurpose.JOIN:
+            if current is None:
+                approvers, _ = trust.enforced_approvers(self._first_approvers, identity.trust)
+                identity = replace(identity, record=replace(identity.record, approvers=approvers))
+            elif purpose is not RequestPurpose.JOIN:
                 identity = replace(identity, record=_carry_addresses(identity.record, current.record))
             self._write_identity(identity, serving_ca_pem=issued.serving_ca_pem)
             durable_files.remove_folder_with_files(self._disk, self._folder / purpose.value)

@@ -16,7 +16,7 @@ from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
 
-__all__ = ["cidata_disk", "cidata_files"]
+__all__ = ["cidata_disk", "cidata_files", "document", "without_editor_marks"]
 
 _PASSWORD_HASH = re.compile(r"\$[A-Za-z0-9./$=]+")
 
@@ -32,10 +32,10 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
         "public-keys": list(entry.ssh_authorized_keys),
     }
     return {
-        "meta-data": _document(meta_data),
-        "network-config": _document(_network_config(entry, seed)),
+        "meta-data": document(meta_data),
+        "network-config": document(_network_config(entry, seed)),
         # User data may format the very disks that a rescue is to save.
-        "user-data": b"" if entry.HasField("rescue_image") else _without_editor_marks(seed.user_data),
+        "user-data": b"" if entry.HasField("rescue_image") else without_editor_marks(seed.user_data),
         "vendor-data": _password_hook(entry.password_ref, seed.password_hash),
     }
 
@@ -93,7 +93,7 @@ def _password_hook(reference: str, password_hash: str) -> bytes:
     return f"#cloud-boothook\n#!/bin/sh\necho 'root:{password_hash}' | {once} chpasswd -e\n".encode()
 
 
-def _without_editor_marks(user_data: bytes) -> bytes:
+def without_editor_marks(user_data: bytes) -> bytes:
     """cloud-init silently ignores a text with a byte order mark, and a script with CRLF names no interpreter."""
     if user_data.startswith((codecs.BOM_UTF16_LE + b"#\0", codecs.BOM_UTF16_BE + b"\0#")):
         user_data = user_data.decode("utf-16", "replace").encode()
@@ -101,7 +101,8 @@ def _without_editor_marks(user_data: bytes) -> bytes:
     return user_data.replace(b"\r\n", b"\n") if re.match(rb"#.*\r\n", user_data) else user_data
 
 
-def _document(value: object) -> bytes:
+def document(value: object) -> bytes:
+    """Return a file for cloud-init."""
     # YAML reads JSON's pairs of surrogates as two characters, and refuses unprintable ones.
     return "".join(filter(str.isprintable, json.dumps(value, ensure_ascii=False))).encode() + b"\n"
 

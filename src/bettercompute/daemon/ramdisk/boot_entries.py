@@ -1,0 +1,86 @@
+"""Make UEFI boot the disks that were written. Entries of a former system would lead into the firmware's shell."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
+from bettercompute.daemon.ramdisk.machine import FoundDisk
+from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.metal.volumes import EFI_LOADER
+
+__all__ = ["BootEntries", "set_boot_entries"]
+
+_ENTRY: Final = re.compile(r"^Boot([0-9A-F]{4})[* ] (.*)", re.MULTILINE)
+_PARTITION: Final = re.compile(r"HD\((\d+),(?:GPT,([0-9a-f-]{36})|MBR,0x([0-9a-f]{1,8})),", re.IGNORECASE)
+# Some firmware hides the device behind a path of its own, and says PXE only in the label.
+_NETWORK: Final = re.compile(r"MAC\(|IPv[46]\(|BBS\(Network|PXE")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BootEntries:
+    """The firmware's entries, each known by four hex digits."""
+
+    entries: Mapping[str, str]
+    """The label and the device path of each."""
+    order: tuple[str, ...]
+    current: str
+    """The entry that has booted this ramdisk."""
+
+    @classmethod
+    def parse(cls, text: str) -> BootEntries:
+        """Read the output of `efibootmgr --verbose`."""
+        values = dict(re.findall(r"^(BootOrder|BootCurrent): ([0-9A-F,]+)", text, re.MULTILINE))
+        return cls(
+            entries=dict(_ENTRY.findall(text)),
+            order=tuple(filter(None, values.get("BootOrder", "").split(","))),
+            current=values.get("BootCurrent", ""),
+        )
+
+    def stale(self, kept_volumes: Collection[str]) -> list[str]:
+        """Return the entries of partitions that are not among `kept_volumes`: see `volumes.volume_names`."""
+        stale = []
+        for entry, text in self.entries.items():
+            if found := _PARTITION.search(text):
+                number, guid, disk_id = found.groups()
+                uuid = guid.lower() if guid else f"{int(disk_id, 16):08x}-{int(number):02x}"
+                if f"PARTUUID={uuid}" not in kept_volumes:
+                    stale.append(entry)
+        return stale
+
+    def order_with(self, added: Sequence[str]) -> list[str]:
+        """Return the order with `added` first, but behind a network entry that was first.
+
+        If this boot came from a later one of the leading network entries, that one stays ahead too.
+        """
+        order = [entry for entry in self.order if entry in self.entries and entry not in added]
+        leading = next((at for at, entry in enumerate(order) if not _NETWORK.search(self.entries[entry])), len(order))
+        ahead = order.index(self.current) + 1 if self.current in order[:leading] else min(leading, 1)
+        return [*order[:ahead], *added, *order[ahead:]]
+
+
+async def set_boot_entries(
+    context: HandlerContext, disks: Sequence[FoundDisk], *, partition: int, label: str, kept_volumes: Collection[str]
+) -> None:
+    """Replace the entries of vanished and overwritten partitions by one for each disk. Raises `HandlerFailed`."""
+    for entry in (await _read(context)).stale(kept_volumes):
+        await run_tool(context, "efibootmgr", "--bootnum", entry, "--delete-bootnum")
+    before = await _read(context)
+    for number, disk in enumerate(disks, 1):
+        await run_tool(
+            context,
+            *("efibootmgr", "--create-only", "--disk", disk.path, f"--part={partition}", f"--loader={EFI_LOADER}"),
+            f"--label={label} disk {number}",
+        )
+    added = [entry for entry in (await _read(context)).entries if entry not in before.entries]
+    order = before.order_with(added)
+    await run_tool(context, "efibootmgr", "--bootorder", ",".join(order))
+    if not added or list((await _read(context)).order) != order:
+        raise HandlerFailed("program-failed", "efibootmgr reported success, but the firmware has not kept the change")
+
+
+async def _read(context: HandlerContext) -> BootEntries:
+    return BootEntries.parse(await run_tool(context, "efibootmgr", "--verbose"))

@@ -1,0 +1,176 @@
+"""Put an image and its first boot onto one disk or a mirror.
+
+Everything that can be refused or can fail without the disks comes first. After the first write, every failure has the
+reason `write-failed`, and leaves disks that do not boot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
+from bettercompute.daemon.ramdisk import image_checks, kexec
+from bettercompute.daemon.ramdisk.boot_entries import set_boot_entries
+from bettercompute.daemon.ramdisk.disk_writer import DiskWriter, reading
+from bettercompute.daemon.ramdisk.first_boot import first_boot_files, make_file_system
+from bettercompute.daemon.ramdisk.image_stream import ImageStream, fetch_manifest, open_image
+from bettercompute.daemon.ramdisk.machine import FoundDisk, Machine
+from bettercompute.daemon.ramdisk.mirror import make_mirror, usable_bytes
+from bettercompute.metal.image_manifest import ImageManifest
+from bettercompute.metal.partitions import MIB, Layout
+from bettercompute.metal.volumes import loader_partition, volume_names
+from bettercompute.pki.join_token import SECRET_BYTES
+from bettercompute.protocol import messages
+
+__all__ = ["deploy"]
+
+log = structlog.get_logger("bcd.deploy")
+
+_PIECE_BYTES: Final = 2 * MIB
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Plan:
+    disks: Sequence[FoundDisk]
+    image: ImageStream
+    """Its first MiB has been read."""
+    image_bytes: int
+    sector_bytes: int
+    layout: Layout
+    cidata: Path
+
+
+async def deploy(
+    context: HandlerContext, machine: Machine, payload: messages.DeployImagePayload
+) -> messages.DeployImageResult:
+    """Carry out `deploy.image`. Raises `HandlerFailed` or `HandlerCancelled`."""
+    machine.check(payload.machine)
+    disks = await run_blocking(lambda: machine.disks(payload.disks))
+    manifest = await _manifest(machine, payload)
+    ids = context.world.ids
+    credential = ids.random_bytes(SECRET_BYTES)
+    user_data = await context.secret(payload.user_data_ref) if payload.user_data_ref else b""
+    files = first_boot_files(machine, payload, instance_id=ids.uuid7(), user_data=user_data, credential=credential)
+    other_disks = await run_blocking(lambda: {str(disk): _volumes(disk) for disk in machine.other_disks(disks)})
+    with tempfile.TemporaryDirectory(dir=context.state_dir) as scratch:
+        async with open_image(machine.boot.image_url, manifest) as image:
+            head = (await image.read(MIB)).ljust(MIB, b"\0")
+            table = image_checks.bootable_table(head, manifest, uefi=machine.uefi)
+            image_checks.check_sectors(table, disks)
+            image_checks.check_unique(manifest, other_disks)
+            cidata = Path(scratch, "cidata")
+            cidata_bytes = await make_file_system(context, files, sector_bytes=table.sector_bytes, to=cidata)
+            layout = image_checks.fitting_layout(
+                head, manifest, disks, cidata_bytes=cidata_bytes, guid=ids.random_bytes(16)
+            )
+            plan = _Plan(
+                disks=disks,
+                image=image,
+                image_bytes=manifest.raw_bytes,
+                sector_bytes=table.sector_bytes,
+                layout=layout,
+                cidata=cidata,
+            )
+            await _write(context, machine, plan)
+    kexec.note_deployed(context.state_dir, payload.disks[0])
+    if machine.uefi and not machine.pretend:
+        await _set_boot_entries(context, disks, label=payload.hostname, kept_volumes=set().union(*other_disks.values()))
+    return messages.DeployImageResult(
+        credential_sha256=hashlib.sha256(credential).digest() if payload.with_bcd else b"",
+        written_bytes=manifest.raw_bytes,
+    )
+
+
+async def _manifest(machine: Machine, payload: messages.DeployImagePayload) -> ImageManifest:
+    if not machine.boot.image_url:
+        raise HandlerFailed("image-unavailable", "the site agent offers this boot no image: deploy again")
+    manifest = await fetch_manifest(machine.boot.image_url)
+    if manifest.sha256 != payload.image_sha256.hex():
+        raise HandlerFailed(
+            "image-mismatch",
+            f"the command names the image {payload.image_sha256.hex()}, and the site agent offers "
+            f"{manifest.sha256[:64]!a}: deploy again",
+        )
+    return manifest
+
+
+def _volumes(disk: FoundDisk) -> set[str]:
+    """Return no names for a disk that cannot be read: no system boots from it either."""
+    with contextlib.suppress(OSError), reading(disk) as read:
+        return volume_names(read)
+    return set()
+
+
+async def _write(context: HandlerContext, machine: Machine, plan: _Plan) -> None:
+    if read_only := [disk for disk in plan.disks if disk.facts.read_only]:
+        raise HandlerFailed("wrong-disk", f"the disk {read_only[0]} is read-only: choose another")
+    _check_cancelled(context)
+    await machine.release(context, plan.disks)
+    try:
+        writer = await run_blocking(lambda: DiskWriter(plan.disks))
+    except OSError as error:
+        raise HandlerFailed("wrong-disk", f"{error.strerror}: boot the machine again") from None
+    try:
+        with writer:
+            await run_blocking(writer.make_unbootable)
+        if len(plan.disks) > 1:
+            await make_mirror(context, machine, plan.disks)
+        with await run_blocking(lambda: DiskWriter(plan.disks)) as writer:
+            await _fill(context, writer, plan)
+    except HandlerFailed as failure:
+        raise HandlerFailed("write-failed", f"the old system is gone, and {failure.message}") from None
+    except OSError as error:
+        raise HandlerFailed(
+            "write-failed", f"the old system is gone, and writing failed: {error.strerror}; check the disk"
+        ) from None
+
+
+async def _fill(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> None:
+    offset, percent = MIB, -1
+    while piece := await plan.image.read(_PIECE_BYTES):
+        _check_cancelled(context)
+        await run_blocking(partial(writer.write, offset, piece))
+        offset += len(piece)
+        if percent != (percent := 100 * offset // plan.image_bytes):
+            await context.progress("writing the image", percent)
+    offset = plan.layout.added_start_bytes
+    with plan.cidata.open("rb") as cidata:
+        while piece := cidata.read(_PIECE_BYTES):
+            await run_blocking(partial(writer.write_checked, offset, piece))
+            offset += len(piece)
+    _check_cancelled(context)
+    await run_blocking(
+        lambda: writer.make_bootable(plan.layout, sector_bytes=plan.sector_bytes, end_bytes=usable_bytes(plan.disks))
+    )
+
+
+async def _set_boot_entries(
+    context: HandlerContext, disks: Sequence[FoundDisk], *, label: str, kept_volumes: set[str]
+) -> None:
+    """A firmware that takes no entries fails no deployment: most find the loader without one."""
+    with reading(disks[0]) as read:
+        partition = await run_blocking(lambda: loader_partition(read))
+    if partition is None:
+        raise HandlerFailed(
+            "write-failed", f"the disk {disks[0]} does not give back the image's loader: check the disk"
+        )
+    try:
+        await set_boot_entries(context, disks, partition=partition.number, label=label, kept_volumes=kept_volumes)
+    except HandlerFailed as failure:
+        log.warning("the firmware's boot order was not set", why=failure.message)
+        await context.output(f"warning: the firmware's boot order was not set: {failure.message}\n".encode())
+
+
+def _check_cancelled(context: HandlerContext) -> None:
+    if context.cancelled.is_set():
+        raise HandlerCancelled

@@ -1,0 +1,76 @@
+"""The partition CIDATA: cloud-init's files, and what installs bcd and joins it at the first boot."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from dataclasses import replace
+from importlib import resources
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.handlers import HandlerContext
+from bettercompute.daemon.identity.evidence import PROVISIONED
+from bettercompute.daemon.instances.cloud_init import document, without_editor_marks
+from bettercompute.daemon.ramdisk.machine import Machine
+from bettercompute.daemon.ramdisk.settings import PROXY_CA_FILE, websocket_table
+from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.metal.partitions import MIB
+from bettercompute.metal.volumes import CIDATA
+from bettercompute.pki import join_token
+from bettercompute.protocol import messages
+
+__all__ = ["RELEASE_ARCHIVE", "first_boot_files", "make_file_system"]
+
+RELEASE_ARCHIVE: Final = "opt/bcd-release.tar.gz"
+
+# For FAT's own tables, and files that do not fill their last cluster.
+_SPARE_MIB: Final = 2
+
+
+def first_boot_files(
+    machine: Machine, payload: messages.DeployImagePayload, *, instance_id: str, user_data: bytes, credential: bytes
+) -> dict[str, bytes | Path]:
+    """Return the content of CIDATA by file name. Without `with_bcd` it has nothing of ours."""
+    boot = machine.boot
+    # With the hardware address as its id, the system gets the address that its ramdisk had.
+    interface = {"match": {"macaddress": boot.mac_address}, "dhcp4": True, "dhcp-identifier": "mac"}
+    files: dict[str, bytes | Path] = {
+        "meta-data": document(
+            {"instance-id": instance_id, "local-hostname": payload.hostname, "public-keys": list(payload.ssh_keys)}
+        ),
+        "network-config": payload.network_config.encode()
+        or document({"version": 2, "ethernets": {"boot0": interface}}),
+        "user-data": without_editor_marks(user_data),
+    }
+    if not payload.with_bcd:
+        return files
+    token = replace(join_token.parse_token(boot.join_string), secret=credential, attestor=PROVISIONED)
+    files["vendor-data"] = resources.files(__package__).joinpath("vendor-data.sh").read_bytes()
+    files["bcd-join"] = f"{join_token.format_token(token)}\n".encode()
+    files["bcd.toml"] = websocket_table(boot, root=Path("/")).encode()
+    if boot.proxy_ca_pem:
+        files[Path(PROXY_CA_FILE).name] = boot.proxy_ca_pem.encode()
+    if machine.root.exists(RELEASE_ARCHIVE):
+        files[Path(RELEASE_ARCHIVE).name] = machine.root.folder / RELEASE_ARCHIVE
+    return files
+
+
+async def make_file_system(
+    context: HandlerContext, files: Mapping[str, bytes | Path], *, sector_bytes: int, to: Path
+) -> int:
+    """Make a FAT file system in the new file `to`, and return its size. A path in `files` is named as its key."""
+    with tempfile.TemporaryDirectory(dir=to.parent) as folder:
+        sources = await run_blocking(lambda: [_on_disk(Path(folder, name), content) for name, content in files.items()])
+        size_mib = sum(source.stat().st_size for source in sources) // MIB + 1 + _SPARE_MIB
+        await run_tool(context, "mkfs.vfat", "-n", CIDATA, "-S", str(sector_bytes), "-C", to, str(size_mib * 1024))
+        await run_tool(context, "mcopy", "-Q", "-i", to, *sources, "::")
+    return size_mib * MIB
+
+
+def _on_disk(path: Path, content: bytes | Path) -> Path:
+    if isinstance(content, Path):
+        return content
+    path.write_bytes(content)
+    return path

@@ -1,0 +1,151 @@
+"""An image on its way from the site agent: fetched, resumed after a broken connection, and decompressed by zstd.
+
+Only a few MiB of it are in memory at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import hashlib
+import os
+from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import dataclass
+from typing import BinaryIO, Final
+
+import httpx
+
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.metal.image_manifest import MANIFEST_BYTES_MAX, ImageManifest
+from bettercompute.metal.partitions import MIB
+
+__all__ = ["ImageStream", "fetch_manifest", "open_image"]
+
+# How long the agent may send nothing. Its host can restart in this time.
+_PATIENCE_S: Final = 600.0
+# An agent that has just started may not know its leases yet.
+_NO_LEASE_PATIENCE_S: Final = 30.0
+_RETRY_S: Final = 1.0
+_SILENCE_S: Final = 60.0
+
+
+@dataclass(slots=True)
+class ImageStream:
+    """The raw image, to be read once from its start."""
+
+    _manifest: ImageManifest
+    _raw: BinaryIO
+    _feeder: asyncio.Task[None]
+    _digest: hashlib._Hash
+    _read_bytes: int = 0
+
+    async def read(self, length: int) -> bytes:
+        """Return the next bytes: fewer only at the end, and the last ones only if the whole image is right.
+
+        Raises `HandlerFailed`.
+        """
+        length = min(length, self._manifest.raw_bytes - self._read_bytes)
+        data = await run_blocking(lambda: self._read(length))
+        self._read_bytes += len(data)
+        if len(data) < length:
+            if self._feeder.done():
+                self._feeder.result()
+            raise _damaged(f"it ends after {self._read_bytes} of {self._manifest.raw_bytes} bytes")
+        if self._read_bytes == self._manifest.raw_bytes and self._digest.hexdigest() != self._manifest.raw_sha256:
+            raise _damaged(f"its SHA-256 is {self._digest.hexdigest()}, not {self._manifest.raw_sha256}")
+        return data
+
+    def _read(self, length: int) -> bytes:
+        data = self._raw.read(length)
+        self._digest.update(data)
+        return data
+
+
+async def fetch_manifest(image_url: str) -> ImageManifest:
+    """Return what the agent says of the image. Raises `HandlerFailed`."""
+    data = b""
+    async with contextlib.aclosing(_download(f"{image_url}/manifest")) as pieces:
+        async for piece in pieces:
+            data += piece
+            if len(data) > MANIFEST_BYTES_MAX:
+                break
+    try:
+        return ImageManifest.decode(data)
+    except (ValueError, RecursionError):
+        raise _damaged("its manifest cannot be read") from None
+
+
+@contextlib.asynccontextmanager
+async def open_image(image_url: str, manifest: ImageManifest) -> AsyncIterator[ImageStream]:
+    """Begin to fetch the image. zstd needs no record in the journal: without this process its pipes close."""
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb") as raw:
+        try:
+            with contextlib.suppress(OSError):  # a larger pipe is only faster
+                fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, MIB)
+            zstd = await asyncio.create_subprocess_exec(
+                "zstd", "--decompress", "--stdout", "--no-sparse", stdin=asyncio.subprocess.PIPE, stdout=write_end
+            )
+        except FileNotFoundError:
+            raise HandlerFailed("program-failed", "zstd is not installed: build the ramdisk with it") from None
+        finally:
+            os.close(write_end)
+        assert zstd.stdin is not None, "it was started with a pipe"
+        feeder = asyncio.create_task(_feed(image_url, zstd.stdin))
+        try:
+            yield ImageStream(manifest, raw, feeder, hashlib.sha256())
+        finally:
+            feeder.cancel()
+            with contextlib.suppress(ProcessLookupError):
+                zstd.kill()
+            await asyncio.gather(feeder, zstd.wait(), return_exceptions=True)
+
+
+async def _feed(url: str, zstd: asyncio.StreamWriter) -> None:
+    # If zstd gives up, the reader sees the image end early.
+    with contextlib.closing(zstd), contextlib.suppress(ConnectionError):
+        async with contextlib.aclosing(_download(url)) as pieces:
+            async for piece in pieces:
+                zstd.write(piece)
+                await zstd.drain()
+
+
+async def _download(url: str) -> AsyncGenerator[bytes]:
+    """Yield each byte of a file once, over as many connections as it takes."""
+    now_s = asyncio.get_running_loop().time
+    offset, heard_at_s = 0, now_s()
+    # The agent speaks plain HTTP, so no certificates are loaded.
+    async with httpx.AsyncClient(trust_env=False, timeout=_SILENCE_S, verify=False) as client:  # noqa: S501
+        while True:
+            patience_s = _PATIENCE_S
+            try:
+                async with client.stream("GET", url, headers={"Range": f"bytes={offset}-"} if offset else {}) as answer:
+                    if answer.status_code in {httpx.codes.OK, httpx.codes.PARTIAL_CONTENT}:
+                        position = offset if answer.status_code == httpx.codes.PARTIAL_CONTENT else 0
+                        async for piece in answer.aiter_raw():
+                            position += len(piece)
+                            if position > offset:
+                                yield piece[offset - position :]
+                                offset, heard_at_s = position, now_s()
+                        return
+                    problem = f"it answers {answer.status_code}"
+                    if answer.is_client_error:
+                        patience_s = _NO_LEASE_PATIENCE_S
+            except httpx.TransportError as error:
+                problem = str(error) or type(error).__name__
+            if now_s() - heard_at_s >= patience_s:
+                raise HandlerFailed(
+                    "image-unavailable",
+                    f"the site agent has not sent {url} for {patience_s:g} s ({problem}): check that `bcd site` runs, "
+                    "and deploy again",
+                )
+            await asyncio.sleep(_RETRY_S)
+
+
+def _damaged(problem: str) -> HandlerFailed:
+    return HandlerFailed(
+        "image-damaged",
+        f"the site agent sent a damaged image: {problem}; empty its `[boot] cache_dir`, and deploy again",
+    )
