@@ -29,18 +29,11 @@ _VARIABLE: Final = re.compile(_NAME)
 _MALFORMED: Final = re.compile(rf"(?!{_NAME})\$\{{[^\s}}]*\}}?")
 _WHOLE_NUMBER: Final = re.compile("0|[1-9][0-9]{0,9}")
 
-# Space, comments, the markers of documents, and the indicators of lists and mappings.
-_LAYOUT: Final = re.compile(r"\s+|#.*|(?:^---|^\.\.\.|[-?:])(?!\S)|[\[\]{},]", re.MULTILINE)
-_PROPERTY: Final = re.compile(rf"[&*!](?:{_NAME}|[^\s\[\]{{}},])*")
-_DOUBLE_QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
-_SINGLE_QUOTED: Final = re.compile(r"'(?:[^']|'')*'")
-_PLAIN: Final = re.compile(r"(?:[^\s:]|:(?=\S)|[ \t]+(?=[^\s#:]|:\S))+")
-_PLAIN_IN_BRACKETS: Final = re.compile(
+# One line of a scalar without quotes. It ends at a comment, and at a colon that ends a key.
+_PLAIN: Final = r"(?:[^\s:]|:(?=\S)|[ \t]+(?=[^\s#:]|:\S))+"
+_PLAIN_IN_BRACKETS: Final = (
     rf"(?:{_NAME}|[^\s:\[\]{{}},]|:(?=[^\s\[\]{{}},])|[ \t]+(?=[^\s#:\[\]{{}},]|:[^\s\[\]{{}},]))+"
 )
-# What stands before the first key or value of a line.
-_INDENTATION: Final = re.compile(r" *(?:- +(?=[^|>\s]))*")
-_AFTER_KEY: Final = re.compile(r"[ \t]*:(?!\S)")
 
 
 class _Style(Enum):
@@ -50,6 +43,15 @@ class _Style(Enum):
     DOUBLE_QUOTED = auto()
     UNQUOTABLE = auto()
     """An anchor, a tag, or a scalar of several lines without quotes."""
+
+
+_PATTERNS: Final = (
+    # Space, comments, the markers of documents, and the indicators of lists and mappings.
+    (_Style.LAYOUT, re.compile(r"\s+|#.*|(?:^---|^\.\.\.|[-?:])(?!\S)|[\[\]{},]", re.MULTILINE)),
+    (_Style.UNQUOTABLE, re.compile(rf"[&*!](?:{_NAME}|[^\s\[\]{{}},])*")),
+    (_Style.DOUBLE_QUOTED, re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)),
+    (_Style.SINGLE_QUOTED, re.compile(r"'(?:[^']|'')*'")),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,56 +95,44 @@ def parse(text: str) -> Template:
 
 def _split(text: str) -> Iterator[tuple[_Style, str]]:
     position = depth = 0
+    # A scalar goes on in the lines that are indented further than the key or the dash to which it belongs.
+    parent_column, key_column = -1, None
     while position < len(text):
-        style, end = _next_piece(text, position, in_brackets=depth > 0)
-        piece = text[position:end]
+        style, end = _next_piece(text, position, in_brackets=depth > 0, parent_column=parent_column)
+        piece, column = text[position:end], position - text.rfind("\n", 0, position) - 1
+        if style is not _Style.LAYOUT:
+            key_column = column if key_column is None else key_column
+        elif piece in {"-", "?", ":"} and not depth:
+            parent_column, key_column = column if key_column is None else key_column, None
+        elif "\n" in piece:
+            key_column = None
         depth += (piece in {"[", "{"}) - (piece in {"]", "}"})
         yield style, piece
         position = end
 
 
-def _next_piece(text: str, start: int, *, in_brackets: bool) -> tuple[_Style, int]:
+def _next_piece(text: str, start: int, *, in_brackets: bool, parent_column: int) -> tuple[_Style, int]:
     """Return the style and the end of the piece that begins at `start`."""
-    if found := _LAYOUT.match(text, start):
-        return _Style.LAYOUT, found.end()
-    if found := _PROPERTY.match(text, start):
-        return _Style.UNQUOTABLE, found.end()
-    for quote, style, pattern in (
-        ('"', _Style.DOUBLE_QUOTED, _DOUBLE_QUOTED),
-        ("'", _Style.SINGLE_QUOTED, _SINGLE_QUOTED),
-    ):
-        if text[start] == quote:
-            if found := pattern.match(text, start):
-                return style, found.end()
-            line = text.count("\n", 0, start) + 1
-            raise _refuse(f"has a {quote} in line {line} that nothing closes: add the second one")
-    if text[start] in "|>":
-        return _Style.UNQUOTABLE, _end_of_block(text, start)
+    for style, pattern in _PATTERNS:
+        if found := pattern.match(text, start):
+            return style, found.end()
+    if text[start] in "\"'":
+        line = text.count("\n", 0, start) + 1
+        raise _refuse(f"has a {text[start]} in line {line} that nothing closes: add the second one")
     # JSON writes a colon directly after a key in quotes.
     if in_brackets and text[start] == ":" and text[start - 1] in "\"'":
         return _Style.LAYOUT, start + 1
-    return _plain(text, start, _PLAIN_IN_BRACKETS if in_brackets else _PLAIN)
-
-
-def _plain(text: str, start: int, pattern: re.Pattern[str]) -> tuple[_Style, int]:
-    """Read a scalar without quotes. It goes on in each following line that has neither a key nor an indicator."""
-    first = pattern.match(text, start)
-    end = first_end = start + 1 if first is None else first.end()
-    while (gap := _LAYOUT.match(text, end)) and "\n" in gap[0] and not _LAYOUT.match(text, gap.end()):
-        more = pattern.match(text, gap.end())
-        if more is None or _AFTER_KEY.match(text, more.end()) or more[0][0] in "\"'&*!":
-            break
-        end = more.end()
-    return _Style.PLAIN if end == first_end else _Style.UNQUOTABLE, end
-
-
-def _end_of_block(text: str, start: int) -> int:
-    """Return the end of a block scalar: the lines that are indented further than the one in which it begins."""
-    indentation = _INDENTATION.match(text, text.rfind("\n", 0, start) + 1)
-    assert indentation is not None, "the pattern also matches an empty string"
-    block = re.compile(rf".*(?:\n(?: {{{len(indentation[0]) + 1}}}.*| *$))*", re.MULTILINE).match(text, start)
-    assert block is not None, "the pattern also matches an empty string"
-    return block.end()
+    indentation = rf"\n {{{parent_column + 1}}}"
+    if text[start] in "|>":
+        first_line, more = ".*", rf"\n *(?=\n)|{indentation}.*"
+    elif in_brackets:
+        first_line, more = _PLAIN_IN_BRACKETS, rf"\s++(?!#){_PLAIN_IN_BRACKETS}"
+    else:
+        first_line, more = _PLAIN, rf"(?:[ \t]*+\n(?=[ \t]*\n))*+[ \t]*+{indentation} *+(?!#){_PLAIN}"
+    found = re.compile(f"({first_line}|.)(?:{more})*").match(text, start)
+    assert found is not None, "a line break is layout, and the pattern takes any other character"
+    is_quotable = text[start] not in "|>" and found.end() == found.end(1)
+    return _Style.PLAIN if is_quotable else _Style.UNQUOTABLE, found.end()
 
 
 def _filled(style: _Style, text: str, values: Mapping[str, str]) -> str:

@@ -28,6 +28,7 @@ __all__ = [
     "delete",
     "forget_hardware",
     "get",
+    "half_written",
     "hosting",
     "lock",
     "named",
@@ -38,6 +39,7 @@ __all__ = [
     "set_state",
     "summaries",
     "with_addresses",
+    "without_agent",
 ]
 
 
@@ -221,6 +223,16 @@ async def claimants(queries: Queries, *, mac_addresses: Sequence[str]) -> list[C
 async def hosting(queries: Queries, *, node_ids: Sequence[str]) -> set[str]:
     """Return those of the nodes that have instances or bookings."""
     return {row["node_id"] for row in await queries.fetch("machines.hosting", node_ids=list(node_ids))}
+
+
+async def without_agent(queries: Queries, *, limit: int) -> dict[str, str]:
+    """Return the names and sites of the first machines whose site agent is missing, ambiguous or not connected."""
+    return {row["name"]: row["site"] for row in await queries.fetch("machines.without_agent", page_size=limit)}
+
+
+async def half_written(queries: Queries, *, limit: int) -> list[str]:
+    """Return the names of the first machines that have failed, and that no workflow runs on."""
+    return [row["name"] for row in await queries.fetch("machines.half_written", page_size=limit)]
 
 
 def _machine(row: Row) -> Machine:

@@ -99,3 +99,16 @@ SELECT lower(claimed) AS mac_address, n.node_id, n.state = 'connected' AS connec
 -- name: machines.hosting
 -- other: read; the nodes that have instances or bookings
 SELECT DISTINCT node_id FROM allocations WHERE node_id = ANY (:node_ids::text[]) AND state <> 'ended';
+
+-- name: machines.without_agent
+-- other: read
+SELECT m.name, m.site FROM machines m
+ WHERE NOT (SELECT count(*) = 1 AND bool_and(n.state = 'connected') FROM nodes n
+             WHERE n.role = 'site' AND n.revoked_at IS NULL AND n.site = m.site AND m.agent_id IN ('', n.node_id))
+ ORDER BY m.name LIMIT :page_size;
+
+-- name: machines.half_written
+-- other: read; a machine is also `failed` while it is being written
+SELECT m.name FROM machines m
+ WHERE m.state = 'failed' AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = m.name AND w.state = 'running')
+ ORDER BY m.name LIMIT :page_size;
