@@ -91,11 +91,15 @@ async def test_a_failure_halts_it_until_a_person_asks_again(site):
 
 
 async def test_each_section_is_judged_by_itself(site):
-    unsupported = '{"@type": "type.googleapis.com/bettercompute.site.v1.SiteSpec"}'
+    for node in site.nodes.values():  # as a release from before the section
+        del node.running[0].node.spec.desired._sections["devices"]
     for _ in range(2):
-        told = await run(site, "rollouts", "spec", "--section", "site", unsupported, "--all", code=1)
+        told = await run(site, "rollouts", "spec", "--section", "devices", "{}", "--all", code=1)
         assert "1 canary failed" in told
         assert await ends(site) == ["unsupported", "halted", "halted"]
+    told = await run(site, "spec", "set", "n3", '{"devices": {}}', "--wait", "40s", code=1)
+    assert "devices: this bcd does not support section devices" in told
+    await until_api(site, "/v1/nodes/n3", lambda node: "SectionUnsupported" in json.dumps(node["conditions"]))
 
     quieter = ("rollouts", "spec", "--section", "daemon", '{"status_interval_ms": 120000}', "--all")
     await run(site, *quieter)

@@ -115,25 +115,16 @@ def test_set_enforced_offline_and_patched(stack: Stack, node: Node) -> None:
 
 
 def test_parked_and_free_again(stack: Stack, node: Node) -> None:
-    spec = {"host": pages(4), "site": {"@type": "type.googleapis.com/bettercompute.site.v1.SiteSpec"}}
+    spec = {"host": {"huge_pages": [{"size_bytes": 2**30, "count": 1}]}, "daemon": {"log_level": "debug"}}
     done = spec_set(stack, node, spec, "--wait", "40s")
     assert done.returncode == 1
-    assert f"{node.node_id} cannot apply generation 1: site: this bcd does not support section site" in done.stderr
-    assert node.pages.read_text() == "4\n", "the rest converges"
+    assert f"{node.node_id} cannot apply generation 1: host: huge pages of 1 GiB: this host has 2 MiB" in done.stderr
     shown = standing(stack, node)
     assert (shown["state"], shown["observed_generation"], shown["applied_generation"]) == ("parked", 1, 0)
-    assert [(item["section"], item["convergence"], item["reason"]) for item in shown["sections"]] == [
-        ("host", "converged", ""),
-        ("site", "unsupported", "6"),
-    ]
-
-    def unsupported() -> bool:
-        conditions = stack.client.get(f"/v1/nodes/{node.node_id}")["conditions"]
-        return ("SectionUnsupported", "6") in [(item["type"], item["reason"]) for item in conditions]
-
-    until(unsupported, what="the condition")
-    done = spec_set(stack, node, {"host": {"huge_pages": [{"size_bytes": 2**30, "count": 1}]}}, "--wait", "40s")
-    assert "host: huge pages of 1 GiB: this host has 2 MiB" in done.stderr
+    assert {item["section"]: item["convergence"] for item in shown["sections"]} == {
+        "daemon": "converged",
+        "host": "failed",
+    }
     assert spec_set(stack, node, {"host": pages(5)}, "--wait", "40s").returncode == 0
 
 

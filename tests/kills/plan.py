@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from bettercompute.protocol.kinds import KINDS
 
-KIND_NAMES = tuple(sorted(KINDS.keys() - {"daemon.downgrade", "instance.snapshot"}))
-"""Every kind that is sent to these daemons, which cannot replace themselves and have no instances.
+KIND_NAMES = tuple(sorted({name for name, kind in KINDS.items() if not kind.internal} - {"daemon.downgrade"}))
+"""Every kind that an operator can send to these daemons, which cannot replace themselves.
 One without a handler is rejected."""
 
 JOURNAL_BOUNDARIES = 75

@@ -168,11 +168,7 @@ async def test_what_is_not_known_is_refused_with_its_place(clients, spec, said):
 
 
 async def test_sections_of_later_work_are_stored(clients):
-    site = {
-        "@type": "type.googleapis.com/bettercompute.site.v1.SiteSpec",
-        "boot_entries": [{"mac_address": "00:00:00:00:00:01", "not_after_ms": "7"}],
-    }
-    spec = {"site": site, "devices": {"assignments": [{"allocation_id": "a", "device_ids": ["GPU-1"]}]}}
+    spec = {"devices": {"assignments": [{"allocation_id": "a", "device_ids": ["GPU-1"]}]}}
     assert (await put(clients, spec)).json()["spec"] == spec
 
 

@@ -226,6 +226,13 @@ async def test_a_request_that_is_not_granted_is_closed_with_the_cure(site, reque
     assert says in found.message
 
 
+async def test_a_ramdisk_takes_the_login_root(site, database) -> None:
+    await database.query("UPDATE nodes SET role = 'ramdisk'")
+    async with site.connect(token="secret-operator") as client:
+        await client.send('{"op": "exec"}')
+        assert (await closed(client)).reason == "login-denied"
+
+
 @pytest.mark.parametrize(
     ("change", "reason"),
     [("SET state = 'disconnected'", "not-connected"), ("SET state = state", "no-tunnels")],

@@ -27,8 +27,13 @@ PUBLISHED = {
     "spec.allow": ("control", True, False, False, True, "node site"),
     "driver.invoke": ("script", False, False, True, False, "node site"),
     "driver.invoke.destructive": ("script", False, False, True, True, "node site"),
-    "script.run": ("script", False, False, True, False, "node site"),
-    "script.root": ("script", False, False, True, True, "node site"),
+    "script.run": ("script", False, False, True, False, "node site ramdisk"),
+    "script.root": ("script", False, False, True, True, "node site ramdisk"),
+    "diag.dcgm": ("bulk", True, False, True, False, "node ramdisk"),
+    "boot.prepareRamdisk": ("bulk", True, False, False, False, "site"),
+    "disk.wipe": ("bulk", False, False, True, True, "ramdisk"),
+    "deploy.image": ("bulk", False, False, True, True, "ramdisk"),
+    "boot.kexec": ("control", True, False, False, False, "ramdisk"),
 }
 
 
@@ -58,7 +63,9 @@ def test_self_terminating_kinds_have_their_proofs():
 def test_messages_are_named_after_the_kind(kind):
     # Both kinds of script have one message, because they differ only in their user.
     name = kind.name.replace("downgrade", "upgrade")
-    words = "".join(word.capitalize() for word in name.removesuffix(".run").removesuffix(".root").split(".")[:2])
+    words = "".join(
+        word[0].upper() + word[1:] for word in name.removesuffix(".run").removesuffix(".root").split(".")[:2]
+    )
     assert (kind.payload.__name__, kind.result.__name__) == (f"{words}Payload", f"{words}Result")
     assert kind.capability is None or kind.capability in CAPABILITIES
 

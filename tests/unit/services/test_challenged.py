@@ -13,9 +13,11 @@ from bettercompute.pki import certificates, discovery, join_challenge, signature
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import join_response_input
 from bettercompute.protocol.statuses import Reason, Status
+from bettercompute.services import identities, site_section
 from bettercompute.services.attestors.discovery import discovered_node_id
+from bettercompute.services.context import ServiceContext
 from bettercompute.services.join import JoinService
-from bettercompute.store import audit, nodes
+from bettercompute.store import audit, nodes, specs
 from bettercompute.testing import postgres
 from tests.unit.services.joining import INSTALLATION, Node, Plane, make_plane
 
@@ -408,3 +410,72 @@ async def test_a_discovered_machine_takes_nobodys_place(plane):
     await plane.joined(Node(), node_id=discovered_node_id(site="oslo", mac_address=MAC))
     case = await discovered(plane)
     await refused(plane, await case.challenged(), Reason.CONFLICT, "with attestor join-token: forget it first")
+
+
+# The nodes of known machines
+
+
+RAMDISK_ID = discovered_node_id(site="oslo", mac_address=MAC)
+
+
+async def add_machine(plane: Plane, *, agent_id: str = "") -> None:
+    await plane.database.query(
+        "INSERT INTO machines (name, site, agent_id, mac_address, ramdisk_id, created_by)"
+        " VALUES ('n1', 'oslo', $1, $2, $3, 'tests')",
+        *(agent_id, MAC, RAMDISK_ID),
+    )
+
+
+async def cover_the_fleet_without_allowance(plane: Plane, monkeypatch) -> None:
+    monkeypatch.setattr(identities, "ENDINGS_PER_HOUR_MAX", 0)
+    await plane.database.query(
+        "INSERT INTO approver_sets (epoch, approver_keys, threshold, tiers, unbatched_per_hour, state, proposed_by)"
+        " VALUES (1, $1, 1, '{3}', 0, 'current', 'tests')",
+        [b"key"],
+    )
+    await plane.database.query("UPDATE node_sessions SET last_seen = compute_now()")
+
+
+@pytest.mark.parametrize(("agent_id", "admitted"), [("", True), ("site-1", True), ("site-2", False)])
+async def test_only_its_own_agent_vouches_for_a_known_machine(plane, agent_id, admitted):
+    case = await discovered(plane)
+    await add_machine(plane, agent_id=agent_id)
+    await refused(plane, await case.challenged(), Reason.ATTESTATION, "does not boot this machine")
+    context = ServiceContext(database=plane.database, world=plane.world, trust_domain=INSTALLATION.trust_domain)
+    async with plane.database.transaction() as transaction:
+        locked = await specs.lock(transaction, node_id="site-1")
+        await site_section.publish(context, transaction, locked, messages.site.SiteSpec(), agent_id="site-1")
+    if admitted:
+        assert (await case.joined()).node_id == RAMDISK_ID
+    else:
+        await refused(plane, await case.challenged(), Reason.ATTESTATION, "does not boot this machine")
+
+
+async def test_an_operator_takes_the_place_of_neither_a_ramdisk_nor_its_agent(plane):
+    await (await discovered(plane)).joined()
+    await add_machine(plane)
+    for node_id, role in ((RAMDISK_ID, "ramdisk"), ("site-1", "site")):
+        request = Node().join_request(await plane.token(node_id=node_id, role=role), plane.keys, role=role)
+        await refused(plane, request, Reason.ACCESS_DENIED, "a join token that an administrator made")
+
+
+async def test_a_ramdisk_replaces_its_last_boot_without_limit_even_if_that_seems_connected(plane, monkeypatch):
+    await (await discovered(plane)).joined()
+    again = await discovered(plane)
+    await cover_the_fleet_without_allowance(plane, monkeypatch)
+    await plane.database.query("UPDATE nodes SET state = 'connected'")
+    assert (await again.joined()).identity_generation == 2
+
+
+async def test_a_node_whose_disk_was_overwritten_does_not_count_as_replaced(plane, monkeypatch):
+    await (await provisioned(plane)).joined()
+    await add_machine(plane)
+    await cover_the_fleet_without_allowance(plane, monkeypatch)
+    again = await provisioned(plane)
+    await refused(plane, await again.challenged(), Reason.ACCESS_DENIED, "within an hour")
+    await plane.database.query(
+        "INSERT INTO commands (id, node_id, kind, lane, body, state, created_by, not_after, timeout_ms, finished_at)"
+        " VALUES ('c1', $1, 'deploy.image', 2, '', 5, 'tests', compute_now(), 1, compute_now() + interval '1 s')",
+        RAMDISK_ID,
+    )
+    assert (await again.joined()).identity_generation == 2

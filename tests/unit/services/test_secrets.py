@@ -11,17 +11,24 @@ from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.session.secrets import SecretClient
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.pki import certificates, intent, jwe, signatures, trust
+from bettercompute.pki.join_token import parse_token
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.pki.tickets import write_point
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
+from bettercompute.protocol.references import DISCOVERY_REF, DISCOVERY_STEP
+from bettercompute.server.joining import join_endpoint
 from bettercompute.server.keys import worker_signing
+from bettercompute.services import site_section
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue
+from bettercompute.services.commands.planned import PlannedCommand, send
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.installation import publish_trust
-from bettercompute.services.keys import load_service_keys
+from bettercompute.services.join_tokens import discovery_string
+from bettercompute.services.keys import KeyRing, load_service_keys
 from bettercompute.services.pki_setup import initialise
 from bettercompute.services.secrets import instances as instance_secrets
+from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.references import is_allowed, parse_reference
 from bettercompute.services.secrets.sealing import FILE, SecretKeyFile
@@ -404,3 +411,66 @@ async def test_a_process_without_the_installations_key_seals_no_secret_of_an_ins
     with pytest.raises(Unavailable, match="lacks the key"):
         async with context.database.transaction() as transaction:
             await instance_secrets.put(transaction, elsewhere, instance_id="a", what="password.1", value=b"")
+
+
+async def value_for(broker, key, command, ref, *, node_id="n1"):
+    """Return the value that the broker gives, or its error."""
+    one_use = certificates.generate_key()
+    response = await broker.answer(asked(key, command, ref=ref, one_use=one_use), node_id)
+    if response.error:
+        return response.error
+    return jwe.base64url_decode(jwe.unseal(one_use, jwe.SECRET, response.jwe, now_ms=WORLD.clock.now_ms())["value"])
+
+
+async def test_only_an_internal_kind_gets_the_secret_of_a_machine(context, store, broker):
+    database, key = context.database, await certified(context.database, "n1")
+    await database.query("UPDATE nodes SET role = 'ramdisk' WHERE node_id = 'n1'")
+    async with database.transaction() as transaction:
+        ref = await machine_secrets.put(transaction, store, name="user-data.w1", value=b"#cloud-config")
+        other = await instance_secrets.put(transaction, store, instance_id="i1", what="password", value=b"hash")
+
+    async def value(kind, payload, ref):
+        command = PlannedCommand(node_id="n1", kind=kind, payload=payload)
+        async with database.transaction() as transaction:
+            command_id = await send(context, transaction, command, asked_by="a")
+        [row] = await database.query("UPDATE commands SET state = 4 WHERE id = $1 RETURNING batch_id", command_id)
+        return await value_for(broker, key, (command_id, row["batch_id"]), ref)
+
+    deployment = messages.DeployImagePayload(user_data_ref=ref)
+    assert await value("deploy.image", deployment, ref) == b"#cloud-config"
+    assert await value("deploy.image", messages.DeployImagePayload(), ref) == "not-bound"
+    assert await value("deploy.image", messages.DeployImagePayload(user_data_ref=other), other) == "unavailable"
+    with pytest.raises(Refused, match="is not a secret reference"):
+        await running(context, ref, node_id="n2")
+    async with database.transaction() as transaction:
+        await machine_secrets.delete(transaction, name="user-data.w1")
+    assert await value("deploy.image", deployment, ref) == "not-found"
+
+
+async def test_an_agent_gets_a_new_join_string_while_it_has_a_boot_entry(context, store, folder):
+    database, endpoint = context.database, join_endpoint(SIGNED, KeyRing(folder))
+    broker = SecretBroker(
+        database,
+        store=store,
+        vault=None,
+        environment={},
+        signing=lambda: context.signing,
+        discovery_string=lambda: discovery_string(database, endpoint, ids=WORLD.ids),
+    )
+    keys = {node_id: await certified(database, node_id) for node_id in ("n1", "n2")}
+    async with database.transaction() as transaction:
+        locked = await specs.lock(transaction, node_id="n1")
+        entries = [
+            {"workflow_id": workflow_id, "token_ref": DISCOVERY_REF, "not_after_ms": locked.now_ms + left_ms}
+            for workflow_id, left_ms in (("live", 600_000), ("expired", 0))
+        ]
+        section = messages.site.SiteSpec(boot_entries=entries)
+        await site_section.publish(context, transaction, locked, section, agent_id="n1")
+
+    async def value(workflow_id, ref=DISCOVERY_REF, node_id="n1"):
+        return await value_for(broker, keys[node_id], (DISCOVERY_STEP, workflow_id), ref, node_id=node_id)
+
+    first, second = [parse_token((await value("live")).decode()) for _ in range(2)]
+    assert (first.attestor, first.secret != second.secret) == ("discovery", True)
+    assert {await value("expired"), await value("other"), await value("live", REFERENCE)} == {"not-bound"}
+    assert await value("live", node_id="n2") == "not-bound"

@@ -6,9 +6,9 @@ import { copyable } from "./copy.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { facts, missing, nodeLinks, pages, quiet, section, time, top } from "./lists.js";
+import { facts, missing, nodeLinks, pages, quiet, section, table, time, top } from "./lists.js";
 import { pace } from "./runs.js";
-import { are, counted, number } from "./words.js";
+import { are, counted, number, size } from "./words.js";
 
 export function approvalsPage() {
   const waiting = read("/v1/approvals").value;
@@ -28,8 +28,13 @@ export function approvalsPage() {
 /** @param {any} batch */
 function approval(batch) {
   const { batch_id: id, kind, scope_size, approved_by } = batch;
-  /** @type {any[]} */ const commands = read(`/v1/commands?batch_id=${id}&limit=20`, 60_000).value?.items ?? [];
+  const writesDisks = /disk\.wipe|deploy\.image/.test(kind);
+  /** @type {any[]} */
+  const commands = read(`/v1/commands?batch_id=${id}&limit=${writesDisks ? 120 : 20}`, 60_000).value?.items ?? [];
   const more = scope_size - commands.length;
+  const what = writesDisks
+    ? `${kind.includes("deploy.image") ? "a deployment" : "a wipe"} of machines`
+    : `${kind} on ${counted(scope_size, "node")}`;
   return h(
     "section",
     { key: id, class: "part narrow" },
@@ -40,12 +45,12 @@ function approval(batch) {
         "h2",
         null,
         `${batch.asked_by} asks for `,
-        h("a", { class: "link", href: `/console/runs/${id}` }, `${kind} on ${counted(scope_size, "node")}`),
+        h("a", { class: "link", href: `/console/runs/${id}` }, what),
       ),
       act("Refuse…", { needs: "operator" }, () => refuseDialog(batch)),
     ),
     facts({
-      nodes: commands.length &&
+      nodes: !writesDisks && commands.length &&
         [nodeLinks(commands.map(({ node_id }) => node_id).sort()), more > 0 && ` and ${number(more)} more`],
       signed: `${approved_by.length} of ${batch.approvals_required}${
         approved_by.length ? `: ${approved_by.join(", ")}` : ""
@@ -60,10 +65,35 @@ function approval(batch) {
       asked: time(batch.asked_at),
       expires: time(batch.expires_at),
     }),
-    payloadView(firstCommand(id)),
+    writesDisks ? byMachine(id, commands, more) : payloadView(firstCommand(id)),
     copyable(`better-compute approve ${id}`),
   );
 }
+
+/** What happens to each machine. @param {string} id @param {any[]} commands @param {number} more */
+function byMachine(id, commands, more) {
+  /** @type {any[]} */ const scope = read(`/v1/approvals/${id}/scope?limit=500`, 60_000).value?.items ?? [];
+  const names = new Map(scope.map(({ node_id, machine }) => [node_id, machine]));
+  /** @type {Map<string, any>} */ const machines = new Map();
+  for (const { node_id, kind, payload } of commands) {
+    const name = names.get(node_id) || node_id;
+    machines.set(name, { ...machines.get(name), name, [kind]: payload });
+  }
+  const rows = [...machines.values()].sort((one, other) => one.name.localeCompare(other.name));
+  return [
+    table(rows, "name", {
+      machine: (row) => row.name,
+      restart: (row) => row["node.reboot"] && "yes",
+      wipe: ({ "disk.wipe": wipe }) => wipe && `${disks(wipe)}: ${wipe.level.replace("WIPE_LEVEL_", "").toLowerCase()}`,
+      "image onto": ({ "deploy.image": image }) => image && disks(image),
+    }),
+    commands.length > 0 && more > 0 && quiet(`And ${counted(more, "more command")}. The command below shows them all.`),
+  ];
+}
+
+/** @param {{disks: any[]}} payload */
+const disks = (payload) =>
+  payload.disks.map(({ serial, wwn, size_bytes }) => `${serial || wwn} (${size(Number(size_bytes))})`).join(", ");
 
 /** @param {any} batch */
 function refuseDialog({ batch_id, kind }) {
