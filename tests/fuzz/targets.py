@@ -38,7 +38,7 @@ from bettercompute.daemon.status import control
 from bettercompute.daemon.units.telemetry import parse_headers
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
-from bettercompute.metal import dcgm, machine_list
+from bettercompute.metal import dcgm, machine_list, network_config
 from bettercompute.pki import (
     certificates,
     cloud_documents,
@@ -93,7 +93,7 @@ from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
-from tests.unit.metal import test_machine_list
+from tests.unit.metal import test_machine_list, test_network_config
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -261,6 +261,11 @@ def ssh_key_file(data: bytes) -> None:
 def list_of_machines(data: bytes) -> None:
     found = machine_list.read(data.decode(errors="replace"), columns={})
     assert found.rows or found.faults
+
+
+def network_template(data: bytes) -> None:
+    template = network_config.parse(data.decode(errors="replace"))
+    template.fill(dict.fromkeys(template.variables, "a: b"))
 
 
 def future_time(data: bytes) -> None:
@@ -692,6 +697,7 @@ TARGETS = {
     ),
     "ssh_key_file": Target(ssh_key_file, lambda: [test_guest_files.KEY.encode(), test_guest_files.RFC_4716.encode()]),
     "list_of_machines": Target(list_of_machines, lambda: [text.encode() for text in test_machine_list.SAVED.values()]),
+    "network_template": Target(network_template, lambda: [text.encode() for text in test_network_config.FILLED]),
     "network_rule": Target(
         lambda data: rules.format_rule(rules.parse_rule(_text(data))),
         lambda: [b"tcp/80", b"udp/6000-6100@203.0.113.0/24", b"all@2001:db8::/32"],

@@ -44,6 +44,10 @@ WHOLE = {
     "doctor.hosts_of_instances": "the same",
     "doctor.drains_stuck": "the same",
     "doctor.instances_left_over": "the same",
+    "machines.without_agent": "an operator's check of all machines",
+    "machines.half_written": "the same",
+    "machines.choose": "an operator's list or selection, which stops when its page is full",
+    "machines.claimants": "once for a plan, and once for the machines that start together",
     "doctor.not_told": "an operator's check of all connected nodes",
     "doctor.presence": "an operator's overview, counted over all nodes",
     "nodes.state_counts": "an operator's overview, counted over all nodes",
@@ -135,6 +139,10 @@ INSERT INTO addresses (address, network, instance_id)
 INSERT INTO usage SELECT 'a' || i, current_date - i % 400, 'i' || i, 1, 1, 1, 1 FROM generate_series(1, {NODES}) i;
 INSERT INTO images (name, owner, url, sha256, format, firmware, created_by, backup_of)
   SELECT 'm' || i, 'o' || i % 5000, 'u', sha256('x'), 'raw', 'bios', 'ops', 'i' || i FROM generate_series(1, {NODES}) i;
+INSERT INTO machines (name, site, mac_address, ramdisk_id, created_by)
+  SELECT 'n' || i, 'site' || i % 10, to_hex(i), 'm-' || i, 'ops' FROM generate_series(1, {NODES}) i;
+INSERT INTO erasures SELECT 'c' || i, 'n' || i, 'm-' || i, 'ops', compute_now(), compute_now(), 'x', 'x'
+  FROM generate_series(1, {NODES}) i;
 INSERT INTO store_files (name, workflow_id, command_id, image)
   SELECT 'f' || i, 'v' || i, 'c' || i, 'm' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO workflows (workflow_id, type, subject, state, ended_at)

@@ -24,7 +24,7 @@ _PAST_TENSES = {
     "delete": "deleted", "drain": "drained", "end": "ended", "forget": "forgot", "join": "admitted",
     "label": "labelled", "lock": "locked", "pause": "paused", "provision": "provisioned", "refuse": "refused",
     "rebuild": "rebuilt", "remove": "removed", "restart": "restarted", "resume": "resumed", "revoke": "revoked",
-    "set": "set", "start": "started", "stop": "stopped", "unlock": "unlocked",
+    "set": "set", "start": "started", "stop": "stopped", "unlock": "unlocked", "update": "updated",
 }  # fmt: skip
 # Actions that the verb alone would not describe. `{}` is the target's name.
 _PHRASES = {
@@ -43,6 +43,7 @@ _PHRASES = {
     "instance.repair": "repaired instance {}",
     "instance.rescue": "switched the rescue system of instance {}",
     "instance.set": "changed instance {}",
+    "machine.cancel": "cancelled the workflow of machine {}",
 }
 
 router = APIRouter(prefix="/v1/audit", tags=["audit"])

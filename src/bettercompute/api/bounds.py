@@ -31,6 +31,9 @@ from bettercompute.text.quoting import shown
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB. A step names up to 20,000 commands.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
 RUN_PATHS: Final = frozenset({"/v1/commands", "/v1/commands/preview", "/v1/rollouts"})
+# Up to 5,000 machines: a supplier's list, or the disks of each.
+MACHINES_BODY_BYTES_MAX: Final = 2 * MIB
+MACHINES_PATHS: Final = frozenset({"/v1/machines", "/v1/machine-lists", "/v1/rollouts/machines"})
 # The limit for a spec as JSON. A stored spec may be twice this size, but only the control plane itself writes
 # specs that large.
 SPEC_BODY_BYTES_MAX: Final = 2 * MIB
@@ -75,6 +78,8 @@ def body_bytes_max(method: str, path: str) -> int:
     """Return how large this request's body may be."""
     if method == "POST" and path in RUN_PATHS:
         return RUN_BODY_BYTES_MAX
+    if method == "POST" and path in MACHINES_PATHS:
+        return MACHINES_BODY_BYTES_MAX
     if method == "POST" and path.startswith("/v1/batches/") and path.endswith("/steps"):
         return RUN_BODY_BYTES_MAX
     if method in {"PUT", "PATCH"} and path.startswith("/v1/nodes/") and path.endswith("/spec"):
@@ -167,6 +172,7 @@ def _refuse_oversized(scope: Scope, *, body_bytes: int) -> Response | None:
 
 def _too_large(scope: Scope, limit: int) -> str:
     cure = "split the nodes over several runs" if scope["path"] in RUN_PATHS else "send less"
+    cure = "send fewer machines at a time" if scope["path"] in MACHINES_PATHS else cure
     return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {cure}"
 
 

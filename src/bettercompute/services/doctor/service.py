@@ -14,7 +14,7 @@ import structlog
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.doctor import backups, bookings, capacity, database, fleet, gateways, host, trust
+from bettercompute.services.doctor import backups, bookings, capacity, database, fleet, gateways, host, machines, trust
 from bettercompute.services.doctor.finding import Check, DoctorContext, Finding, failed
 
 log = structlog.get_logger("bettercompute.services.doctor")
@@ -63,6 +63,8 @@ CHECKS: tuple[Check, ...] = (
     Check("gpus.clean", bookings.check_clean),
     Check("bookings.at-risk", bookings.check_at_risk),
     Check("bookings.stuck", bookings.check_stuck),
+    Check("machines.agents", machines.check_agents),
+    Check("machines.failed", machines.check_failed),
 )
 
 

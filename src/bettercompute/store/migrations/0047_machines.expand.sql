@@ -5,9 +5,10 @@ CREATE TABLE machines (
   site          text COLLATE "C" NOT NULL,
   -- The site agent that boots it. Empty: the only one of its site.
   agent_id      text COLLATE "C" NOT NULL DEFAULT '',
-  mac_address   text COLLATE "C" NOT NULL,
+  -- Deferrable, so that one statement can correct two rows whose addresses were mixed up.
+  mac_address   text COLLATE "C" NOT NULL UNIQUE DEFERRABLE,
   -- The node that it is while it runs the ramdisk. It follows from site and hardware address.
-  ramdisk_id    text COLLATE "C" NOT NULL UNIQUE,
+  ramdisk_id    text COLLATE "C" NOT NULL UNIQUE DEFERRABLE,
   serial        text NOT NULL DEFAULT '',
   bmc           text COLLATE "C" NOT NULL DEFAULT '',
   bmc_user      text NOT NULL DEFAULT '',
@@ -24,6 +25,7 @@ CREATE TABLE machines (
   created_at    timestamptz NOT NULL DEFAULT compute_now(),
   created_by    text COLLATE "C" NOT NULL
 );
+CREATE INDEX nodes_site_agents ON nodes (node_id) WHERE role = 'site';
 
 -- No foreign keys: a record outlives its command, its workflow and its machine.
 CREATE TABLE erasures (
@@ -38,7 +40,7 @@ CREATE TABLE erasures (
   -- The certificate of the key that signed it, as DER.
   certificate   bytea NOT NULL
 );
-CREATE INDEX erasures_of_machine ON erasures (machine, ended_at);
+CREATE INDEX erasures_of_machine ON erasures (machine, command_id);
 
 -- The operator states that the image's initramfs assembles RAID arrays.
 ALTER TABLE images ADD COLUMN mdadm boolean NOT NULL DEFAULT false;
