@@ -38,7 +38,8 @@ from bettercompute.daemon.status import control
 from bettercompute.daemon.units.telemetry import parse_headers
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
-from bettercompute.metal import dcgm, machine_list, network_config
+from bettercompute.metal import dcgm, dhcp, machine_list, network_config
+from bettercompute.metal.boot_file import BootFile
 from bettercompute.pki import (
     certificates,
     cloud_documents,
@@ -93,7 +94,7 @@ from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
-from tests.unit.metal import test_machine_list, test_network_config
+from tests.unit.metal import test_boot_file, test_dhcp, test_machine_list, test_network_config
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -696,6 +697,8 @@ TARGETS = {
         lambda: [b"203.0.113.8/29", b"10.0.0.5-10.0.1.9", b"2001:db8::/48", b"2001:db8::1:0 - 2001:db8::9:ffff"],
     ),
     "ssh_key_file": Target(ssh_key_file, lambda: [test_guest_files.KEY.encode(), test_guest_files.RFC_4716.encode()]),
+    "dhcp_request": Target(dhcp.read_request, lambda: [test_dhcp.request(test_dhcp.MAC, test_dhcp.firmware())]),
+    "boot_file": Target(BootFile.from_initramfs, lambda: [test_boot_file.BOOT.as_initramfs()]),
     "list_of_machines": Target(list_of_machines, lambda: [text.encode() for text in test_machine_list.SAVED.values()]),
     "network_template": Target(network_template, lambda: [text.encode() for text in test_network_config.FILLED]),
     "network_rule": Target(

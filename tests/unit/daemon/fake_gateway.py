@@ -57,6 +57,7 @@ def join(
     age_ms: int = 0,
     command_roots: tuple[CommandRoot, ...] = (),
     machine: Machine | None = None,
+    role: str = "node",
 ) -> None:
     """Put an identity into the state folder, as a Join would have `age_ms` ago."""
     now_ms = system_world().clock.now_ms() - age_ms
@@ -74,7 +75,7 @@ def join(
     leaf = certificates.make_node_leaf(
         keys.node_ca,
         public_key=certificates.check_csr(request.csr_der),
-        identity=NodeIdentity(trust_domain="bc.local", site="default", node_id=NODE_ID, role="node"),
+        identity=NodeIdentity(trust_domain="bc.local", site="default", node_id=NODE_ID, role=role),
         serial=bytes(15) + b"\1",
         now_ms=now_ms,
     )

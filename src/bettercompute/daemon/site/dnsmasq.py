@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -28,6 +29,9 @@ log = structlog.get_logger("bcd.site")
 
 # A running system renews its address after half of this, so it does not notice an agent that is dead for months.
 _ADDRESS_LEASE: Final = "365d"
+# A relay of a network that is not listed, or a range that is full. Each is a warning once, because machines ask again.
+_COMPLAINT: Final = re.compile(r"no address range available.*|no address available|no leases left")
+_COMPLAINTS_MAX: Final = 64
 
 
 class Dnsmasq:
@@ -40,6 +44,7 @@ class Dnsmasq:
         """Set once it has its handler for SIGHUP."""
         self._hosts: str | None = None
         self._loaders: Path | None = None
+        self._complaints: set[str] = set()
 
     def allow(self, mac_addresses: Iterable[str], *, loaders: Path | None) -> None:
         """Let these machines boot, with the iPXE files of this folder. Raises OSError."""
@@ -48,7 +53,8 @@ class Dnsmasq:
                 for name in (BIOS_LOADER, UEFI_LOADER):
                     self._write(f"tftp/{name}", (loaders / name).read_bytes())
                 self._loaders = loaders
-        hosts = "".join(f"{mac_address},set:leased\n" for mac_address in sorted(mac_addresses))
+        # Each gets the tag `known`. With a tag of ours in this file, dnsmasq 2.90 crashes when it reads it again.
+        hosts = "".join(f"{mac_address}\n" for mac_address in sorted(mac_addresses))
         if hosts != self._hosts:
             self._write("hosts", hosts.encode())
             self._hosts = hosts
@@ -68,7 +74,7 @@ class Dnsmasq:
             try:
                 while output := await running.errors.read():
                     for said in filter(None, output.decode(errors="replace").splitlines()):
-                        log.debug("dnsmasq", said=said)
+                        self._log(said)
                     if self._process_id is None and b"started, version" in output:
                         self._process_id = running.process_id
                         self._reload()
@@ -77,6 +83,14 @@ class Dnsmasq:
                 self._process_id = None
             code = await running.finish()
         raise OSError(0, f"dnsmasq has ended with the status {code}: {said}")
+
+    def _log(self, said: str) -> None:
+        complaint = _COMPLAINT.search(said)
+        if complaint and complaint[0] not in self._complaints and len(self._complaints) < _COMPLAINTS_MAX:
+            self._complaints.add(complaint[0])
+            log.warning("a machine gets no answer: check `networks` under [boot]", dnsmasq=said)
+        else:
+            log.debug("dnsmasq", said=said)
 
     def _reload(self) -> None:
         if self._process_id is not None:
@@ -117,7 +131,7 @@ def configuration(settings: BootSettings, *, folder: Path, address: str, port: i
         "dhcp-match=set:bios,option:client-arch,0",
         "dhcp-match=set:uefi,option:client-arch,7",
         "dhcp-match=set:uefi,option:client-arch,9",
-        "dhcp-ignore=tag:firmware,tag:!leased",
+        "dhcp-ignore=tag:firmware,tag:!known",
         "dhcp-ignore=tag:firmware,tag:!bios,tag:!uefi",
         "dhcp-ignore=tag:unsupported",
         f"dhcp-boot=tag:bios,tag:!ipxe,{BIOS_LOADER},,{address}",

@@ -19,14 +19,14 @@ import structlog
 
 from bettercompute.daemon.tasks import cancel_all
 
-__all__ = ["CONNECTIONS_PER_ADDRESS_MAX", "Request", "Response", "error_response", "serve"]
+__all__ = ["Request", "Response", "error_response", "serve"]
 
 log = structlog.get_logger("bcd.site")
 
 # Each may hold a socket and a file, and a process has 1,024 descriptors unless it is given more.
 _CONNECTIONS_MAX: Final = 384
 # A machine needs one at a time, but pretend machines share an address, as do those behind a NAT.
-CONNECTIONS_PER_ADDRESS_MAX: Final = 128
+_CONNECTIONS_PER_ADDRESS_MAX: Final = 128
 _REQUEST_BYTES_MAX: Final = 8 * 1024
 _REQUEST_TIMEOUT_S: Final = 10
 # A client must take each piece within this time. A ramdisk whose disk is slower than that resumes.
@@ -75,7 +75,7 @@ async def serve(listener: socket.socket, answer: Callable[[Request], Awaitable[R
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = (writer.get_extra_info("peername") or ("",))[0]
-        if len(tasks) >= _CONNECTIONS_MAX or counts[peer] >= CONNECTIONS_PER_ADDRESS_MAX:
+        if len(tasks) >= _CONNECTIONS_MAX or counts[peer] >= _CONNECTIONS_PER_ADDRESS_MAX:
             writer.transport.abort()
             return
 

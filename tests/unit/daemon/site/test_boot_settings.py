@@ -1,0 +1,79 @@
+"""`[boot]`, and what `bcd site` and `bcd check` say about a host that cannot be a site agent."""
+
+from ipaddress import IPv4Address, IPv4Network
+
+import pytest
+
+from bettercompute.cli import bcd
+from bettercompute.daemon.boot_settings import BootNetwork
+from bettercompute.daemon.config import load
+from bettercompute.daemon.site import host
+from bettercompute.errors import Refused
+from tests.unit.daemon.fake_gateway import join
+
+NETWORK = '[boot]\ninterface = "eth1"\n[[boot.networks]]\n'
+RANGE = NETWORK + 'cidr = "10.0.7.0/24"\nrange = "10.0.7.100 - 10.0.7.199"\n'
+
+
+def written(folder, text):
+    (folder / "bcd.toml").write_text(f'state_dir = "{folder}/state"\n{text}')
+    return folder / "bcd.toml"
+
+
+def test_networks_are_read(tmp_path):
+    text = RANGE + 'router = "10.0.7.1"\ndns = "10.0.0.53"\n[[boot.networks]]\ncidr = "10.0.8.0/24"'
+    assert load(written(tmp_path, text)).boot.networks == (
+        BootNetwork(
+            cidr=IPv4Network("10.0.7.0/24"),
+            range=(IPv4Address("10.0.7.100"), IPv4Address("10.0.7.199")),
+            router=IPv4Address("10.0.7.1"),
+            dns=(IPv4Address("10.0.0.53"),),
+        ),
+        BootNetwork(cidr=IPv4Network("10.0.8.0/24")),
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "sentence"),
+    [
+        ('[boot]\nlisten = "[::1]:80"', "it must be empty or an IPv4 address with its port"),
+        ('[boot]\ninterface = "eth0\\ndhcp-script=x"', "the name of a network interface"),
+        ('[[boot.networks]]\ncidr = "10.0.7.0/24"', "boot.networks needs boot.interface"),
+        ('[boot.networks]\ncidr = "10.0.7.0/24"', "write [[boot.networks]], with two brackets"),
+        (NETWORK, "entry 1 of boot.networks: cidr = '': it must be an IPv4 network"),
+        (NETWORK + 'cidr = "10.0.7.1/24"', "it must be an IPv4 network, as in 10.0.7.0/24"),
+        (NETWORK + 'cidr = "10.0.7.0/24"\nrouter = "10.0.7.1"', "router and dns need a range"),
+        (RANGE.replace("7.199", "8.199"), "addresses of hosts in 10.0.7.0/24"),
+        (RANGE.replace("7.199", "7.99"), 'it must be "FIRST-LAST"'),
+        (RANGE + 'router = "10.0.7.150"', "it must be in 10.0.7.0/24, and outside the range"),
+        (RANGE + "dns = [53]", "dns has 53, which is not an IPv4 address"),
+        (RANGE + 'routers = "10.0.7.1"', "did you mean router?"),
+        (RANGE + '[[boot.networks]]\ncidr = "10.0.0.0/16"', "entry 2 of boot.networks: 10.0.0.0/16 overlaps"),
+    ],
+)
+def test_a_mistake_is_named(tmp_path, text, sentence):
+    with pytest.raises(Refused) as caught:
+        load(written(tmp_path, text))
+    assert sentence in caught.value.message
+
+
+@pytest.mark.parametrize(
+    ("command", "role", "text", "sentence"),
+    [
+        ("site", "node", RANGE, "has joined with the role node"),
+        ("site", "site", "", 'set `interface = "NAME"` under [boot]'),
+        (
+            "site",
+            "site",
+            '[boot]\ninterface = "eth1"',
+            "needs qemu-img, zstd: on Debian, `apt install qemu-utils zstd`",
+        ),
+        ("check", "site", RANGE, "needs qemu-img, zstd, dnsmasq, setpriv"),
+    ],
+)
+def test_a_host_that_cannot_serve_is_told_at_once(tmp_path, monkeypatch, capsys, command, role, text, sentence):
+    monkeypatch.setattr(host, "search_path", lambda: str(tmp_path))
+    path = written(tmp_path, text)
+    join(load(path), role=role)
+    assert bcd.run([command, "--config", str(path)]) == 2
+    assert sentence in capsys.readouterr().err
