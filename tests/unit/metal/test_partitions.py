@@ -1,0 +1,121 @@
+"""Partition tables and the names of volumes. tests/unit/daemon/test_deploy_image.py compares them with real tools."""
+
+import contextlib
+import struct
+import zlib
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from bettercompute.metal import partitions
+from bettercompute.metal.image_manifest import ImageManifest
+from bettercompute.metal.partitions import MIB, DiskFull, TableFull, read_table
+from bettercompute.metal.volumes import volume_names
+
+IMAGE_BYTES = 4 * MIB
+GUID = bytes(range(16))
+
+
+def reader(data):
+    return lambda offset, length: bytes(data[offset : offset + length])
+
+
+def mbr(*kinds, boot_code=b"\xeb\x63"):
+    """Return a first sector whose partitions each have half a MiB."""
+    entries = b"".join(struct.pack("<4xB3xII", kind, 2048 + 1024 * at, 1024) for at, kind in enumerate(kinds))
+    return boot_code.ljust(440, b"\0") + struct.pack("<I2x", 0xC0FFEE) + entries.ljust(64, b"\0") + b"\x55\xaa"
+
+
+def gpt(*, sector_bytes=512, slots=128):
+    """Return the start of a disk with one partition, from its second to its third MiB."""
+    per_mib = MIB // sector_bytes
+    entries = struct.pack("<16s16sQQ", b"t" * 16, b"i" * 16, per_mib, 3 * per_mib - 1).ljust(slots * 128, b"\0")
+    places = (1, 4 * per_mib - 1, 34, 4 * per_mib - 34, b"d" * 16, 2, slots, 128, zlib.crc32(entries))
+    header = bytearray(struct.pack("<8sIII4xQQQQ16sQIII", b"EFI PART", 0x10000, 92, 0, *places))
+    struct.pack_into("<I", header, 16, zlib.crc32(header))
+    return mbr(0xEE).ljust(sector_bytes, b"\0") + header.ljust(sector_bytes, b"\0") + entries
+
+
+def lay_out(start, disk_bytes):
+    return partitions.lay_out(
+        start.ljust(MIB, b"\0"),
+        image_bytes=IMAGE_BYTES,
+        disk_bytes=disk_bytes,
+        added_bytes=3 * MIB,
+        name="X",
+        guid=GUID,
+    )
+
+
+def any_disk(data):
+    """Do with any bytes what an agent and a ramdisk do with an image."""
+    manifest = ImageManifest.of(reader(data), sha256="", raw_sha256="", raw_bytes=len(data))
+    assert ImageManifest.decode(manifest.encode()) == manifest
+    if read_table(reader(data)) is not None:
+        with contextlib.suppress(TableFull):
+            assert len(lay_out(data[:MIB], 64 * MIB).head) == MIB
+
+
+@settings(max_examples=25, derandomize=True, deadline=None)
+@given(start=st.sampled_from([mbr(0x83), gpt(), gpt(sector_bytes=4096)]), blocks=st.integers(2048, 1 << 33))
+def test_a_layout_keeps_the_partitions_and_adds_one_that_overlaps_nothing(start, blocks):
+    disk_bytes = blocks * 4096
+    layout = lay_out(start, disk_bytes)
+    *kept, added = read_table(reader(layout.head)).partitions
+    assert tuple(kept) == read_table(reader(start)).partitions
+    assert (added.start_bytes, added.size_bytes) == (layout.added_start_bytes, 3 * MIB)
+    assert IMAGE_BYTES <= added.start_bytes <= disk_bytes - len(layout.backup) - added.size_bytes
+    assert added.start_bytes % MIB == 0
+    assert added.start_bytes > (disk_bytes if layout.backup else min(disk_bytes, 2 << 40)) - 6 * MIB
+    assert layout.head[:440] == start[:440]
+
+
+@settings(max_examples=60, derandomize=True, deadline=None)
+@given(
+    start=st.sampled_from([mbr(0xEF, 0x83), gpt(slots=4)]),
+    changes=st.lists(st.tuples(st.integers(440, 1200), st.binary(min_size=1, max_size=8)), max_size=4),
+    length=st.integers(0, 3000),
+)
+def test_damaged_tables_raise_nothing(start, changes, length):
+    data = bytearray(start.ljust(3000, b"\0"))
+    for offset, change in changes:
+        data[offset : offset + len(change)] = change
+    any_disk(bytes(data[:length]))
+
+
+@pytest.mark.parametrize("offset", [512 + 40, 1024 + 32])
+def test_a_gpt_with_a_wrong_checksum_is_no_table(offset):
+    data = bytearray(gpt())
+    data[offset] ^= 1
+    assert read_table(reader(data)) is None
+
+
+@pytest.mark.parametrize("start", [mbr(0x83, 0x83, 0x83, 0x83), gpt(slots=1)], ids=["mbr", "gpt"])
+def test_a_full_table_is_refused(start):
+    with pytest.raises(TableFull):
+        lay_out(start, 64 * MIB)
+
+
+def test_the_size_that_a_refusal_names_is_enough():
+    with pytest.raises(DiskFull) as full:
+        lay_out(gpt(), 8 * MIB - 512)
+    assert lay_out(gpt(), full.value.needed_bytes).added_start_bytes == IMAGE_BYTES
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{0: b"XFSB", 32: GUID, 108: b"root"}, {0x10040: b"_BHRfS_M", 0x10020: GUID, 0x1012B: b"root"}],
+    ids=["xfs", "btrfs"],
+)
+def test_a_file_system_on_a_whole_disk_is_named(fields):
+    data = bytearray(MIB)
+    for offset, value in fields.items():
+        data[offset : offset + len(value)] = value
+    assert volume_names(reader(data)) == {"LABEL=root", "UUID=00010203-0405-0607-0809-0a0b0c0d0e0f"}
+
+
+@pytest.mark.parametrize("data", [b"", b"[]", b"{}", b"\xff", b'{"sha256": 1}'])
+def test_a_damaged_manifest_is_a_value_error(data):
+    with pytest.raises(ValueError, match=r"."):
+        ImageManifest.decode(data)
