@@ -34,6 +34,7 @@ SYSTEM = {
         "unit/cli/test_sim.py",
         "unit/cli/test_unsent_input.py",
         "unit/daemon/site/test_boot_cache.py",
+        "unit/daemon/test_deploy_image.py",
         "unit/daemon/test_diag_dcgm.py",
         "unit/daemon/test_disk_wipe.py",
         "unit/daemon/test_journal_faults.py",

@@ -94,7 +94,7 @@ from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
-from tests.unit.metal import test_boot_file, test_dhcp, test_machine_list, test_network_config
+from tests.unit.metal import test_boot_file, test_dhcp, test_machine_list, test_network_config, test_partitions
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -701,6 +701,7 @@ TARGETS = {
     "boot_file": Target(BootFile.from_initramfs, lambda: [test_boot_file.BOOT.as_initramfs()]),
     "list_of_machines": Target(list_of_machines, lambda: [text.encode() for text in test_machine_list.SAVED.values()]),
     "network_template": Target(network_template, lambda: [text.encode() for text in test_network_config.FILLED]),
+    "disk_image": Target(test_partitions.any_disk, test_partitions.small_disks),
     "network_rule": Target(
         lambda data: rules.format_rule(rules.parse_rule(_text(data))),
         lambda: [b"tcp/80", b"udp/6000-6100@203.0.113.0/24", b"all@2001:db8::/32"],

@@ -243,6 +243,14 @@ def test_the_enforced_approvers_outlive_a_rejoin_and_change_only_by_their_own_ha
     assert held(store).record.approvers == first, "nor another name, which the control plane gives"
 
 
+def test_a_ramdisk_begins_with_the_approvers_of_its_site_agent():
+    first, second = (quorum_of(epoch, KEY_BYTES) for epoch in (1, 2))
+    for offered in (NO_APPROVERS, first, second):
+        store = IdentityStore(STATE, disk=CrashDisk(), first_approvers=first)
+        obtain(store, ControlPlane(trust=make_trust(approvers=offered)))
+        assert held(store).record.approvers == first
+
+
 def test_an_approver_set_that_cannot_be_read_is_refused_like_the_rest():
     disk, store = joined()
     path = STATE / "identity.json"

@@ -48,6 +48,14 @@ def lay_out(start, disk_bytes):
     )
 
 
+def small_disks():
+    """Return seeds: a GPT, and an MBR whose EFI system partition begins in its second sector and has a folder."""
+    start = bytearray(mbr(0xEF))
+    struct.pack_into("<I", start, 446 + 8, 1)
+    fat = struct.pack("<11xHBHBHHBH", 512, 1, 1, 1, 16, 8, 0xF8, 1).ljust(1024, b"\0")
+    return [gpt(slots=4), bytes(start) + fat + struct.pack("<11sB14xH", b"EFI".ljust(11), 0x10, 2)]
+
+
 def any_disk(data):
     """Do with any bytes what an agent and a ramdisk do with an image."""
     manifest = ImageManifest.of(reader(data), sha256="", raw_sha256="", raw_bytes=len(data))
@@ -73,7 +81,7 @@ def test_a_layout_keeps_the_partitions_and_adds_one_that_overlaps_nothing(start,
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(
-    start=st.sampled_from([mbr(0xEF, 0x83), gpt(slots=4)]),
+    start=st.sampled_from(small_disks()),
     changes=st.lists(st.tuples(st.integers(440, 1200), st.binary(min_size=1, max_size=8)), max_size=4),
     length=st.integers(0, 3000),
 )
