@@ -25,6 +25,7 @@ from bench import (
     journal,
     placement,
     rollouts,
+    site_agent,
     tunnel,
 )
 from bench.echo_reference import reference
@@ -41,6 +42,7 @@ ROWS = {
     "placement": {"place_ms", "place_cpu_ms", "selector_ms", "dedicated_ms", "refusal_ms"},
     "booking_room": {"nodes", "bookings"},
     "bcd_idle": {"rss_mb", "cpu_percent"},
+    "site_agent": {"machines", "rss_mb", "script_p99_ms", "mb_per_s"},
     **{
         name: {"mb_per_s", "gateway_api_cpu_ms_per_mb", "bcd_cpu_ms_per_mb", "client_cpu_ms_per_mb"}
         for name in ("tunnel", "tunnel_50ms")
@@ -108,6 +110,12 @@ def test_journal(printed: Printed) -> None:
 def test_bcd_idle(running: BenchStack, printed: Printed) -> None:
     uvloop.run(bcd_idle.measure(running, bcd_idle.QUICK))
     assert printed()["bcd_idle"]["rss_mb"] > 0
+
+
+@pytest.mark.long
+def test_site_agent(printed: Printed, running: BenchStack) -> None:
+    uvloop.run(site_agent.measure(running, site_agent.QUICK))
+    assert printed()["site_agent"]["mb_per_s"] > 0
 
 
 @pytest.mark.long

@@ -95,11 +95,12 @@ class SitePart:
         if config.boot == self._settings:
             return
         await self.close()
-        self._settings = config.boot
         root = config.boot.cache_dir or config.state_dir / "cache"
-        self._cache = BootCache(
-            root, downloads=lambda: self._node.config().logs, leased=self._leases.files, clock=self._node.clock
-        )
+        if self._settings is None or root != self._cache.root:  # a new cache would remove the downloads of this one
+            self._cache = BootCache(
+                root, downloads=lambda: self._node.config().logs, leased=self._leases.files, clock=self._node.clock
+            )
+        self._settings = config.boot
         self._tried.clear()
         self._tasks = [
             asyncio.create_task(self._keep_serving(config.boot, config.state_dir / "dnsmasq"), name="boot server"),
