@@ -23,18 +23,20 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import OPEN, RolloutState
-from bettercompute.rollouts.waiting import NodeSnapshot, RolloutSnapshot, why_waits
+from bettercompute.rollouts.waiting import NodeSnapshot, NodeWaitsFor, RolloutSnapshot, why_waits
 from bettercompute.rollouts.workflows import INSTALLS_RELEASE, WorkflowState
 from bettercompute.services import rollouts as services
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.specs import with_sections
 from bettercompute.services.workflow_types.work import RolloutRequest
-from bettercompute.store import approvers, channels, rollout_watch, rollouts
+from bettercompute.store import approvers, channels, machine_workflows, rollout_watch, rollouts
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 Share = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
 """A number of nodes, or a percentage such as `10%`."""
+
+_ABOUT_SESSIONS = frozenset({NodeWaitsFor.AWAY, NodeWaitsFor.LOCKED, NodeWaitsFor.UPGRADE_ONLY})
 
 router = APIRouter(prefix="/v1/rollouts", tags=["rollouts"])
 
@@ -111,7 +113,7 @@ class RolloutShape(BaseModel):
 
     rollout_id: str
     type: str
-    """`command`, `spec` or `upgrade`."""
+    """`command`, `spec` or `upgrade`. With `inspect`, `deploy` and `wipe`, its nodes are machines."""
     kind: str
     sections: list[str]
     version: str
@@ -169,6 +171,14 @@ class RolloutNode(BaseModel):
     tries: int
     started_at: str | None
     ended_at: str | None
+    step: str = ""
+    """For a machine: `prepare`, `boot`, `wipe`, `write` or `start`. It stays when the work has ended."""
+    boot_step: str = ""
+    """What a machine has fetched last: `dhcp`, `script`, `kernel`, `ramdisk` or `secret`."""
+    boots: int = 0
+    """How many ramdisks a machine was given."""
+    differences: list[str] = Field(default_factory=list)
+    """How a machine's hardware differs from its last inspection."""
 
 
 @router.post("", status_code=201)
@@ -218,7 +228,7 @@ async def begin(
             idempotency_key=idempotency_key,
         ),
     )
-    return await _read(context, rollout_id)
+    return await read(context, rollout_id)
 
 
 def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
@@ -269,7 +279,7 @@ async def get_rollout(
         if left_ms <= 0:
             break
         await context.finished.wait(timeout_s=left_ms / 1000, channel=channels.ROLLOUTS)
-    return await _read(context, rollout_id)
+    return await read(context, rollout_id)
 
 
 @router.get("/{rollout_id}/nodes")
@@ -307,7 +317,7 @@ async def pause(
 ) -> RolloutShape:
     """Start no more nodes until the rollout is resumed. Work in progress continues."""
     await services.pause(context, rollout_id=rollout_id, asked_by=caller.name)
-    return await _read(context, rollout_id)
+    return await read(context, rollout_id)
 
 
 @router.post("/{rollout_id}/resume")
@@ -326,8 +336,10 @@ async def resume(
         retry_failed=request.retry_failed,
         max_concurrency=request.max_concurrency,
         max_failures=request.max_failures,
+        admin=caller.role is Role.ADMIN,
+        scoped=caller.labels is not None,
     )
-    return await _read(context, rollout_id)
+    return await read(context, rollout_id)
 
 
 @router.post("/{rollout_id}/cancel")
@@ -338,7 +350,7 @@ async def cancel(
 ) -> RolloutShape:
     """Stop the rollout permanently. Work in progress continues."""
     await services.cancel(context, rollout_id=rollout_id, asked_by=caller.name)
-    return await _read(context, rollout_id)
+    return await read(context, rollout_id)
 
 
 @router.post("/{rollout_id}/exclude")
@@ -350,7 +362,7 @@ async def exclude(
 ) -> RolloutShape:
     """Take a node out of the rollout. A waiting node is skipped, and one that has succeeded is not watched further."""
     await services.exclude(context, rollout_id=rollout_id, node_id=request.node_id, asked_by=caller.name)
-    return await _read(context, rollout_id)
+    return await read(context, rollout_id)
 
 
 async def _is_in_scope(context: ApiContext, caller: Principal, rollout_id: str) -> bool:
@@ -361,7 +373,8 @@ async def _is_in_scope(context: ApiContext, caller: Principal, rollout_id: str) 
     return True
 
 
-async def _read(context: ApiContext, rollout_id: str) -> RolloutShape:
+async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
+    """Return the status of one rollout, with the fields that lists omit."""
     found = await services.find(context.database, rollout_id)
     counts = await rollouts.counts(context.database, rollout_ids=[rollout_id])
     away = await rollouts.count_away(context.database, rollout_id=rollout_id)
@@ -446,7 +459,9 @@ def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
                 other_work=node.other_work,
             ),
         )
-    return RolloutNode(
+        if node.agent_id is not None and reason in _ABOUT_SESSIONS:
+            message = f"site agent {node.agent_id}: {message}"
+    shape = RolloutNode(
         node_id=node.subject,
         state=node.state,
         reason=reason,
@@ -457,3 +472,7 @@ def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
         started_at=rfc3339(node.started_at_ms),
         ended_at=rfc3339(node.ended_at_ms),
     )
+    if node.state != WorkflowState.WAITING and (progress := machine_workflows.progress_in(node.progress)):
+        shape.step, shape.boot_step, shape.boots = progress.step, progress.boot_step, progress.boots
+        shape.differences = list(progress.differences)
+    return shape

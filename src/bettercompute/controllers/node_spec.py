@@ -22,7 +22,7 @@ from bettercompute import telemetry
 from bettercompute.delivery.desired_state import NodeGenerations, next_generation, overtaken_by
 from bettercompute.pki.rotation import KeyStage, Purpose, in_stage
 from bettercompute.services.specs import publish
-from bettercompute.store import controller_runs, outbox, specs, trust
+from bettercompute.store import controller_runs, machine_workflows, outbox, specs, trust
 from bettercompute.store.database import Database, Transaction
 from bettercompute.store.signing import Signing
 from bettercompute.store.specs import LockedSpec
@@ -130,6 +130,7 @@ class NodeSpecController:
         planned = None if locked is None else decide(locked.generations)
         if locked is None or locked.body is None or planned is None:
             return
+        await machine_workflows.supersede_after_restore(transaction, agent_id=node_id)
         why = f"the daemon knows generation {planned.above}, the database had {locked.generations.generation}"
         generation = await self._publish(transaction, locked, node_id=node_id, why=why)
         details = {"nodeId": node_id, "generation": generation, "above": planned.above}

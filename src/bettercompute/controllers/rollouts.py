@@ -35,6 +35,8 @@ from bettercompute.rollouts.pace import (
 )
 from bettercompute.rollouts.windows import parse_window
 from bettercompute.rollouts.workflows import (
+    ON_MACHINES,
+    READS_REPORT,
     RULES,
     EndWorkflow,
     Requeue,
@@ -44,7 +46,7 @@ from bettercompute.rollouts.workflows import (
 )
 from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.workflow_types import WORK
+from bettercompute.services.workflow_types import WORK, machine_steps
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import approvers, rollouts
 from bettercompute.store.database import Transaction
@@ -105,10 +107,22 @@ class RolloutController:
         if rollout.step_error:  # rolled back if this step fails too
             await rollouts.set_step_error(transaction, rollout_id=rollout_id, step_error="")
             rollout = replace(rollout, revision=rollout.revision + 1)
+        if rollout.type in ON_MACHINES:
+            return await self._step_machines(transaction, rollout), ""
         # No node starts before all results are read: the next page may hold one failure too many.
         if last := await self._record_results(transaction, rollout, after=after):
             return True, last
         return await self._act(transaction, rollout), ""
+
+    async def _step_machines(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+        taken = await machine_steps.take(self._context, transaction, rollout)
+        if taken.changed or taken.due:
+            self._expect_reports()
+        # No machine starts while others have a step to take: it may be one failure too many.
+        return taken.changed or await self._act(transaction, rollout)
+
+    def _expect_reports(self) -> None:
+        self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
 
     async def _act(self, transaction: Transaction, rollout: StoredRollout) -> bool:
         if rollout.state != RolloutState.RUNNING:
@@ -158,12 +172,13 @@ class RolloutController:
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> None:
         """Give up on nodes that are still offline, except those that have only just disconnected."""
+        absent = "its site agent" if rollout.type in ON_MACHINES else "the node"
         held_command_ids = await rollouts.end_waiting(
             transaction,
             rollout,
             state=WorkflowState.FAILED,
             reason="away",
-            message="the node was still unavailable at the rollout's deadline",
+            message=f"{absent} was still unavailable at the rollout's deadline",
             offline_for_ms=RECONNECT_GRACE_MS,
         )
         await cancel_commands(
@@ -245,8 +260,8 @@ class RolloutController:
             # For example, the command needs approval now, but did not when the rollout began.
             await self._halt(transaction, rollout, reason="refused", message=refused.message)
             return False
-        if RULES[rollout.type].reads_report:
-            self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
+        if rollout.type in READS_REPORT:
+            self._expect_reports()
         if started:
             await rollouts.start(transaction, rollout, started)
         await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
@@ -284,6 +299,8 @@ class RolloutController:
             reason=reason,
             message=message,
         )
+        if ended:
+            await WORK[rollout.type].clean_up(self._context, transaction, rollout)
 
 
 def _is_supported(rollout: StoredRollout) -> bool:

@@ -42,11 +42,18 @@ ENDED: Final = frozenset(WorkflowState) - {WorkflowState.WAITING, WorkflowState.
 
 
 class WorkflowType(StrEnum):
-    """What is done on each node."""
+    """What is done on each node, or with each machine."""
 
     COMMAND = "command"
     SPEC = "spec"
     UPGRADE = "upgrade"
+    INSPECT = "inspect"
+    DEPLOY = "deploy"
+    WIPE = "wipe"
+
+
+ON_MACHINES: Final = frozenset({WorkflowType.INSPECT, WorkflowType.DEPLOY, WorkflowType.WIPE})
+"""Their subjects are machines. They have several steps, so their rules are not in `RULES` but in `metal.steps`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

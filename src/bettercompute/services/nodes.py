@@ -80,38 +80,52 @@ async def forget(context: ServiceContext, *, node_id: str, forgotten_by: str, re
 
     Refuses a node that has a session or instances.
     """
-    notice = rules.forgotten_notice(node_id, by=forgotten_by)
     async with context.database.transaction() as transaction:
-        await hosts.check_empty(transaction, node_id)
-        if not await nodes.lock_session(transaction, node_id=node_id):
-            raise await no_node(transaction, [node_id])
-        gateway_id = await node_locks.holder(transaction, node_id=node_id)
-        if gateway_id is not None:
-            raise refuse(
-                Reason.CONFLICT,
-                f"node {node_id} has a session on {gateway_id}: stop its daemon, or `nodes revoke {node_id}`, and "
-                "forget it when `nodes show` says that it is disconnected",
-            )
+        return await forget_in(context, transaction, node_id=node_id, forgotten_by=forgotten_by, reason=reason)
+
+
+async def forget_in(
+    context: ServiceContext,
+    transaction: Transaction,
+    *,
+    node_id: str,
+    forgotten_by: str,
+    reason: str = "",
+    wiped: bool = False,
+) -> RevokedWork:
+    """Like `forget`, but in the caller's transaction. `wiped`: its disks are empty, so its identity is gone already."""
+    notice = rules.forgotten_notice(node_id, by=forgotten_by)
+    await hosts.check_empty(transaction, node_id)
+    if not await nodes.lock_session(transaction, node_id=node_id):
+        raise await no_node(transaction, [node_id])
+    gateway_id = await node_locks.holder(transaction, node_id=node_id)
+    if gateway_id is not None:
+        raise refuse(
+            Reason.CONFLICT,
+            f"node {node_id} has a session on {gateway_id}: stop its daemon, or `nodes revoke {node_id}`, and "
+            "forget it when `nodes show` says that it is disconnected",
+        )
+    if not wiped:
         await identities.count_ending(transaction, node_id=node_id)
-        ended = await node_locks.forget(
-            transaction,
-            node_id=node_id,
-            forgotten_by=forgotten_by,
-            notice=notice.SerializeToString(),
-            draw_id=context.world.ids.uuid7,
-            event_type=telemetry.EVENT_COMMAND_FINISHED,
-        )
-        await rollouts.forget_node(transaction, node_id=node_id)
-        event = {"by": forgotten_by, "reason": reason}
-        await _publish(context, transaction, telemetry.EVENT_NODE_FORGOTTEN, node_id, event)
-        await context.record(
-            transaction,
-            actor=forgotten_by,
-            action="node.forget",
-            target=f"node/{node_id}",
-            why=reason,
-            details=summary(ended),
-        )
+    ended = await node_locks.forget(
+        transaction,
+        node_id=node_id,
+        forgotten_by=forgotten_by,
+        notice=notice.SerializeToString(),
+        draw_id=context.world.ids.uuid7,
+        event_type=telemetry.EVENT_COMMAND_FINISHED,
+    )
+    await rollouts.forget_node(transaction, node_id=node_id)
+    event = {"by": forgotten_by, "reason": reason}
+    await _publish(context, transaction, telemetry.EVENT_NODE_FORGOTTEN, node_id, event)
+    await context.record(
+        transaction,
+        actor=forgotten_by,
+        action="node.forget",
+        target=f"node/{node_id}",
+        why=reason,
+        details=summary(ended),
+    )
     return ended
 
 

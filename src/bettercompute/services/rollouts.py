@@ -15,7 +15,6 @@ from typing import Any, Final
 from bettercompute import telemetry
 from bettercompute.delivery import selectors
 from bettercompute.delivery.commands import TERMINAL, CommandState
-from bettercompute.errors import Refused
 from bettercompute.protocol.kinds import ALLOW_KIND, KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
@@ -23,6 +22,7 @@ from bettercompute.rollouts.pace import OPEN, WATCH_MS, RolloutState
 from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import (
     EXCLUDED,
+    ON_MACHINES,
     UNCHANGED,
     WorkflowState,
     WorkflowType,
@@ -30,7 +30,7 @@ from bettercompute.rollouts.workflows import (
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import check_times, enqueue_in
-from bettercompute.services.commands.targets import Targets, choose_by_role
+from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import WORK
 from bettercompute.services.workflow_types.work import Operator, Plan, RolloutRequest, cancel_commands
@@ -94,11 +94,14 @@ async def resume(
     retry_failed: bool = False,
     max_concurrency: str | None = None,
     max_failures: str | None = None,
+    admin: bool = False,
+    scoped: bool = False,
 ) -> None:
     """Resume a paused or halted rollout despite earlier failures. A running one only gets the new limits.
 
     If it needs approval, its limits can only be lowered, and its failures keep counting.
     If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
+    `admin` and `scoped` describe the caller's token, as in `Operator`.
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
@@ -107,7 +110,8 @@ async def resume(
             rollout = await _adopt(context, transaction, batch_id=rollout_id)
         if rollout.type not in WORK:
             raise refuse(Reason.CONFLICT, f"a newer release has begun rollout {rollout_id}: resume it through that one")
-        await WORK[rollout.type].check_may_resume(transaction, rollout, Operator(name=asked_by, login=login))
+        operator = Operator(name=asked_by, login=login, admin=admin, scoped=scoped)
+        await WORK[rollout.type].check_may_resume(transaction, rollout, operator)
         if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
             cure = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""
             raise refuse(Reason.CONFLICT, f"rollout {rollout_id} is over: it is {rollout.state}{cure}")
@@ -166,6 +170,8 @@ async def exclude(context: ServiceContext, *, rollout_id: str, node_id: str, ask
             await cancel_commands(context, transaction, held_ids, asked_by=asked_by, why=message)
         elif state != WorkflowState.SUCCEEDED:
             cure = f": `better-compute commands cancel {command_id}` stops it" if command_id else ""
+            if rollout.type in ON_MACHINES:
+                cure = f": `better-compute machines cancel {node_id}` stops it"
             raise refuse(
                 Reason.CONFLICT,
                 f"node {node_id} cannot be excluded, because its state is {state}"
@@ -302,7 +308,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         )
         for node in plan.nodes
     ]
-    await rollouts.insert(transaction, rollout, workflows)
+    await work.insert(context, transaction, request, plan, rollout=rollout, workflows=workflows)
     if rollout.held:
         await approved_pace.start_approval_wait(transaction, await find(transaction, rollout_id))
     unchanged = [workflow for workflow in workflows if workflow.subject in plan.unchanged]
@@ -344,7 +350,7 @@ async def _hold_commands(
     rollout_id: str,
 ) -> dict[str, str]:
     """Create all commands up front if approvers must sign them as a whole. Return the command of each node."""
-    if not plan.needs_approval:
+    if not plan.needs_approval or plan.machines:  # a machine has several, which name its workflow
         return {}
     run = replace(
         request.as_command(),
@@ -443,14 +449,7 @@ async def _canaries(transaction: Transaction, request: RolloutRequest, plan: Pla
         return 0, frozenset()
     if _COUNT_OR_PERCENT.fullmatch(text):
         return max(1, parse_count_or_percent(text, len(plan.nodes), name="canary")), frozenset()
-    targets = Targets(node_ids=None, requirements=selectors.parse(text))
-    try:
-        selected = await choose_by_role(transaction, targets, roles={node.role for node in plan.nodes}, work="it")
-    except Refused as refused:
-        if refused.reason != Reason.NOT_FOUND:
-            raise
-        selected = []
-    canary_ids = frozenset(node.node_id for node in selected) & frozenset(node.node_id for node in plan.nodes)
+    canary_ids = await WORK[request.type].select(transaction, plan, selectors.parse(text))
     if not canary_ids:
         raise refuse(
             Reason.NOT_FOUND,
@@ -574,5 +573,6 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         *sorted(request.parts),
         # Only where given, so that a request that an older release has stored keeps its hash.
         *([request.watch_ms, request.pause_ms] if request.watch_ms is not None or request.pause_ms else []),
+        *([repr(request.machines), request.machines.user_data.hex()] if request.machines is not None else []),
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

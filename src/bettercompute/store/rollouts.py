@@ -109,6 +109,9 @@ class NewWorkflow:
     """The node id."""
     canary: bool = False
     command_id: str | None = None
+    agent_id: str | None = None
+    """The site agent, if the subject is a machine."""
+    data: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,6 +200,10 @@ class NodeOfRollout:
     locked: bool
     other_work: bool
     """Another rollout is working on this node."""
+    agent_id: str | None = None
+    """The site agent, if the subject is a machine. Then the fields on sessions and locks are the agent's."""
+    progress: Mapping[str, Any] = field(default_factory=dict)
+    """What `machine_workflows.progress_in` reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -224,6 +231,8 @@ async def insert(transaction: Transaction, rollout: RolloutInsert, workflows: Se
             subjects=[workflow.subject for workflow in chunk],
             canaries=[workflow.canary for workflow in chunk],
             command_ids=[workflow.command_id for workflow in chunk],
+            agent_ids=[workflow.agent_id for workflow in chunk],
+            datas=[json_columns.encode(workflow.data) for workflow in chunk],
         )
 
 
@@ -551,7 +560,7 @@ async def nodes(
     rows = await queries.fetch(
         "rollouts.nodes", rollout_id=rollout_id, after=after, page_size=page_size, state=state, since=since
     )
-    return [NodeOfRollout(**dict(row)) for row in rows]
+    return [NodeOfRollout(**dict(row) | {"progress": json_columns.decode(row["progress"])}) for row in rows]
 
 
 async def subjects(queries: Queries, *, rollout_id: str) -> list[str]:

@@ -1,6 +1,7 @@
 """The types of workflow that a rollout can have, one file for each.
 
-To add one, give it a row here and one in `rollouts.workflows.RULES`. No other code asks which type a workflow has.
+To add one, give it a row here and one in `rollouts.workflows.RULES`. The three types for machines have several steps,
+and share one `Work` and the rules in `metal.steps`.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from bettercompute.rollouts.workflows import WorkflowType
+from bettercompute.rollouts.workflows import ON_MACHINES, WorkflowType
 from bettercompute.services.workflow_types.command import CommandWork
+from bettercompute.services.workflow_types.machine import MachineWork
 from bettercompute.services.workflow_types.spec import SpecWork
 from bettercompute.services.workflow_types.upgrade import UpgradeWork
 from bettercompute.services.workflow_types.work import Work
@@ -19,4 +21,5 @@ __all__ = ["WORK"]
 
 WORK: Final[Mapping[str, Work]] = MappingProxyType(
     {WorkflowType.COMMAND: CommandWork(), WorkflowType.SPEC: SpecWork(), WorkflowType.UPGRADE: UpgradeWork()}
+    | dict.fromkeys(sorted(ON_MACHINES), MachineWork())
 )

@@ -8,9 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from bettercompute import telemetry
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.references import references_in
+from bettercompute.protocol.statuses import Reason
 from bettercompute.rollouts.workflows import (
     ATTEMPTS_MIN,
     CommandSnapshot,
@@ -23,14 +26,18 @@ from bettercompute.services.commands import payloads
 from bettercompute.services.commands.enqueue import (
     EnqueueRequest,
 )
-from bettercompute.services.commands.targets import Targets
+from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines.requests import MachineRequest, PlannedMachine
+from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import commands, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.nodes import SelectedNode
 from bettercompute.store.rollouts import (
+    NewWorkflow,
     ReadyNode,
+    RolloutInsert,
     RunningNode,
     StartedNode,
     StoredRollout,
@@ -43,7 +50,7 @@ ACTOR: Final = "controller/rollouts"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutRequest:
-    """A change and its target nodes. One of `kind`, `spec` and `version` is given."""
+    """A change and its target nodes. One of `kind`, `spec`, `version` and `machines` is given."""
 
     kind: str = ""
     payload: Mapping[str, Any] = field(default_factory=dict)
@@ -76,10 +83,16 @@ class RolloutRequest:
     """A node that disconnects within this time of its change keeps its place. None: `WATCH_MS`, or 0 for a read."""
     pause_ms: int = 0
     """How long a node keeps its place after its change."""
+    machines: MachineRequest | None = None
+    """It names its machines itself, so `targets` is not read."""
+    secret_store: SecretStore | None = None
+    """Where the user data of `machines` is kept."""
 
     @property
     def type(self) -> WorkflowType:
         """Return what is done on each node."""
+        if self.machines is not None:
+            return WorkflowType(self.machines.action)
         if self.version:
             return WorkflowType.UPGRADE
         return WorkflowType.COMMAND if self.spec is None else WorkflowType.SPEC
@@ -103,6 +116,9 @@ class Operator:
 
     name: str
     login: Login
+    admin: bool = False
+    scoped: bool = False
+    """The token is limited to nodes with certain labels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,6 +139,8 @@ class Plan:
     parts: tuple[str, ...] = ()
     """The parts of the spec that it sets."""
     unchanged_message: str = ""
+    machines: Sequence[PlannedMachine] = ()
+    """What `nodes` names, if the subjects are machines."""
 
 
 class Work(ABC):
@@ -135,6 +153,30 @@ class Work(ABC):
     @abstractmethod
     async def plan(self, context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> Plan:
         """Check the request, and choose its nodes."""
+
+    async def select(self, queries: Queries, plan: Plan, requirements: tuple[Requirement, ...]) -> frozenset[str]:
+        """Return those subjects of the plan that a selector matches."""
+        targets = Targets(node_ids=None, requirements=requirements)
+        try:
+            selected = await choose_by_role(queries, targets, roles={node.role for node in plan.nodes}, work="it")
+        except Refused as refused:
+            if refused.reason != Reason.NOT_FOUND:
+                raise
+            selected = []
+        return frozenset(node.node_id for node in selected) & frozenset(node.node_id for node in plan.nodes)
+
+    async def insert(
+        self,
+        context: ServiceContext,
+        transaction: Transaction,
+        request: RolloutRequest,
+        plan: Plan,
+        *,
+        rollout: RolloutInsert,
+        workflows: Sequence[NewWorkflow],
+    ) -> None:
+        """Store a new rollout with its workflows, which have the order of the plan's nodes."""
+        await rollouts.insert(transaction, rollout, workflows)
 
     @abstractmethod
     async def supersede(
@@ -182,6 +224,10 @@ class Work(ABC):
     async def shortfall(self, queries: Queries, rollout: StoredRollout) -> tuple[str, str] | None:
         """Return the reason and the message if a rollout has missed its aim although no node has failed."""
         return None
+
+    async def clean_up(self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> None:
+        """Remove what only the workflows of a rollout needed, which has now ended."""
+        return
 
 
 async def cancel_commands(

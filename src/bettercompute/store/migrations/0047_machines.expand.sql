@@ -46,3 +46,8 @@ CREATE INDEX erasures_of_machine ON erasures (machine, command_id);
 ALTER TABLE images ADD COLUMN mdadm boolean NOT NULL DEFAULT false;
 ALTER TABLE images DROP CONSTRAINT images_format_check;
 ALTER TABLE images ADD CONSTRAINT images_format_check CHECK (format IN ('qcow2', 'raw', 'ramdisk'));
+
+-- The site agent of a workflow whose subject is a machine. The workflow needs the agent's session, not the subject's.
+ALTER TABLE workflows ADD COLUMN agent_id text COLLATE "C";
+CREATE INDEX workflows_of_machine ON workflows (subject, workflow_id) WHERE agent_id IS NOT NULL;
+CREATE INDEX workflows_of_agent ON workflows (agent_id, state) WHERE agent_id IS NOT NULL;

@@ -1,4 +1,4 @@
--- Rollouts, and the work on each of their nodes.
+-- Rollouts, and the work on each of their nodes. Work on a machine waits for its site agent, `agent_id`, instead.
 
 -- name: rollouts.insert
 -- other: in the transaction that chooses the nodes
@@ -11,10 +11,11 @@ VALUES (:rollout_id, :type, :kind, :payload::jsonb, :spec, :sections::text[], :a
 
 -- name: rollouts.insert_workflows
 -- other: in the same transaction
-INSERT INTO workflows (workflow_id, type, subject, rollout_id, canary, command_id)
-SELECT input.workflow_id, :type, input.subject, :rollout_id, input.canary, input.command_id
-  FROM unnest(:workflow_ids::text[], :subjects::text[], :canaries::boolean[], :command_ids::text[])
-       AS input (workflow_id, subject, canary, command_id);
+INSERT INTO workflows (workflow_id, type, subject, rollout_id, canary, command_id, agent_id, data)
+SELECT input.workflow_id, :type, input.subject, :rollout_id, input.canary, input.command_id, input.agent_id,
+       input.data::jsonb
+  FROM unnest(:workflow_ids::text[], :subjects::text[], :canaries::boolean[], :command_ids::text[], :agent_ids::text[],
+              :datas::text[]) AS input (workflow_id, subject, canary, command_id, agent_id, data);
 
 -- name: rollouts.count_running
 -- other: read; at most 100
@@ -67,7 +68,7 @@ SELECT rollout_id, state, count(*) AS nodes FROM workflows
 
 -- name: rollouts.count_away
 -- other: read; the number of waiting nodes that are offline
-SELECT count(*) AS nodes FROM workflows w LEFT JOIN nodes n ON n.node_id = w.subject
+SELECT count(*) AS nodes FROM workflows w LEFT JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject)
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting' AND n.state IS DISTINCT FROM 'connected';
 
 -- name: rollouts.halted
@@ -98,7 +99,8 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.canary AND w.state = 'skipped' AND w.reason <> 'unchanged') AS canaries_declined,
        count(*) FILTER (WHERE w.canary AND w.forgiven) AS canaries_forgiven,
        count(*) FILTER (WHERE w.canary AND (w.state = 'succeeded' OR w.state = 'skipped' AND w.reason = 'unchanged') AND EXISTS (
-         SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')) AS canaries_lost,
+         SELECT FROM nodes n WHERE n.node_id = w.subject AND n.state <> 'connected')
+         AND w.type NOT IN ('inspect', 'wipe')) AS canaries_lost,
        coalesce(to_ms(max(greatest(w.ended_at, w.soak_restarted_at)) FILTER (WHERE w.canary AND w.reason <> ALL (
          ARRAY['superseded', 'excluded']))), 0) AS last_canary_ended_at_ms,
        coalesce(bool_or(NOT w.canary AND w.tries > 0), false) AS past_canaries
@@ -108,8 +110,8 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
 -- other: read under the rollout's lock; waiting nodes that can start now, in starting order
 SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.superseded_parts
   FROM workflows w
-  JOIN nodes n ON n.node_id = w.subject AND n.state = 'connected'
-  JOIN node_sessions s ON s.node_id = w.subject AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
+  JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject) AND n.state = 'connected'
+  JOIN node_sessions s ON s.node_id = n.node_id AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
    AND NOT EXISTS (SELECT FROM workflows other WHERE other.subject = w.subject AND other.state = 'running')
    AND (w.type <> ALL (:installs_release::text[]) OR s.connected_at < compute_now() - ms(:inventory_ms)
@@ -137,7 +139,7 @@ SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to
 -- other: under the rollout's lock
 UPDATE workflows w
    SET state = 'running', started_at = compute_now(), tries = w.tries + 1, command_id = begun.command_id,
-       data = begun.data::jsonb, reason = '', message = '', revision = :revision
+       data = w.data || begun.data::jsonb, reason = '', message = '', revision = :revision
   FROM unnest(:workflow_ids::text[], :command_ids::text[], :datas::text[]) AS begun (workflow_id, command_id, data)
  WHERE w.workflow_id = begun.workflow_id;
 
@@ -169,22 +171,24 @@ UPDATE workflows w
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
    AND (:offline_for_ms::bigint IS NULL OR NOT EXISTS (
           SELECT FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
-           WHERE n.node_id = w.subject AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
+           WHERE n.node_id = coalesce(w.agent_id, w.subject)
+             AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
              AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:offline_for_ms::bigint))))
 RETURNING w.command_id;
 
 -- name: rollouts.waiting_for
 -- other: read when a node is forgotten
 SELECT r.rollout_id FROM rollouts r JOIN workflows w ON w.rollout_id = r.rollout_id AND w.subject = :node_id
- WHERE r.ended_at IS NULL AND w.state = 'waiting' ORDER BY r.rollout_id;
+ WHERE r.ended_at IS NULL AND w.state = 'waiting' AND w.agent_id IS NULL ORDER BY r.rollout_id;
 
 -- name: rollouts.end_forgotten
 -- other: under the rollout's lock; a node that was removed will not come back
 UPDATE workflows w
-   SET state = 'cancelled', reason = 'node-forgotten', message = 'the node was forgotten', ended_at = compute_now(),
-       revision = :revision
+   SET state = 'cancelled', ended_at = compute_now(), revision = :revision,
+       reason = CASE WHEN w.agent_id IS NULL THEN 'node-forgotten' ELSE 'agent-forgotten' END,
+       message = coalesce('site agent ' || w.agent_id, 'the node') || ' was forgotten'
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
-   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = w.subject)
+   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = coalesce(w.agent_id, w.subject))
 RETURNING w.workflow_id;
 
 -- name: rollouts.choose_canaries
@@ -269,10 +273,11 @@ SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries,
        coalesce(s.upgrade_only, false) AS upgrade_only,
        n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()) AS locked,
        EXISTS (SELECT FROM workflows other WHERE other.subject = w.subject AND other.state = 'running'
-                  AND other.workflow_id <> w.workflow_id) AS other_work
+                  AND other.workflow_id <> w.workflow_id) AS other_work,
+       w.agent_id, w.data ->> 'progress' AS progress
   FROM workflows w
-  LEFT JOIN nodes n ON n.node_id = w.subject
-  LEFT JOIN node_sessions s ON s.node_id = w.subject
+  LEFT JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject)
+  LEFT JOIN node_sessions s ON s.node_id = n.node_id
  WHERE w.rollout_id = :rollout_id AND w.subject > :after AND w.revision > :since
    AND (:state::text IS NULL OR w.state = :state)
  ORDER BY w.subject LIMIT :page_size;

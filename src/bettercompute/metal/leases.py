@@ -1,0 +1,90 @@
+"""Boot leases: which machines a site agent answers. Without a lease, a machine's firmware goes on to its disk.
+
+Leases are not stored by themselves. They follow from the steps of running workflows, so none can outlive its workflow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from bettercompute.metal.boot_script import ipxe_script
+from bettercompute.metal.steps import Agent, Step
+from bettercompute.protocol import messages
+from bettercompute.protocol.references import DISCOVERY_REF
+
+__all__ = ["LEASED_STEPS", "AgentReport", "Lease", "section_of"]
+
+LEASED_STEPS: Final = (Step.BOOT, Step.WIPE, Step.WRITE)
+"""The ramdisk fetches its image under the lease, and needs it to come back if the machine restarts."""
+
+_SITE_FIELD: Final = messages.NodeSpec.DESCRIPTOR.fields_by_name["site"].number
+_BOOT_STEPS: Final = frozenset({"dhcp", "script", "kernel", "ramdisk", "secret"})
+_FAILED: Final = frozenset({messages.SECTION_CONVERGENCE_FAILED, messages.SECTION_CONVERGENCE_UNSUPPORTED})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lease:
+    """A workflow in one of the `LEASED_STEPS`."""
+
+    workflow_id: str
+    mac_address: str
+    not_after_ms: int
+    """The deadline of its step, so that the lease ends even if the control plane is gone."""
+    ramdisk_sha256: bytes
+    image_sha256: bytes
+    stay: bool
+
+
+def section_of(leases: Iterable[Lease]) -> messages.site.SiteSpec:
+    """Return the section `site` for one agent's leases. Equal leases give an equal section."""
+    return messages.site.SiteSpec(
+        boot_entries=[
+            messages.site.BootEntry(
+                mac_address=lease.mac_address,
+                workflow_id=lease.workflow_id,
+                ipxe_script=ipxe_script(lease.mac_address),
+                not_after_ms=lease.not_after_ms,
+                ramdisk_sha256=lease.ramdisk_sha256,
+                image_sha256=lease.image_sha256,
+                token_ref=DISCOVERY_REF,
+                stay=lease.stay,
+            )
+            for lease in sorted(leases, key=lambda lease: lease.mac_address)
+        ]
+    )
+
+
+class AgentReport:
+    """A site agent's last status report, read once for all of its machines."""
+
+    def __init__(self, report: messages.StatusReport, *, connected: bool) -> None:
+        self._connected = connected
+        self._failure = next(
+            (
+                state.message or state.reason
+                for state in report.sections
+                if state.field_number == _SITE_FIELD and state.convergence in _FAILED
+            ),
+            "",
+        )
+        status = messages.site.SiteStatus()
+        try:
+            report.site.Unpack(status)
+        except DecodeError:
+            status.Clear()
+        self._leases = {lease.workflow_id: lease for lease in status.leases}
+
+    def about(self, workflow_id: str) -> Agent:
+        """Return what the agent says about the lease of one workflow."""
+        lease = self._leases.get(workflow_id, messages.site.LeaseStatus())
+        return Agent(
+            connected=self._connected,
+            serves=workflow_id in self._leases,
+            failure=self._failure,
+            boots=lease.ramdisks,
+            boot_step=lease.last_step if lease.last_step in _BOOT_STEPS else "",
+        )

@@ -1,0 +1,543 @@
+"""The steps of inspecting, deploying and wiping one machine. See docs/metal.md.
+
+`next_step` is a pure function of the order, of the progress that was stored, and of what is seen now. Its caller
+stores the new progress in the transaction that carries out the effects, so a crash leaves no step half done.
+
+A boot never causes a write. A lease only leads a machine into a ramdisk. Disks are written by the effects `WIPE` and
+`WRITE`, which follow only when the ramdisk of this very workflow has shown the hardware that was inspected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, StrEnum, auto
+from types import MappingProxyType
+from typing import Final, TypeAlias
+
+from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.pki.attestation import Attestation
+from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, MINUTE_MS, PREPARE_KIND
+from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState, WorkflowType
+from bettercompute.session.resume import INTERRUPTED, JOURNAL_LOST
+from bettercompute.text.quantities import format_duration, format_size
+
+__all__ = [
+    "REBOOTS_MAX",
+    "Agent",
+    "Command",
+    "Decision",
+    "Effect",
+    "End",
+    "Findings",
+    "GoTo",
+    "Order",
+    "Progress",
+    "Seen",
+    "Step",
+    "System",
+    "SystemKind",
+    "Wait",
+    "deadline_ms",
+    "may_cancel",
+    "next_step",
+]
+
+REBOOTS_MAX: Final = 3
+_BOOT_MS: Final = 20 * MINUTE_MS
+"""Large machines take this long to boot."""
+_START_MS: Final = 30 * MINUTE_MS
+_SILENCE_MS: Final = 2 * MINUTE_MS
+"""How long `start` waits for a site agent or a ramdisk that is away."""
+_DIFFERENCES_NAMED_MAX: Final = 5
+
+# A ramdisk gives these reasons before it has written a byte. Any other failure may have left a disk half written.
+_NOTHING_WRITTEN: Final = frozenset(
+    {
+        "wrong-boot",
+        "wrong-machine",
+        "wrong-disk",
+        "not-bootable",
+        "too-small",
+        "sector-size",
+        "duplicate-root",
+        "erase-not-supported",
+    }
+)
+
+
+class Step(StrEnum):
+    """Where a running workflow stands."""
+
+    PREPARE = "prepare"
+    BOOT = "boot"
+    WIPE = "wipe"
+    WRITE = "write"
+    START = "start"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """What the operator has asked for one machine."""
+
+    action: WorkflowType
+    name: str
+    agent_id: str
+    interrupt: bool = False
+    stay: bool = False
+    wipe_ms: int = 0
+    """The timeout of its wipe. 0: nothing is wiped."""
+    all_disks: bool = False
+    """It names every disk of the machine."""
+    disk_bytes: int = 0
+    """The size of the smallest disk that it names."""
+    mirror: bool = False
+    held: bool = False
+    """Approvers have signed its commands, so none can be made a second time."""
+    reboots_max: int = REBOOTS_MAX
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """What a workflow remembers. It only gains fields, because another release may read it."""
+
+    step: Step
+    since_ms: int
+    """When the step began."""
+    leased: bool = False
+    """The site agent has confirmed the lease."""
+    boots: int = 0
+    boot_step: str = ""
+    """What the machine fetched last from the site agent."""
+    asked_boot_id: str = ""
+    """The boot that was last asked to end."""
+    reboots: int = 0
+    """How often its node was asked to reboot."""
+    differences: tuple[str, ...] = ()
+    wiped: bool = False
+    written: bool = False
+    """A disk may have been changed."""
+    begun_again: bool = False
+    leaving: bool = False
+    """The workflow's own ramdisk was asked to end."""
+    cancelled_by: str = ""
+
+
+class SystemKind(Enum):
+    """What a machine runs."""
+
+    OWN_RAMDISK = auto()
+    OTHER_RAMDISK = auto()
+    NODE = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class System:
+    """The ramdisk or the node that is connected from the machine."""
+
+    kind: SystemKind
+    boot_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agent:
+    """The site agent, and what it last reported of this workflow's lease."""
+
+    connected: bool
+    serves: bool = False
+    """It has the lease."""
+    failure: str = ""
+    """Why it cannot apply its leases."""
+    boots: int = 0
+    boot_step: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """The command that the workflow made last."""
+
+    state: CommandState
+    reason: str = ""
+    message: str = ""
+    sent: bool = True
+    attestation: Attestation = Attestation.NONE
+    image_bytes: int = 0
+    """From the result of `boot.prepareRamdisk`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Findings:
+    """How the inventory of this boot compares with what is known of the machine."""
+
+    differences: tuple[str, ...] = ()
+    other_serial: str = ""
+    """The machine's serial, if it is not the one that the operator gave."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Seen:
+    """The world around a running workflow."""
+
+    now_ms: int
+    agent: Agent | None
+    """None: it was forgotten."""
+    system: System | None = None
+    command: Command | None = None
+    findings: Findings | None = None
+    """None: the workflow's ramdisk has not sent its inventory."""
+    joined: bool = False
+    """The deployed system has joined with its credential, and is connected."""
+    root_on_array: bool | None = None
+    """None: the deployed system has not sent its inventory."""
+    old_node_connected: bool = False
+    cancelled_by: str = ""
+    void: tuple[str, str] | None = None
+    """The reason and the message why the order no longer holds."""
+
+
+class Effect(Enum):
+    """What a decision has its caller do. Leases are no effects: they follow from the step."""
+
+    CANCEL_COMMAND = auto()
+    REBOOT_NODE = auto()
+    RESTART_RAMDISK = auto()
+    """End the ramdisk of an earlier workflow."""
+    ACCEPT_HARDWARE = auto()
+    WIPE = auto()
+    RECORD_ERASURE = auto()
+    WRITE = auto()
+    ADMIT_SYSTEM = auto()
+    """Make the credential a token. The machine is deployed."""
+    LEAVE_RAMDISK = auto()
+    MARK_WIPED = auto()
+    MARK_FAILED = auto()
+    FORGET_NODE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Nothing follows yet."""
+
+    message: str = ""
+    """What an operator should know meanwhile."""
+    due: bool = False
+    """A report, an inventory or a verdict should come within moments, and none of them wakes the controller."""
+
+
+@dataclass(frozen=True, slots=True)
+class GoTo:
+    """Store this progress, with these effects."""
+
+    progress: Progress
+    effects: tuple[Effect, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """The workflow is over. Its lease ends, and its open commands are cancelled."""
+
+    state: WorkflowState
+    reason: str = ""
+    message: str = ""
+    effects: tuple[Effect, ...] = ()
+
+
+Decision: TypeAlias = Wait | GoTo | End
+
+
+def next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
+    """Return what follows for a running workflow."""
+    if seen.cancelled_by and may_cancel(progress):
+        return GoTo(_enter(Step.START, progress, seen, cancelled_by=seen.cancelled_by), (Effect.CANCEL_COMMAND,))
+    if seen.void is not None and progress.step is not Step.START:
+        return _fail(progress, seen, *seen.void)
+    return _STEPS[progress.step](order, progress, seen)
+
+
+def may_cancel(progress: Progress) -> bool:
+    """Return whether the machine is as it was found, and its workflow not yet about to end."""
+    return progress.step in {Step.PREPARE, Step.BOOT} and not progress.written
+
+
+def deadline_ms(order: Order, progress: Progress) -> int:
+    """Return when the workflow gives up on its step."""
+    limits_ms = {
+        Step.PREPARE: KINDS[PREPARE_KIND].timeout_ms,
+        Step.BOOT: REBOOTS_MAX * _BOOT_MS,
+        Step.WIPE: order.wipe_ms + ANSWER_GRACE_MS,
+        Step.WRITE: KINDS[IMAGE_KIND].timeout_ms + ANSWER_GRACE_MS,
+        Step.START: _START_MS,
+    }
+    return progress.since_ms + limits_ms[progress.step]
+
+
+# prepare: the site agent fetches all files before the machine goes down
+
+
+def _prepare(order: Order, progress: Progress, seen: Seen) -> Decision:
+    command = seen.command
+    if seen.agent is None:
+        return _agent_forgotten(order, progress, seen)
+    # Before the result is read, so that a result from long ago starts no boot.
+    if command is None or _is_overdue(order, progress, seen):
+        message = f"site agent {order.agent_id} has not fetched the images in time: look at its log"
+        return _fail(progress, seen, "no-answer", message)
+    if command.state not in TERMINAL:
+        return Wait("" if seen.agent.connected else f"site agent {order.agent_id} is not connected")
+    if command.state is not CommandState.SUCCEEDED:
+        return _fail(progress, seen, *_failure_of(command))
+    if command.image_bytes > order.disk_bytes:
+        sizes = f"the image has {format_size(command.image_bytes)}, and the disk {format_size(order.disk_bytes)}"
+        return _fail(progress, seen, "too-small", f"{sizes}: name a larger disk")
+    return GoTo(_enter(Step.BOOT, progress, seen))
+
+
+# boot: the lease is out, and the machine is led into this workflow's ramdisk
+
+
+def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
+    agent, system = seen.agent, seen.system
+    if agent is None:
+        return _agent_forgotten(order, progress, seen)
+    if system is not None and system.kind is SystemKind.NODE and not order.interrupt:
+        return _fail(progress, seen, "in-use", "a node has connected from the machine: --interrupt takes it down")
+    if _is_overdue(order, progress, seen):
+        return _not_joined(progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * _BOOT_MS)}")
+    if not agent.connected or agent.failure or not agent.serves:
+        return _await_lease(order, progress, seen, agent)
+    reported = replace(progress, leased=True, boots=agent.boots, boot_step=agent.boot_step)
+    if reported != progress:
+        return GoTo(reported)
+    if system is None:
+        waits_for_person = not progress.boot_step and not progress.asked_boot_id
+        return Wait("switch it on or restart it, so that it boots from the network" if waits_for_person else "")
+    if system.kind is SystemKind.OWN_RAMDISK:
+        return Wait(due=True) if seen.findings is None else _in_ramdisk(order, progress, seen, seen.findings)
+    return _restart(order, progress, seen, system)
+
+
+def _await_lease(order: Order, progress: Progress, seen: Seen, agent: Agent) -> Decision:
+    trouble = agent.failure if agent.connected else "it is not connected"
+    message = f"site agent {order.agent_id} does not serve the boot: {trouble or 'it has not confirmed the lease'}"
+    if not progress.leased and seen.now_ms >= progress.since_ms + _BOOT_MS:
+        return _fail(progress, seen, "lease-not-applied", message)
+    return Wait(message) if trouble else Wait(due=True)
+
+
+def _restart(order: Order, progress: Progress, seen: Seen, system: System) -> Decision:
+    """End the system that the machine runs, once for each of its boots."""
+    command, asked = seen.command, system.boot_id == progress.asked_boot_id
+    by_hand = "restart it, so that it boots from the network"
+    if asked and command is not None and command.state is not CommandState.EXPIRED:
+        failed = command.state in {CommandState.FAILED, CommandState.CANCELLED}
+        return Wait(f"{by_hand}; it did not restart by itself: {command.message or command.reason}" if failed else "")
+    asking = replace(progress, asked_boot_id=system.boot_id)
+    if system.kind is SystemKind.OTHER_RAMDISK:
+        return GoTo(asking, (Effect.CANCEL_COMMAND, Effect.RESTART_RAMDISK))
+    if progress.reboots < order.reboots_max:
+        return GoTo(replace(asking, reboots=progress.reboots + 1), (Effect.REBOOT_NODE,))
+    if asked or not progress.reboots:
+        return Wait(by_hand)
+    return _not_joined(progress, seen, "it has restarted into its old system")
+
+
+def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings) -> Decision:
+    if findings.other_serial:
+        message = (
+            f"the machine with this hardware address has the serial {findings.other_serial}: correct the address or "
+            "the serial with `better-compute machines add`"
+        )
+        return _fail(progress, seen, "wrong-machine", message)
+    if findings.differences != progress.differences:
+        return GoTo(replace(progress, differences=findings.differences))
+    # A reboot that no node has taken would be sent again, to the next system of this name.
+    untaken = seen.command is not None and seen.command.state in {CommandState.PENDING, CommandState.DISPATCHED}
+    tidy = (Effect.CANCEL_COMMAND,) if untaken else ()
+    if order.action is WorkflowType.INSPECT:
+        return GoTo(_enter(Step.START, progress, seen), (*tidy, Effect.ACCEPT_HARDWARE))
+    if findings.differences:
+        more = len(findings.differences) - _DIFFERENCES_NAMED_MAX
+        named = "; ".join(findings.differences[:_DIFFERENCES_NAMED_MAX]) + (f"; and {more} more" if more > 0 else "")
+        cure = f"`better-compute machines inspect {order.name}` accepts the change"
+        return _fail(progress, seen, "hardware-changed", f"{named}: {cure}")
+    if order.wipe_ms and not progress.wiped:
+        return GoTo(_enter(Step.WIPE, progress, seen), (*tidy, Effect.WIPE))
+    return GoTo(_enter(Step.WRITE, progress, seen), (*tidy, Effect.WRITE))
+
+
+def _not_joined(progress: Progress, seen: Seen, what: str) -> End:
+    last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
+    cure = _BOOT_CURES.get(progress.boot_step, "look at its console")
+    return _fail(progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {cure}")
+
+
+_BOOT_CURES: Final = {
+    "": "check its power, its cable and its hardware address, and put the network first in its boot order",
+    "dhcp": "check that it gets an address and reaches the site agent by TFTP and HTTP, and switch Secure Boot off",
+    "secret": "check that the ramdisk has a driver for its network card, and reaches the gateways",
+}
+
+
+# wipe and write: one command each, whose result counts only with the ramdisk's signature
+
+
+def _wipe(order: Order, progress: Progress, seen: Seen) -> Decision:
+    if (unfinished := _unless_verified(order, progress, seen)) is not None:
+        return unfinished
+    progress = replace(progress, wiped=True, written=True)
+    if order.action is WorkflowType.DEPLOY:
+        return GoTo(_enter(Step.WRITE, progress, seen), (Effect.RECORD_ERASURE, Effect.WRITE))
+    # With a disk left over, the machine may still hold a system and its data.
+    marked = (Effect.MARK_WIPED,) if order.all_disks else ()
+    return GoTo(_enter(Step.START, progress, seen), (Effect.RECORD_ERASURE, *marked))
+
+
+def _write(order: Order, progress: Progress, seen: Seen) -> Decision:
+    if (unfinished := _unless_verified(order, progress, seen)) is not None:
+        return unfinished
+    return GoTo(_enter(Step.START, progress, seen, written=True), (Effect.ADMIT_SYSTEM,))
+
+
+def _unless_verified(order: Order, progress: Progress, seen: Seen) -> Decision | None:
+    """Return what follows for a command that writes, or None if the ramdisk has signed its success."""
+    command = seen.command
+    if command is None:
+        return _fail(progress, seen, "command-gone", "its command no longer exists")
+    if command.state is CommandState.SUCCEEDED:
+        if command.attestation is Attestation.VERIFIED:
+            return None
+        if command.attestation is Attestation.EXPECTED:
+            return Wait(due=True)
+        return _fail(progress, seen, "not-attested", f"the result is {command.attestation}, so it is not believed")
+    if command.state in TERMINAL:
+        if command.reason in {JOURNAL_LOST, INTERRUPTED} and not order.held and not progress.begun_again:
+            return GoTo(_enter(Step.BOOT, progress, seen, written=True, begun_again=True))
+        return _fail(progress, seen, *_failure_of(command))
+    if seen.system is not None and seen.system.kind is SystemKind.NODE:
+        return _fail(progress, seen, "left-ramdisk", "the machine has left the ramdisk, and runs a node again")
+    if _is_overdue(order, progress, seen) or (not command.sent and seen.now_ms >= progress.since_ms + _BOOT_MS):
+        return _fail(progress, seen, "no-answer", "the ramdisk has not answered in time: look at the machine's console")
+    return Wait("" if seen.system else "the ramdisk is not connected")
+
+
+# start: the lease ends first, so that the machine boots its disk
+
+
+def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
+    if (end := _ending(order, progress, seen)) is not None:
+        return end
+    if _is_overdue(order, progress, seen):
+        return _not_started(order, progress)
+    if not _lease_has_ended(progress, seen):
+        return Wait(due=seen.agent is not None and seen.agent.connected)
+    system, command = seen.system, seen.command
+    if system is None or system.kind is not SystemKind.OWN_RAMDISK:
+        return Wait(due=seen.joined)
+    if not progress.leaving or system.boot_id != progress.asked_boot_id:
+        leaving = replace(progress, leaving=True, asked_boot_id=system.boot_id)
+        return GoTo(leaving, (Effect.CANCEL_COMMAND, Effect.LEAVE_RAMDISK))
+    if command is not None and command.state in TERMINAL and command.state is not CommandState.SUCCEEDED:
+        return Wait(f"restart it; it did not leave the ramdisk by itself: {command.message or command.reason}")
+    return Wait()
+
+
+def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
+    """Return the end of a workflow whose machine has arrived where it belongs."""
+    if progress.cancelled_by:
+        # A machine that has fetched its secret is on its way into the ramdisk, and must be led out again.
+        entered = progress.leaving or progress.boot_step == "secret" or _runs(seen, SystemKind.OWN_RAMDISK)
+        settled = _lease_has_ended(progress, seen) and (not entered or _has_left(progress, seen))
+        return _cancelled(progress) if settled and _node_is_back(progress, seen) else None
+    if order.action is WorkflowType.DEPLOY:
+        if not seen.joined or (order.mirror and seen.root_on_array is None):
+            return None
+        if order.mirror and not seen.root_on_array:
+            message = "its root is on one disk, not on the mirror: deploy an image whose initramfs has mdadm"
+            return End(WorkflowState.FAILED, "mirror-not-used", message)
+        return End(WorkflowState.SUCCEEDED)
+    if not _lease_has_ended(progress, seen) or not (order.stay or _has_left(progress, seen)):
+        return None
+    if order.action is WorkflowType.INSPECT:
+        return End(WorkflowState.SUCCEEDED) if order.stay or _node_is_back(progress, seen) else None
+    # The session of a node that lost its power outlives a quick wipe.
+    if order.all_disks and seen.old_node_connected:
+        return None
+    return End(WorkflowState.SUCCEEDED, effects=(Effect.FORGET_NODE,) if order.all_disks else ())
+
+
+def _not_started(order: Order, progress: Progress) -> End:
+    within = f"within {format_duration(_START_MS)}"
+    if progress.cancelled_by:
+        return _cancelled(progress, f"; the machine has not come back {within}: look at its console")
+    if order.action is WorkflowType.DEPLOY:
+        message = (
+            f"the image was written, but no node has joined {within}: look at the machine's console, and check its "
+            "boot order, the image's drivers and cloud-init, and the network configuration"
+        )
+        return End(WorkflowState.FAILED, "node-not-joined", message)
+    forget = (Effect.FORGET_NODE,) if order.all_disks else ()
+    return End(WorkflowState.FAILED, "not-back", f"the machine has not come back {within}: look at its console", forget)
+
+
+def _cancelled(progress: Progress, remark: str = "") -> End:
+    return End(WorkflowState.CANCELLED, "cancelled", f"cancelled by {progress.cancelled_by}{remark}")
+
+
+def _lease_has_ended(progress: Progress, seen: Seen) -> bool:
+    agent = seen.agent
+    if agent is None or (agent.connected and not agent.serves):
+        return True
+    # An agent without a session gets no join string, and with one it gets the spec. So it starts no further ramdisk.
+    return seen.now_ms >= progress.since_ms + _SILENCE_MS
+
+
+def _has_left(progress: Progress, seen: Seen) -> bool:
+    if _runs(seen, SystemKind.NODE):
+        return True
+    if seen.system is not None and seen.system.boot_id != progress.asked_boot_id:
+        return False
+    if progress.leaving and seen.command is not None and seen.command.state is CommandState.SUCCEEDED:
+        return True
+    patience_ms = _BOOT_MS if progress.cancelled_by else _SILENCE_MS
+    return seen.system is None and seen.now_ms >= progress.since_ms + patience_ms
+
+
+def _node_is_back(progress: Progress, seen: Seen) -> bool:
+    """Return whether a node that the workflow took down is up again."""
+    rebooting = not progress.leaving and seen.command is not None and seen.command.state not in TERMINAL
+    return not progress.reboots or (_runs(seen, SystemKind.NODE) and not rebooting)
+
+
+_STEPS: Final[Mapping[Step, Callable[[Order, Progress, Seen], Decision]]] = MappingProxyType(
+    {Step.PREPARE: _prepare, Step.BOOT: _boot, Step.WIPE: _wipe, Step.WRITE: _write, Step.START: _start}
+)
+
+
+def _enter(step: Step, progress: Progress, seen: Seen, **changes: str | bool) -> Progress:
+    return replace(progress, step=step, since_ms=seen.now_ms, **changes)  # type: ignore[arg-type]  # each is a field
+
+
+def _runs(seen: Seen, kind: SystemKind) -> bool:
+    return seen.system is not None and seen.system.kind is kind
+
+
+def _is_overdue(order: Order, progress: Progress, seen: Seen) -> bool:
+    return seen.now_ms >= deadline_ms(order, progress)
+
+
+def _failure_of(command: Command) -> tuple[str, str]:
+    return command.reason or command.state.name.lower(), command.message
+
+
+def _agent_forgotten(order: Order, progress: Progress, seen: Seen) -> End:
+    return _fail(progress, seen, "agent-forgotten", f"site agent {order.agent_id} was forgotten")
+
+
+def _fail(progress: Progress, seen: Seen, reason: str, message: str) -> End:
+    """End before `start`. The machine stays where it is, and counts as failed if a disk may be half written."""
+    command = seen.command
+    writing = progress.step in {Step.WIPE, Step.WRITE} and (
+        command is None
+        or (command.sent and command.reason not in _NOTHING_WRITTEN and not command.reason.startswith("rejected-"))
+    )
+    return End(WorkflowState.FAILED, reason, message, (Effect.MARK_FAILED,) if progress.written or writing else ())

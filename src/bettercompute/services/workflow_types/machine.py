@@ -1,0 +1,331 @@
+"""The workflows `inspect`, `deploy` and `wipe`, up to each machine's turn. `machine_steps` leads them from there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.errors import Refused
+from bettercompute.metal import disk_choice, steps
+from bettercompute.metal.steps import Progress, Step
+from bettercompute.pki.identity import ROLE_NODE
+from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.workflows import ON_MACHINES, SUPERSEDED, WorkflowState, WorkflowType
+from bettercompute.services.commands import planned
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import occupants, planning
+from bettercompute.services.machines.requests import (
+    IN_USE,
+    RAMDISK_IMAGE,
+    Action,
+    MachineRequest,
+    PlannedMachine,
+    Start,
+)
+from bettercompute.services.secrets import machines as machine_secrets
+from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms
+from bettercompute.services.workflow_types.work import ACTOR, Operator, Plan, RolloutRequest, Work, cancel_commands
+from bettercompute.store import approvers, commands, images, machine_workflows, machines, rollouts
+from bettercompute.store import nodes as stored_nodes
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machine_workflows import MachineWorkflow, Target
+from bettercompute.store.machines import Machine
+from bettercompute.store.nodes import SelectedNode
+from bettercompute.store.rollouts import EndedNode, NewWorkflow, ReadyNode, RolloutInsert, StartedNode, StoredRollout
+
+__all__ = ["MachineWork", "approvals_required"]
+
+
+class MachineWork(Work):
+    """Boots each machine into a ramdisk, works on it there, and leads it out again."""
+
+    async def plan(self, context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> Plan:
+        """Choose the machines and their disks."""
+        assert request.machines is not None, "it gives the request its type"
+        chosen = await planning.plan(context, transaction, request.machines)
+        return Plan(
+            kind="",
+            nodes=[SelectedNode(node_id=each.machine.name, role=ROLE_NODE, state="") for each in chosen],
+            timeout_ms=KINDS[IMAGE_KIND].timeout_ms,
+            needs_approval=await approvals_required(transaction, request.machines, chosen) > 0,
+            machines=chosen,
+        )
+
+    async def select(self, queries: Queries, plan: Plan, requirements: tuple[Requirement, ...]) -> frozenset[str]:
+        """Match the labels of machines, which need not have a node."""
+        return frozenset(
+            each.machine.name
+            for each in plan.machines
+            if not each.skipped and _matches({**each.machine.labels, "site": each.machine.site}, requirements)
+        )
+
+    async def supersede(
+        self,
+        context: ServiceContext,
+        transaction: Transaction,
+        request: RolloutRequest,
+        plan: Plan,
+        *,
+        older: Sequence[StoredRollout],
+        message: str,
+    ) -> None:
+        """Keep `resume --retry-failed` of an older rollout from undoing this one. An inspection cannot be undone."""
+        types = [request.type] if request.type is WorkflowType.INSPECT else sorted(ON_MACHINES)
+        names = [each.machine.name for each in plan.machines if not each.skipped]
+        await machine_workflows.supersede(transaction, names=names, types=types, message=message)
+
+    async def insert(
+        self,
+        context: ServiceContext,
+        transaction: Transaction,
+        request: RolloutRequest,
+        plan: Plan,
+        *,
+        rollout: RolloutInsert,
+        workflows: Sequence[NewWorkflow],
+    ) -> None:
+        """Freeze the images and each machine's disks, and make the commands that approvers must sign."""
+        terms = await _terms(transaction, request, rollout_id=rollout.rollout_id)
+        node_ids = await _node_ids(transaction, plan.machines)
+        pairs = [
+            (each, _workflow(each, workflow_id=new.workflow_id, node_id=node_ids.get(new.subject)))
+            for each, new in zip(plan.machines, workflows, strict=True)
+        ]
+        held: dict[str, dict[str, str]] = {}
+        if plan.needs_approval:
+            held = await _hold(context, transaction, rollout, terms, pairs)
+        filled = [
+            replace(new, agent_id=workflow.agent_id, data=_data(terms, workflow, held=held.get(workflow.name, {})))
+            for new, (_, workflow) in zip(workflows, pairs, strict=True)
+        ]
+        # Only a deployment leaves a node that could be lost afterwards.
+        watch_ms = rollout.watch_ms if request.type is WorkflowType.DEPLOY else 0
+        await rollouts.insert(transaction, replace(rollout, payload=terms.payload, watch_ms=watch_ms), filled)
+        skipped = [
+            EndedNode(
+                workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=each.skipped, message=each.message
+            )
+            for each, workflow in pairs
+            if each.skipped
+        ]
+        [stored] = await rollouts.get(transaction, rollout_ids=[rollout.rollout_id])
+        await rollouts.end_workflows(transaction, stored, skipped)
+
+    async def check_may_resume(self, queries: Queries, rollout: StoredRollout, operator: Operator) -> None:
+        """Refuse a token that could not have begun the rollout, and a deployment whose user data is gone."""
+        terms = await Terms.of(queries, rollout.rollout_id)
+        if operator.scoped:
+            raise refuse(Reason.ACCESS_DENIED, "a token that is limited to labels cannot resume work on machines")
+        if (terms.writing_kinds or terms.stay) and not operator.admin:
+            raise refuse(Reason.ACCESS_DENIED, f"this {rollout.type} needed the role admin, and so does resuming it")
+        if terms.user_data_ref and rollout.ended_at_ms is not None:
+            raise refuse(
+                Reason.CONFLICT,
+                f"rollout {rollout.rollout_id} is over, and its user data was deleted: run `better-compute machines "
+                "deploy` again for the machines that failed",
+            )
+
+    async def start(
+        self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> list[StartedNode]:
+        """Check the machines again, because their turn may come hours after the plan, and have their files fetched."""
+        terms = await Terms.of(transaction, rollout.rollout_id)
+        if not rollout.held and await planned.approvals_required(transaction, terms.writing_kinds):
+            raise refuse(Reason.CONFLICT, "approvers must sign such work by now: cancel the rollout, and begin again")
+        found = await machine_workflows.get(transaction, workflow_ids=[node.workflow_id for node in nodes])
+        workflows = [found[node.workflow_id] for node in nodes]
+        if ended := await _overtaken(transaction, terms, workflows):
+            await rollouts.end_workflows(transaction, rollout, ended)
+            return []  # the next step decides whether these failures halt the rollout
+        # Machines that start together share one command.
+        prepared = {
+            agent_id: await planned.send(
+                context,
+                transaction,
+                terms.prepare(agent_id),
+                asked_by=rollout.created_by,
+                not_after_in_ms=KINDS[PREPARE_KIND].timeout_ms,
+            )
+            for agent_id in sorted({workflow.agent_id for workflow in workflows})
+        }
+        progress = Progress(step=Step.PREPARE, since_ms=rollout.now_ms)
+        return [
+            StartedNode(
+                workflow_id=workflow.workflow_id,
+                command_id=prepared[workflow.agent_id],
+                data=machine_workflows.progress_data(
+                    progress, deadline_ms=steps.deadline_ms(terms.order(workflow), progress)
+                ),
+            )
+            for workflow in workflows
+        ]
+
+    async def clean_up(self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> None:
+        """Delete the user data, and cancel the signed commands of machines that never had their turn."""
+        await machine_secrets.delete(transaction, name=_user_data_name(rollout.rollout_id))
+        unsent = await approvers.pending_of(transaction, batch_id=rollout.rollout_id)
+        await cancel_commands(context, transaction, unsent, asked_by=ACTOR, why="its rollout has ended")
+
+
+async def approvals_required(queries: Queries, request: MachineRequest, chosen: Sequence[PlannedMachine]) -> int:
+    """Return how many approvers must sign before the first of these machines goes down."""
+    chosen = [each for each in chosen if not each.skipped]
+    reboots = request.interrupt and bool(await _node_ids(queries, chosen))
+    wanted = {REBOOT_KIND: reboots, WIPE_KIND: request.wipe_level, IMAGE_KIND: request.image}
+    return await planned.approvals_required(queries, [kind for kind in wanted if wanted[kind] and chosen])
+
+
+async def _terms(transaction: Transaction, request: RolloutRequest, *, rollout_id: str) -> Terms:
+    asked = request.machines
+    assert asked is not None, "it gives the request its type"
+    user_data_ref = ""
+    if asked.user_data:
+        if request.secret_store is None:
+            raise refuse(Reason.CONFLICT, "this control plane stores no secrets, so it takes no user data")
+        user_data_ref = await machine_secrets.put(
+            transaction, request.secret_store, name=_user_data_name(rollout_id), value=asked.user_data
+        )
+    return Terms(
+        action=asked.action,
+        ramdisk_file=await _file(transaction, RAMDISK_IMAGE),
+        image=asked.image,
+        image_file=await _file(transaction, asked.image) if asked.action is Action.DEPLOY else None,
+        wipe_level=asked.wipe_level or "",
+        ssh_keys=list(asked.ssh_keys),
+        user_data_ref=user_data_ref,
+        kexec=asked.start is Start.KEXEC,
+        stay=asked.stay,
+        interrupt=asked.interrupt,
+    )
+
+
+def _user_data_name(rollout_id: str) -> str:
+    return f"user-data.{rollout_id}"
+
+
+async def _file(queries: Queries, name: str) -> dict[str, str]:
+    image = await images.get(queries, name)
+    assert image is not None, "the plan holds it"
+    return {"url": image.url, "sha256": image.sha256.hex(), "format": image.format}
+
+
+async def _node_ids(queries: Queries, chosen: Sequence[PlannedMachine]) -> dict[str, str]:
+    """Return the node of each machine that has one: the one with its name, or a connected one with its address."""
+    by_address = {each.machine.mac_address: each.machine for each in chosen}
+    named = await stored_nodes.existing(queries, node_ids=[each.machine.name for each in chosen])
+    node_ids = {node.node_id: node.node_id for node in named}
+    connected = {node.node_id for node in named if node.state == "connected"}
+    for node in await machines.claimants(queries, mac_addresses=list(by_address)):
+        machine = by_address[node.mac_address]
+        if node.connected and node.node_id != machine.ramdisk_id and machine.name not in connected:
+            node_ids[machine.name] = node.node_id
+    return node_ids
+
+
+def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None) -> MachineWorkflow:
+    machine = chosen.machine
+    named = [disk_choice.target_of(disk) for disk in chosen.disks]
+    built_in = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
+    target = Target(
+        mac_address=machine.mac_address,
+        ramdisk_id=machine.ramdisk_id,
+        node_id=node_id or machine.name,
+        has_node=node_id is not None,
+        disks=[{"serial": disk.serial, "wwn": disk.wwn, "size_bytes": disk.size_bytes} for disk in named],
+        all_disks=bool(named) and all(disk_choice.target_of(disk) in named for disk in built_in),
+    )
+    return MachineWorkflow(
+        workflow_id=workflow_id,
+        name=machine.name,
+        agent_id=chosen.agent_id,
+        target=target,
+        network_config=chosen.network_config,
+    )
+
+
+def _data(terms: Terms, workflow: MachineWorkflow, *, held: Mapping[str, str]) -> Mapping[str, object]:
+    return machine_workflows.new_data(
+        replace(workflow.target, held=held),
+        network_config=workflow.network_config,
+        ramdisk_sha256=bytes.fromhex(terms.ramdisk_file["sha256"]),
+        image_sha256=bytes.fromhex(terms.image_file["sha256"]) if terms.image_file else b"",
+        stay=terms.stay,
+    )
+
+
+async def _hold(
+    context: ServiceContext,
+    transaction: Transaction,
+    rollout: RolloutInsert,
+    terms: Terms,
+    pairs: Sequence[tuple[PlannedMachine, MachineWorkflow]],
+) -> dict[str, dict[str, str]]:
+    """Make the restart, the wipe and the image of all machines one batch. Return its commands by machine and kind."""
+    wanted = [
+        (workflow.name, terms.destructive(kind, workflow, each.machine))
+        for each, workflow in pairs
+        if not each.skipped
+        for kind in [*([REBOOT_KIND] if terms.interrupt and workflow.target.has_node else []), *terms.writing_kinds]
+    ]
+    command_ids = await planned.hold(
+        context, transaction, [each for _, each in wanted], batch_id=rollout.rollout_id, asked_by=rollout.created_by
+    )
+    held: dict[str, dict[str, str]] = {}
+    for (name, command), command_id in zip(wanted, command_ids, strict=True):
+        held.setdefault(name, {})[command.kind] = command_id
+    return held
+
+
+async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[MachineWorkflow]) -> list[EndedNode]:
+    """Return the end of each workflow whose machine must be left alone after all."""
+    present = {each.name: each for each in await machines.named(queries, names=[each.name for each in workflows])}
+    in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))
+    node_ids = [workflow.target.node_id for workflow in workflows]
+    hosting = await machines.hosting(queries, node_ids=node_ids) if terms.writing_kinds else set()
+    held_ids = [command_id for workflow in workflows for command_id in workflow.target.held.values()]
+    spent = {
+        command.command_id
+        for command in await commands.states(queries, command_ids=held_ids)
+        if command.state is not CommandState.PENDING
+    }
+    ended = []
+    for workflow in workflows:
+        machine, state = present.get(workflow.name), WorkflowState.FAILED
+        if workflow.superseded_by:
+            state, reason, message = WorkflowState.CANCELLED, SUPERSEDED, workflow.superseded_by
+        elif machine is None or machine.ramdisk_id != workflow.target.ramdisk_id:
+            state, reason, message = WorkflowState.CANCELLED, "machine-removed", "it was removed, or has new addresses"
+        elif machine.hardware is None and terms.writing_kinds:
+            reason, message = "not-inspected", f"run `better-compute machines inspect {workflow.name}` first"
+        elif workflow.name in in_use:
+            reason, message = IN_USE, f"{in_use[workflow.name]}: --interrupt takes it down"
+        elif workflow.target.node_id in hosting:
+            reason = "has-instances"
+            message = f"its node has instances or bookings by now: `better-compute capacity drain {workflow.name}`"
+        elif taken := await _name_taken(queries, machine):
+            reason, message = taken.reason, taken.message
+        elif not spent.isdisjoint(workflow.target.held.values()):
+            reason, message = "cancelled", "a command that approvers have signed was cancelled: begin again"
+        else:
+            continue
+        ended.append(EndedNode(workflow_id=workflow.workflow_id, state=state, reason=reason, message=message))
+    return ended
+
+
+async def _name_taken(queries: Queries, machine: Machine) -> Refused | None:
+    inspections = {} if machine.hardware is None else {machine.name: machine.hardware}
+    try:
+        await occupants.check_names(queries, [machine], inspections=inspections)
+    except Refused as refused:
+        return refused
+    return None
+
+
+def _matches(labels: Mapping[str, str], requirements: Sequence[Requirement]) -> bool:
+    return all(
+        (each.key in labels and (each.values is None or labels[each.key] in each.values)) != each.negated
+        for each in requirements
+    )

@@ -1,0 +1,121 @@
+"""The terms of a rollout on machines, and the commands that follow from them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Final, Self
+
+from bettercompute.metal import hardware
+from bettercompute.metal.steps import REBOOTS_MAX, Order
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import HOUR_MS, IMAGE_KIND, KINDS, LEAVE_KIND, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.limits import MAX_TIMEOUT_MS
+from bettercompute.rollouts.workflows import WorkflowType
+from bettercompute.services.commands.planned import PlannedCommand
+from bettercompute.store import rollouts
+from bettercompute.store.database import Queries
+from bettercompute.store.machine_workflows import MachineWorkflow
+from bettercompute.store.machines import Machine
+
+__all__ = ["REBOOT_KIND", "Terms"]
+
+REBOOT_KIND: Final = "node.reboot"
+_WIPE_MS_PER_TB: Final = 3 * HOUR_MS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Terms:
+    """What is the same for all machines of a rollout. It is stored as the rollout's payload."""
+
+    action: str
+    ramdisk_file: Mapping[str, str]
+    """`url`, `sha256` and `format`, as they were when the rollout began."""
+    image: str = ""
+    image_file: Mapping[str, str] | None = None
+    wipe_level: str = ""
+    ssh_keys: Sequence[str] = ()
+    user_data_ref: str = ""
+    kexec: bool = False
+    stay: bool = False
+    interrupt: bool = False
+
+    @classmethod
+    async def of(cls, queries: Queries, rollout_id: str) -> Self:
+        """Return the terms of a stored rollout."""
+        payload, _ = await rollouts.payload_and_spec(queries, rollout_id=rollout_id)
+        return cls(**{each.name: payload[each.name] for each in fields(cls) if each.name in payload})
+
+    @property
+    def payload(self) -> dict[str, Any]:
+        """Return them as they are stored."""
+        return asdict(self)
+
+    @property
+    def writing_kinds(self) -> list[str]:
+        """Return the kinds that write to each machine's disks, in their order."""
+        return [kind for kind, wanted in ((WIPE_KIND, self.wipe_level), (IMAGE_KIND, self.image)) if wanted]
+
+    def order(self, workflow: MachineWorkflow) -> Order:
+        """Return what the steps need to know of one machine."""
+        target = workflow.target
+        return Order(
+            action=WorkflowType(self.action),
+            name=workflow.name,
+            agent_id=workflow.agent_id,
+            interrupt=self.interrupt,
+            stay=self.stay,
+            wipe_ms=_wipe_ms(workflow) if self.wipe_level else 0,
+            all_disks=target.all_disks,
+            disk_bytes=min((disk["size_bytes"] for disk in target.disks), default=0),
+            mirror=bool(self.image) and len(target.disks) > 1,
+            held=bool(target.held),
+            reboots_max=int(REBOOT_KIND in target.held) if target.held else REBOOTS_MAX,
+        )
+
+    def prepare(self, agent_id: str) -> PlannedCommand:
+        """Return the command that has a site agent fetch the files."""
+        payload = messages.site.BootPrepareRamdiskPayload(
+            ramdisk=_source(self.ramdisk_file), image=_source(self.image_file) if self.image_file else None
+        )
+        return PlannedCommand(node_id=agent_id, kind=PREPARE_KIND, payload=payload)
+
+    def destructive(self, kind: str, workflow: MachineWorkflow, machine: Machine) -> PlannedCommand:
+        """Return the reboot, the wipe or the writing of one machine."""
+        target = workflow.target
+        if kind == REBOOT_KIND:
+            reboot = messages.NodeRebootPayload(reason=f"{self.action} of machine {workflow.name}")
+            return PlannedCommand(node_id=target.node_id, kind=kind, payload=reboot)
+        assert machine.hardware is not None, "only an inspected machine is written"
+        guard = hardware.guard_of(machine.hardware, workflow_id=workflow.workflow_id, mac_address=target.mac_address)
+        disks = [messages.DiskTarget(**disk) for disk in target.disks]
+        if kind == WIPE_KIND:
+            wipe = messages.DiskWipePayload(machine=guard, disks=disks, level=f"WIPE_LEVEL_{self.wipe_level.upper()}")
+            return PlannedCommand(node_id=target.ramdisk_id, kind=kind, payload=wipe, timeout_ms=_wipe_ms(workflow))
+        assert self.image_file is not None, "a deployment has an image"
+        write = messages.DeployImagePayload(
+            machine=guard,
+            disks=disks,
+            image_sha256=bytes.fromhex(self.image_file["sha256"]),
+            hostname=workflow.name,
+            ssh_keys=self.ssh_keys,
+            network_config=workflow.network_config,
+            user_data_ref=self.user_data_ref,
+            with_bcd=True,
+        )
+        return PlannedCommand(node_id=target.ramdisk_id, kind=kind, payload=write)
+
+    def leave(self, workflow: MachineWorkflow, *, booted_by: str, into_image: bool) -> PlannedCommand:
+        """Return the command that ends the ramdisk which the workflow `booted_by` has booted."""
+        method = messages.LEAVE_METHOD_KEXEC if self.kexec and into_image else messages.LEAVE_METHOD_FIRMWARE
+        payload = messages.BootKexecPayload(method=method, workflow_id=booted_by)
+        return PlannedCommand(node_id=workflow.target.ramdisk_id, kind=LEAVE_KIND, payload=payload)
+
+
+def _source(file: Mapping[str, str]) -> messages.site.ImageSource:
+    return messages.site.ImageSource(url=file["url"], sha256=bytes.fromhex(file["sha256"]), format=file["format"])
+
+
+def _wipe_ms(workflow: MachineWorkflow) -> int:
+    largest_bytes: int = max(disk["size_bytes"] for disk in workflow.target.disks)
+    return min(KINDS[WIPE_KIND].timeout_ms + _WIPE_MS_PER_TB * largest_bytes // 10**12, MAX_TIMEOUT_MS)

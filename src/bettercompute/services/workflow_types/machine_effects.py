@@ -1,0 +1,232 @@
+"""Carry out what `metal.steps` has decided for one machine, in the transaction that stores the step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, assert_never
+
+from google.protobuf.message import DecodeError
+
+from bettercompute.errors import Refused
+from bettercompute.metal.steps import Effect
+from bettercompute.pki import attestation, certificates
+from bettercompute.pki.identity import ROLE_NODE
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import HOUR_MS, IMAGE_KIND, MINUTE_MS, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.workflows import SENT_WITHIN_MS
+from bettercompute.services import nodes
+from bettercompute.services.attestors import provisioned
+from bettercompute.services.commands import planned
+from bettercompute.services.commands.planned import PlannedCommand
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms
+from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
+from bettercompute.store import approvers, commands, erasures, machine_workflows, machines, tokens
+from bettercompute.store import certificates as stored_certificates
+from bettercompute.store.database import Transaction
+from bettercompute.store.machine_workflows import RunningMachine
+from bettercompute.store.machines import Machine, MachineState
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["Effects", "booted_by"]
+
+_BOOT_CAPABILITY: Final = "boot."
+# A ramdisk that restarts before it has taken its command is back within this time.
+_WRITE_SENT_WITHIN_MS: Final = 20 * MINUTE_MS
+# Longer than the step `start`, so that a system joins after all once a person has mended its boot order or its cable.
+_CREDENTIAL_MS: Final = 7 * 24 * HOUR_MS
+_SHA256_BYTES: Final = 32
+
+
+def booted_by(machine: RunningMachine) -> str:
+    """Return the workflow that has booted the machine's ramdisk."""
+    names = (name for name in machine.capabilities or () if name.startswith(_BOOT_CAPABILITY))
+    return next(names, "").removeprefix(_BOOT_CAPABILITY)
+
+
+@dataclass(slots=True)
+class Effects:
+    """The effects of one step of one machine, and what they leave to be stored with it."""
+
+    context: ServiceContext
+    transaction: Transaction
+    rollout: StoredRollout
+    terms: Terms
+    running: RunningMachine
+    found: messages.NodeInventory | None
+    """The inventory of the workflow's ramdisk, in the step `boot`."""
+    command_id: str | None = field(init=False)
+    data: dict[str, Any] = field(init=False, default_factory=dict)
+    remark: str = field(init=False, default="")
+    """What the operator must know although the workflow has succeeded."""
+
+    def __post_init__(self) -> None:
+        self.command_id = self.running.command_id
+
+    async def apply(self, effects: Sequence[Effect]) -> None:
+        """Carry out effects in their order. Raises `Refused` if a command or a token cannot be made."""
+        for effect in effects:
+            await self._apply(effect)
+
+    async def cancel_open_commands(self) -> None:
+        """Cancel all that an ending workflow could still send."""
+        await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
+
+    async def _apply(self, effect: Effect) -> None:
+        workflow, progress = self.running.workflow, self.running.progress
+        match effect:
+            case Effect.CANCEL_COMMAND:
+                await self._cancel(self._own_command())
+            case Effect.REBOOT_NODE:
+                await self._send_or_release(REBOOT_KIND, within_ms=SENT_WITHIN_MS)
+            case Effect.WIPE:
+                await self._send_or_release(WIPE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
+            case Effect.WRITE:
+                await self._send_or_release(IMAGE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
+            case Effect.RESTART_RAMDISK | Effect.LEAVE_RAMDISK:
+                into_image = effect is Effect.LEAVE_RAMDISK and progress.written
+                leave = self.terms.leave(workflow, booted_by=booted_by(self.running), into_image=into_image)
+                await self._send(leave, within_ms=SENT_WITHIN_MS if effect is Effect.RESTART_RAMDISK else HOUR_MS)
+            case Effect.ACCEPT_HARDWARE:
+                await self._accept_hardware()
+            case Effect.RECORD_ERASURE:
+                await self._record_erasure()
+            case Effect.ADMIT_SYSTEM:
+                await self._admit_system()
+            case Effect.MARK_WIPED:
+                await machine_workflows.revoke_credentials(self.transaction, name=workflow.name, revoked_by=ACTOR)
+                await self._set_state(MachineState.WIPED)
+            case Effect.MARK_FAILED:
+                await self._set_state(MachineState.FAILED)
+            case Effect.FORGET_NODE:
+                await self._forget_node()
+            case _:
+                assert_never(effect)
+
+    def _own_command(self) -> list[str]:
+        """Return the last command, unless other machines wait for it too."""
+        shared = self.running.command_kind == PREPARE_KIND
+        return [] if shared or self.running.command_id is None else [self.running.command_id]
+
+    async def _cancel(self, command_ids: Sequence[str]) -> None:
+        why = f"the {self.terms.action} of machine {self.running.workflow.name} no longer needs it"
+        await cancel_commands(self.context, self.transaction, sorted(set(command_ids)), asked_by=ACTOR, why=why)
+
+    async def _send_or_release(self, kind: str, *, within_ms: int) -> None:
+        workflow = self.running.workflow
+        if (held_id := workflow.target.held.get(kind)) is not None:
+            await approvers.release_step(self.transaction, batch_id=self.rollout.rollout_id, command_ids=[held_id])
+            self.command_id = held_id
+            return
+        [whole] = (await machine_workflows.get(self.transaction, workflow_ids=[workflow.workflow_id])).values()
+        await self._send(self.terms.destructive(kind, whole, await self._machine()), within_ms=within_ms)
+
+    async def _send(self, command: PlannedCommand, *, within_ms: int) -> None:
+        self.command_id = await planned.send(
+            self.context, self.transaction, command, asked_by=self.rollout.created_by, not_after_in_ms=within_ms
+        )
+
+    async def _machine(self) -> Machine:
+        machine = await machines.get(self.transaction, name=self.running.workflow.name)
+        if machine is None:
+            raise refuse(Reason.NOT_FOUND, "the machine was removed")
+        return machine
+
+    async def _set_state(self, state: MachineState, *, image: str = "") -> None:
+        if not self.running.removed:  # another machine may have its name by now
+            await machines.set_state(self.transaction, name=self.running.workflow.name, state=state, image=image)
+
+    async def _accept_hardware(self) -> None:
+        assert self.found is not None, "the step has compared it"
+        machine = await self._machine()
+        await machines.set_hardware(self.transaction, name=machine.name, hardware=self.found)
+        if machine.state is MachineState.NEW:
+            await self._set_state(MachineState.INSPECTED)
+
+    async def _signed_result(self) -> commands.SignedBody:
+        assert self.running.command_id is not None, "the step has verified its result"
+        signed = await commands.signed_body(self.transaction, command_id=self.running.command_id)
+        assert signed is not None, "the step has verified its result"
+        return signed
+
+    async def _record_erasure(self) -> None:
+        signed, command_id = await self._signed_result(), self.running.command_id or ""
+        command = await commands.get(self.transaction, command_id=command_id)
+        assert command is not None, "the step has verified its result"
+        signature = messages.Signature.FromString(signed.update_signature or b"")
+        update = messages.CommandUpdate(
+            command_id=command_id, state=messages.COMMAND_STATE_SUCCEEDED, result=signed.result, signature=signature
+        )
+        signers = (
+            certificates.chain_from_pem(certificate.chain)[0]
+            for certificate in await stored_certificates.of_node(self.transaction, node_id=signed.node_id)
+            if signature.kid in map(certificates.spki_sha256, attestation.public_keys([certificate.chain]))
+        )
+        erasure = erasures.Erasure(
+            command_id=command_id,
+            machine=self.running.workflow.name,
+            ramdisk_id=signed.node_id,
+            asked_by=self.rollout.created_by,
+            started_at_ms=command.started_at_ms or self.running.progress.since_ms,
+            ended_at_ms=command.finished_at_ms or self.rollout.now_ms,
+            signed_update=update.SerializeToString(),
+            certificate=next(signers, b""),
+        )
+        await erasures.add(self.transaction, erasure)
+
+    async def _admit_system(self) -> None:
+        """Let the written system join once, under the machine's name and from its hardware."""
+        machine = await self._machine()
+        try:
+            digest = messages.DeployImageResult.FromString(
+                (await self._signed_result()).result or b""
+            ).credential_sha256
+        except DecodeError:
+            digest = b""
+        if len(digest) != _SHA256_BYTES or await machine_workflows.is_credential(self.transaction, digest):
+            raise refuse(Reason.BAD_REQUEST, "the ramdisk has drawn no new credential: build the ramdisk again")
+        assert machine.hardware is not None, "only an inspected machine is written"
+        system = machine.hardware.system
+        claims = {"dmi_uuid": system.uuid, "serial": system.serial, "mac_addresses": [machine.mac_address]}
+        token = tokens.NewToken(
+            token_id=self.context.world.ids.uuid7(),
+            secret_sha256=digest,
+            site=machine.site,
+            role=ROLE_NODE,
+            created_by=self.rollout.created_by,
+            lifetime_ms=_CREDENTIAL_MS,
+            node_id=machine.name,
+            attestor=provisioned.NAME,
+            machine={name: value for name, value in claims.items() if value},
+            labels=machine.labels,
+        )
+        await machine_workflows.revoke_credentials(self.transaction, name=machine.name, revoked_by=ACTOR)
+        await tokens.create(self.transaction, token)
+        await self.context.record(
+            self.transaction,
+            actor=self.rollout.created_by,
+            action="token.create",
+            target=f"token/{token.token_id}",
+            why=f"deployment of machine {machine.name}",
+        )
+        self.data["token_id"] = token.token_id
+        await self._set_state(MachineState.DEPLOYED, image=self.terms.image)
+
+    async def _forget_node(self) -> None:
+        target = self.running.workflow.target
+        if not target.has_node:
+            return
+        try:
+            await nodes.forget_in(
+                self.context,
+                self.transaction,
+                node_id=target.node_id,
+                forgotten_by=self.rollout.created_by,
+                reason=f"all disks of machine {self.running.workflow.name} were wiped",
+                wiped=True,
+            )
+        except Refused as refused:
+            if refused.reason != Reason.NOT_FOUND:
+                self.remark = f"its old node was not forgotten: {refused.message}"

@@ -1,0 +1,281 @@
+"""Take the next step for the running machines of a rollout: read what is seen, ask `metal.steps`, store the answer.
+
+Progress, commands, tokens and leases commit together under the rollout's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.errors import Refused
+from bettercompute.metal import hardware, leases, steps
+from bettercompute.metal.leases import LEASED_STEPS, AgentReport
+from bettercompute.metal.steps import Decision, Effect, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
+from bettercompute.pki.attestation import Attestation
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.pace import RolloutState
+from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
+from bettercompute.services import site_section
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.workflow_types.machine_commands import Terms
+from bettercompute.services.workflow_types.machine_effects import Effects, booted_by
+from bettercompute.services.workflow_types.work import cancel_commands
+from bettercompute.store import inventory, machine_workflows, machines, rollouts, specs
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machine_workflows import Change, RunningMachine
+from bettercompute.store.machines import Machine
+from bettercompute.store.rollouts import EndedNode, StoredRollout
+from bettercompute.text.quoting import printable, shown
+
+__all__ = ["StepsTaken", "cancel_machine", "take"]
+
+# A step holds the rollout's lock, and an inventory may be megabytes in size.
+_CHANGES_MAX: Final = 25
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepsTaken:
+    """What the controller must know after a step."""
+
+    changed: bool = False
+    """Another step may follow at once."""
+    due: bool = False
+    """Something that wakes no controller should come within moments."""
+
+
+async def take(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> StepsTaken:
+    """Take a step for each running machine of a locked rollout."""
+    running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
+    cancelled_by = rollout.message.removeprefix("cancelled by ") if rollout.state == RolloutState.CANCELLED else ""
+    return await _take(context, transaction, rollout, running, cancelled_by=cancelled_by) if running else StepsTaken()
+
+
+async def cancel_machine(context: ServiceContext, *, name: str, asked_by: str) -> None:
+    """Take a machine out of its rollout, and let it boot as before. Refuses once writing has begun."""
+
+    async def work(transaction: Transaction) -> None:
+        latest = (await machine_workflows.latest(transaction, names=[name])).get(name)
+        rollout = None if latest is None else await rollouts.lock_waiting(transaction, rollout_id=latest.rollout_id)
+        found = rollout and await rollouts.work_on(transaction, rollout_id=rollout.rollout_id, node_id=name)
+        if rollout is None or not found or found[1] not in {WorkflowState.WAITING, WorkflowState.RUNNING}:
+            raise refuse(Reason.CONFLICT, f"machine {shown(name)} has no work to cancel")
+        if found[1] == WorkflowState.WAITING:
+            await _cancel_waiting(context, transaction, rollout, workflow_id=found[0], asked_by=asked_by)
+        else:
+            await _cancel_running(context, transaction, rollout, name=name, asked_by=asked_by)
+        details = {"rollout_id": rollout.rollout_id}
+        await context.record(
+            transaction, actor=asked_by, action="machine.cancel", target=f"machine/{name}", details=details
+        )
+
+    await context.database.retrying(work)
+
+
+async def _cancel_waiting(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, workflow_id: str, asked_by: str
+) -> None:
+    message = f"cancelled by {asked_by}"
+    ended = EndedNode(workflow_id=workflow_id, state=WorkflowState.CANCELLED, reason="cancelled", message=message)
+    await rollouts.end_workflows(transaction, rollout, [ended])
+    workflow = (await machine_workflows.get(transaction, workflow_ids=[workflow_id]))[workflow_id]
+    await cancel_commands(context, transaction, list(workflow.target.held.values()), asked_by=asked_by, why=message)
+    await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+
+
+async def _cancel_running(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, name: str, asked_by: str
+) -> None:
+    running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
+    [machine] = [each for each in running if each.workflow.name == name]
+    progress = machine.progress
+    if steps.may_cancel(progress):
+        await _take(context, transaction, rollout, [machine], cancelled_by=asked_by)
+    elif not progress.cancelled_by:
+        why = "is on its way out of the ramdisk" if progress.step is Step.START else "has begun to write its disks"
+        raise refuse(Reason.CONFLICT, f"machine {name} {why}, so it is too late to cancel: wait until it has ended")
+
+
+async def _take(
+    context: ServiceContext,
+    transaction: Transaction,
+    rollout: StoredRollout,
+    running: Sequence[RunningMachine],
+    *,
+    cancelled_by: str,
+) -> StepsTaken:
+    terms = await Terms.of(transaction, rollout.rollout_id)
+    agents = await machine_workflows.agents(transaction, agent_ids=sorted({each.workflow.agent_id for each in running}))
+    reports = {agent_id: AgentReport(each.report, connected=each.connected) for agent_id, each in agents.items()}
+    changes: list[Change] = []
+    ended: list[EndedNode] = []
+    leases_changed: set[str] = set()
+    due = False
+    for machine in running:
+        if len(changes) + len(ended) == _CHANGES_MAX:
+            break
+        workflow, order = machine.workflow, terms.order(machine.workflow)
+        report = reports.get(workflow.agent_id)
+        found = await _inventory_of_boot(transaction, machine)
+        seen = Seen(
+            now_ms=rollout.now_ms,
+            agent=None if report is None else report.about(workflow.workflow_id),
+            system=_system(machine),
+            command=_command(machine),
+            findings=None if found is None else _findings(await machines.get(transaction, name=workflow.name), found),
+            joined=machine.joined,
+            root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
+            old_node_connected=machine.old_node_connected,
+            cancelled_by=cancelled_by,
+            void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
+        )
+        decision = steps.next_step(order, machine.progress, seen)
+        if isinstance(decision, Wait):
+            due |= decision.due
+            if decision.message != machine.message:
+                changes.append(
+                    Change(
+                        workflow_id=workflow.workflow_id,
+                        data={},
+                        command_id=machine.command_id,
+                        message=decision.message,
+                    )
+                )
+            continue
+        effects = Effects(context, transaction, rollout, terms, machine, found)
+        decision = await _carry_out(effects, machine, decision)
+        if isinstance(decision, End):
+            message = decision.message or effects.remark
+            ended.append(
+                EndedNode(
+                    workflow_id=workflow.workflow_id, state=decision.state, reason=decision.reason, message=message
+                )
+            )
+        else:
+            deadline_ms = steps.deadline_ms(order, decision.progress)
+            data = machine_workflows.progress_data(decision.progress, deadline_ms=deadline_ms) | effects.data
+            changes.append(Change(workflow_id=workflow.workflow_id, data=data, command_id=effects.command_id))
+        if _changes_lease(machine, decision):
+            leases_changed.add(workflow.agent_id)
+    await machine_workflows.update(transaction, rollout, changes)
+    await rollouts.end_workflows(transaction, rollout, ended)
+    for agent_id in sorted(leases_changed):
+        await _publish_leases(context, transaction, agent_id)
+    if changes or ended:
+        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+    return StepsTaken(changed=bool(changes or ended), due=due)
+
+
+async def _carry_out(effects: Effects, machine: RunningMachine, decision: GoTo | End) -> GoTo | End:
+    """Return the decision after its effects, or the failure that takes its place if a command cannot be made."""
+    try:
+        await effects.apply(decision.effects)
+    except Refused as refused:  # for example, the ramdisk was forgotten. The other machines go on.
+        half_written = (
+            isinstance(decision, GoTo) and decision.progress.written and machine.progress.step in LEASED_STEPS
+        )
+        decision = End(WorkflowState.FAILED, "refused", refused.message, (Effect.MARK_FAILED,) if half_written else ())
+        await effects.apply(decision.effects)
+    if isinstance(decision, End):
+        await effects.cancel_open_commands()
+    return decision
+
+
+def _changes_lease(machine: RunningMachine, decision: Decision) -> bool:
+    before, after = machine.progress.step, decision.progress.step if isinstance(decision, GoTo) else None
+    return before is not after and (before in LEASED_STEPS or after in LEASED_STEPS)
+
+
+async def _publish_leases(context: ServiceContext, transaction: Transaction, agent_id: str) -> None:
+    locked = await specs.lock(transaction, node_id=agent_id)
+    if locked is None:
+        return
+    # The next generation leaps past the agent's, and with it goes the only sign of the restore.
+    if machine_workflows.was_restored(locked.generations):
+        await machine_workflows.supersede_after_restore(transaction, agent_id=agent_id)
+    section = leases.section_of(await machine_workflows.leases(transaction, agent_id=agent_id))
+    await site_section.publish(context, transaction, locked, section, agent_id=agent_id)
+
+
+def _void(machine: RunningMachine, *, restored: bool) -> tuple[str, str] | None:
+    if restored or machine.workflow.superseded_by:
+        return SUPERSEDED, machine.workflow.superseded_by or machine_workflows.RESTORED
+    return ("machine-removed", "it was removed, or has new addresses") if machine.removed else None
+
+
+def _system(machine: RunningMachine) -> System | None:
+    if not machine.system_connected:
+        return None
+    kind = SystemKind.NODE
+    if machine.system_id == machine.workflow.target.ramdisk_id:
+        own = booted_by(machine) == machine.workflow.workflow_id
+        kind = SystemKind.OWN_RAMDISK if own else SystemKind.OTHER_RAMDISK
+    return System(kind=kind, boot_id=machine.boot_id or "")
+
+
+def _command(machine: RunningMachine) -> steps.Command | None:
+    if machine.command_state is None:
+        return None
+    try:
+        image_bytes = messages.site.BootPrepareRamdiskResult.FromString(machine.prepare_result or b"").image_bytes
+    except DecodeError:
+        image_bytes = 0
+    return steps.Command(
+        state=CommandState(machine.command_state),
+        reason=machine.command_reason or "",
+        message=machine.command_message or "",
+        sent=machine.command_sent,
+        attestation=Attestation(machine.attestation or Attestation.NONE),
+        image_bytes=image_bytes,
+    )
+
+
+async def _inventory_of_boot(queries: Queries, machine: RunningMachine) -> messages.NodeInventory | None:
+    """Return the hardware that the workflow's ramdisk has found, while the step `boot` waits for it."""
+    system = _system(machine)
+    if machine.progress.step is not Step.BOOT or system is None or system.kind is not SystemKind.OWN_RAMDISK:
+        return None
+    return await _current_inventory(queries, machine.workflow.target.ramdisk_id, hardware.SECTIONS)
+
+
+async def _current_inventory(queries: Queries, node_id: str, sections: Sequence[str]) -> messages.NodeInventory | None:
+    """Return these sections once all are those of the node's session. Each Hello replaces the hashes of the last."""
+    stored: Mapping[str, inventory.StoredSection] = (
+        await inventory.read(queries, node_ids=[node_id], sections=sections)
+    ).get(node_id, {})
+    if not all(name in stored and stored[name].agrees for name in sections):
+        return None
+    found = messages.NodeInventory()
+    try:
+        for name in sections:
+            getattr(found, name).ParseFromString(stored[name].body)
+    except DecodeError:
+        return None
+    return found
+
+
+def _findings(machine: Machine | None, found: messages.NodeInventory) -> Findings | None:
+    if machine is None:
+        return None
+    # Suppliers list the serial of the system, of its chassis or of its board.
+    system = found.system
+    serials = {each.strip().lower() for each in (system.serial, system.chassis_serial, system.board_serial)}
+    other = machine.serial and system.serial and machine.serial.strip().lower() not in serials
+    return Findings(
+        differences=() if machine.hardware is None else tuple(hardware.differences(machine.hardware, found)),
+        other_serial=printable(system.serial) if other else "",
+    )
+
+
+async def _root_on_array(queries: Queries, node_id: str) -> bool | None:
+    """Return False if the node has mounted its root from one disk, which leaves the other disk behind."""
+    found = await _current_inventory(queries, node_id, ["disks"])
+    if found is None:
+        return None
+    plain = tuple(f"/dev/{disk.name}" for disk in found.disks.disks if not disk.name.startswith(("md", "dm-")))
+    return not any(mount.mount_point == "/" and mount.source.startswith(plain) for mount in found.disks.mounts)

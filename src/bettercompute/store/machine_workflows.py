@@ -1,0 +1,288 @@
+"""The workflows that inspect, deploy and wipe machines: what `workflows.data` holds for them, and what a step reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, Final, TypeVar
+
+from bettercompute.delivery.desired_state import NodeGenerations, overtaken_by
+from bettercompute.metal.leases import LEASED_STEPS, Lease
+from bettercompute.metal.steps import Progress, Step
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import PREPARE_KIND
+from bettercompute.store import json_columns
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = [
+    "RESTORED",
+    "Change",
+    "LatestWorkflow",
+    "MachineWorkflow",
+    "RunningMachine",
+    "SiteAgent",
+    "Target",
+    "agents",
+    "get",
+    "is_credential",
+    "latest",
+    "leases",
+    "new_data",
+    "progress_data",
+    "progress_in",
+    "revoke_credentials",
+    "running",
+    "supersede",
+    "supersede_after_restore",
+    "update",
+    "was_restored",
+]
+
+RESTORED: Final = (
+    "the database was restored from a backup, and the machine may be in use by now: look at it, and begin again"
+)
+
+_Record = TypeVar("_Record", "Target", Progress)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Target:
+    """The machine and its disks, as they were when the rollout began."""
+
+    mac_address: str
+    ramdisk_id: str
+    node_id: str
+    """The node that the machine runs, or would. It may have joined by hand, under another name than the machine's."""
+    has_node: bool = False
+    disks: Sequence[Mapping[str, Any]] = ()
+    """The fields of each `DiskTarget`."""
+    all_disks: bool = False
+    held: Mapping[str, str] = field(default_factory=dict)
+    """The commands that approvers sign, by kind."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineWorkflow:
+    """The work on one machine."""
+
+    workflow_id: str
+    name: str
+    agent_id: str
+    target: Target
+    network_config: str = ""
+    """Left out of `running`, because it may be large."""
+    superseded_by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunningMachine:
+    """A running workflow, with its command and with the machine's nodes."""
+
+    workflow: MachineWorkflow
+    progress: Progress
+    message: str
+    command_id: str | None
+    command_kind: str | None
+    command_state: int | None
+    command_reason: str | None
+    command_message: str | None
+    command_sent: bool
+    attestation: str | None
+    prepare_result: bytes | None
+    removed: bool
+    """No machine has its name and hardware address any more."""
+    system_id: str | None
+    """Its ramdisk or its node, whichever has connected last. The session of the other may not have timed out yet."""
+    system_connected: bool | None
+    boot_id: str | None
+    capabilities: Sequence[str] | None
+    old_node_connected: bool
+    joined: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteAgent:
+    """A site agent with its last report."""
+
+    connected: bool
+    report: messages.StatusReport
+    restored: bool
+    """It knows of leases that the database does not."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Change:
+    """What a step stores of a workflow that goes on."""
+
+    workflow_id: str
+    data: Mapping[str, Any]
+    """These keys are replaced."""
+    command_id: str | None
+    message: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LatestWorkflow:
+    """What was last done with a machine, or is being done."""
+
+    workflow_id: str
+    rollout_id: str
+    type: str
+    state: str
+    step: str
+    """The step in which it is or has ended. Empty: it has not started."""
+    step_started_at_ms: int | None
+    boots: int
+    boot_step: str
+    reason: str
+    message: str
+    disks: Sequence[str]
+    """Their serials, or the WWNs of those without one."""
+    differences: Sequence[str]
+
+
+def new_data(
+    target: Target, *, network_config: str, ramdisk_sha256: bytes, image_sha256: bytes, stay: bool
+) -> dict[str, Any]:
+    """Return `data` for a new workflow."""
+    lease = {"ramdisk_sha256": ramdisk_sha256.hex(), "image_sha256": image_sha256.hex(), "stay": stay}
+    return {"target": asdict(target), "network_config": network_config, "lease": lease}
+
+
+def progress_data(progress: Progress, *, deadline_ms: int) -> dict[str, Any]:
+    """Return the keys of `data` that a step changes."""
+    return {"progress": asdict(progress), "deadline_ms": deadline_ms}
+
+
+def progress_in(stored: Mapping[str, Any] | None) -> Progress | None:
+    """Return the progress that a workflow has stored. None: it has not started."""
+    if not stored:
+        return None
+    return _known(Progress, {**stored, "step": Step(stored["step"]), "differences": tuple(stored["differences"])})
+
+
+async def get(queries: Queries, *, workflow_ids: Sequence[str]) -> dict[str, MachineWorkflow]:
+    """Return these workflows by id."""
+    rows = await queries.fetch("machine_workflows.orders", workflow_ids=list(workflow_ids))
+    return {row["workflow_id"]: _workflow(dict(row), json_columns.decode(row["data"])) for row in rows}
+
+
+async def running(transaction: Transaction, *, rollout_id: str) -> list[RunningMachine]:
+    """Return the running workflows of a locked rollout, by machine."""
+    found = []
+    for row in await transaction.fetch("machine_workflows.running", rollout_id=rollout_id, prepare_kind=PREPARE_KIND):
+        columns, data = dict(row), json_columns.decode(row["data"])
+        columns |= {"workflow": _workflow(columns, data), "progress": progress_in(data["progress"])}
+        found.append(RunningMachine(**{name: columns[name] for name in RunningMachine.__dataclass_fields__}))
+    return found
+
+
+async def agents(queries: Queries, *, agent_ids: Sequence[str]) -> dict[str, SiteAgent]:
+    """Return those of these site agents that exist."""
+    return {
+        row["node_id"]: SiteAgent(
+            connected=row["connected"],
+            report=messages.StatusReport.FromString(row["report"] or b""),
+            restored=was_restored(
+                NodeGenerations(
+                    generation=row["spec_generation"],
+                    observed_generation=row["observed_generation"],
+                    applied_generation=row["applied_generation"],
+                )
+            ),
+        )
+        for row in await queries.fetch("machine_workflows.agents", agent_ids=list(agent_ids))
+    }
+
+
+def was_restored(agent: NodeGenerations) -> bool:
+    """Return whether a site agent has had specs that the database has lost. A forgotten agent begins at 0 again."""
+    return agent.generation > 0 and overtaken_by(agent) is not None
+
+
+async def update(transaction: Transaction, rollout: StoredRollout, changes: Sequence[Change]) -> None:
+    """Store the steps that workflows of a locked rollout have taken."""
+    if changes:
+        await transaction.execute(
+            "machine_workflows.update",
+            workflow_ids=[change.workflow_id for change in changes],
+            datas=[json_columns.encode(change.data) for change in changes],
+            command_ids=[change.command_id for change in changes],
+            messages=[change.message for change in changes],
+            revision=rollout.revision + 1,
+        )
+
+
+async def leases(transaction: Transaction, *, agent_id: str) -> list[Lease]:
+    """Return the leases that an agent must have. The caller has locked its spec."""
+    found = []
+    for row in await transaction.fetch("machine_workflows.leases", agent_id=agent_id, steps=list(LEASED_STEPS)):
+        files = json_columns.decode(row["lease"])
+        found.append(
+            Lease(
+                workflow_id=row["workflow_id"],
+                mac_address=row["mac_address"],
+                not_after_ms=row["not_after_ms"],
+                ramdisk_sha256=bytes.fromhex(files["ramdisk_sha256"]),
+                image_sha256=bytes.fromhex(files["image_sha256"]),
+                stay=files["stay"],
+            )
+        )
+    return found
+
+
+async def supersede(transaction: Transaction, *, names: Sequence[str], types: Sequence[str], message: str) -> None:
+    """Keep older workflows of these types from being retried on these machines."""
+    await transaction.execute(
+        "machine_workflows.supersede", names=list(names), types=list(types), superseded_by=message
+    )
+
+
+async def supersede_after_restore(transaction: Transaction, *, agent_id: str) -> None:
+    """Void the unfinished workflows of an agent that is ahead of the database. They may have been done long ago."""
+    await transaction.execute("machine_workflows.supersede_agent", agent_id=agent_id, superseded_by=RESTORED)
+
+
+async def latest(queries: Queries, *, names: Sequence[str]) -> dict[str, LatestWorkflow]:
+    """Return the latest workflow of each of these machines that has one."""
+    found = {}
+    for row in await queries.fetch("machine_workflows.latest", names=list(names)):
+        data = json_columns.decode(row["data"])
+        progress = None if row["state"] == "waiting" else progress_in(data.get("progress"))
+        found[row["subject"]] = LatestWorkflow(
+            **{name: row[name] for name in ("workflow_id", "rollout_id", "type", "state", "reason", "message")},
+            step=progress.step if progress else "",
+            step_started_at_ms=progress.since_ms if progress else None,
+            boots=progress.boots if progress else 0,
+            boot_step=progress.boot_step if progress else "",
+            disks=[disk["serial"] or disk["wwn"] for disk in data["target"]["disks"]],
+            differences=progress.differences if progress else (),
+        )
+    return found
+
+
+async def is_credential(queries: Queries, secret_sha256: bytes) -> bool:
+    """Return whether a join token has this digest."""
+    return await queries.fetch_one("machine_workflows.is_credential", secret_sha256=secret_sha256) is not None
+
+
+async def revoke_credentials(transaction: Transaction, *, name: str, revoked_by: str) -> None:
+    """Revoke the unused credentials of a machine's earlier deployments."""
+    await transaction.execute("machine_workflows.revoke_credentials", name=name, revoked_by=revoked_by)
+
+
+def _workflow(row: Mapping[str, Any], data: Mapping[str, Any]) -> MachineWorkflow:
+    return MachineWorkflow(
+        workflow_id=row["workflow_id"],
+        name=row["subject"],
+        agent_id=row["agent_id"],
+        target=_known(Target, data["target"]),
+        network_config=data.get("network_config", ""),
+        superseded_by=row["superseded_by"],
+    )
+
+
+def _known(record: type[_Record], stored: Mapping[str, Any]) -> _Record:
+    """Return a record without the fields that a newer release has added."""
+    return record(**{each.name: stored[each.name] for each in fields(record) if each.name in stored})
