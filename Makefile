@@ -22,7 +22,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel test test-system test-long test-tpm sim check format golden proto fuzz mutation bench docs pictures lock clean
+.PHONY: help setup demo terminal wheel test test-system test-long test-tpm rack-setup test-rack sim check format golden proto fuzz mutation bench docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -69,6 +69,12 @@ test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
 
 test-tpm: $(VENV)/.dev  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root
 	VENV=$(VENV) tests/tpm/run
+
+rack-setup: $(VENV)/.dev  ## install the Debian packages of test-rack, and build its ramdisk and image; needs root
+	$(BIN)/python -m tests.rack.builds --install
+
+test-rack: $(VENV)/.dev  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
+	VENV=$(VENV) ONLY=$(ONLY) tests/rack/run
 
 sim: $(VENV)/.dev  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml
 	$(BIN)/better-compute sim run --seed $(SEED) --scenario $(SCENARIO)

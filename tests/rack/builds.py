@@ -1,0 +1,119 @@
+"""The ramdisk and the cloud image of the rack, kept below build/. Each is built again when its sources have changed.
+
+`python -m tests.rack.builds` says what this machine lacks, or builds both.
+"""
+
+import fcntl
+import hashlib
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from tests.hosts import debian
+from tests.rack import cloud_image
+from tests.rack.guest import OVMF_CODE
+
+ROOT = Path(__file__).parents[2]
+CACHE = ROOT / "build/rack"
+BUILD_RELEASE, BUILD_RAMDISK = ROOT / "packaging/build-release", ROOT / "packaging/build-ramdisk"
+
+# A program or a file of each Debian package that the rack needs.
+NEEDED = {
+    "binutils": "strip",
+    "cpio": "cpio",
+    "dnsmasq-base": "dnsmasq",
+    "e2fsprogs": "mke2fs",
+    "gdisk": "sgdisk",
+    "iproute2": "ip",
+    "ipxe-qemu": "/usr/lib/ipxe/qemu/efi-virtio.rom",
+    "mmdebstrap": "mmdebstrap",
+    "mtools": "mcopy",
+    "nftables": "nft",
+    "ovmf": OVMF_CODE,
+    "qemu-system-x86": "qemu-system-x86_64",
+    "qemu-utils": "qemu-img",
+    "seabios": "/usr/share/seabios/bios-256k.bin",
+    "zstd": "zstd",
+}
+
+
+def missing_packages():
+    return [package for package, needed in NEEDED.items() if not (shutil.which(needed) or Path("/", needed).is_file())]
+
+
+def image():
+    """Return the cloud image."""
+    return _kept("image", [Path(cloud_image.__file__), Path(debian.__file__)], cloud_image.build)
+
+
+def ramdisk():
+    """Return the archive of build-ramdisk, with the bcd of this checkout."""
+    release = _kept("release", [BUILD_RELEASE, ROOT / "requirements/runtime.lock"], _build_release)
+
+    def build(folder):
+        current = _with_current_source(release, folder)
+        return _printed_path(BUILD_RAMDISK, "--release", current, "--cache", CACHE, "--out", folder)
+
+    sources = [path for name in ("src", "packaging") for path in (ROOT / name).rglob("*")]
+    return _kept("ramdisk", [release, *(path for path in sources if path.is_file() and path.suffix != ".pyc")], build)
+
+
+def _build_release(folder):
+    return _printed_path(BUILD_RELEASE, "--out", folder)
+
+
+def _with_current_source(release, folder):
+    """Replace the source in a release. That takes seconds, and needs no registry."""
+    script, unpacked = runpy.run_path(str(BUILD_RELEASE)), folder / "release"
+    with tarfile.open(release) as archive:
+        archive.extractall(unpacked, filter="tar")
+    source = unpacked / "python" / script["LIBRARY"] / "site-packages/bettercompute"
+    shutil.rmtree(source)
+    script["copy_bcd"](to=source, version=None)
+    compile_all = ("-I", "-B", "-m", "compileall", "-q", "--invalidation-mode=checked-hash", "-s", unpacked, source)
+    script["run"](unpacked / "python/bin/python3", *compile_all)
+    script["pack"](unpacked, to=folder / "release.tar.gz")
+    return folder / "release.tar.gz"
+
+
+def _printed_path(*argv):
+    return Path(subprocess.check_output([sys.executable, *argv], text=True).strip())
+
+
+def _kept(name, sources, build):
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(sources)))
+    path = CACHE / f"{name}-{digest.hexdigest()[:16]}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not path.exists():
+            sys.stderr.write(f"building the {name}\n")
+            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+                build(Path(folder)).rename(path)
+            for old in set(CACHE.glob(f"{name}-*")) - {path}:
+                old.unlink()
+    return path
+
+
+def main():
+    if os.geteuid() != 0:
+        sys.exit("error: the rack needs root, for network namespaces and Debian's installer: run it by sudo")
+    if (packages := missing_packages()) and "--install" in sys.argv:
+        subprocess.run(["apt-get", "update"], check=True)
+        subprocess.run(["apt-get", "install", "--yes", "--no-install-recommends", *packages], check=True)
+    elif packages:
+        sys.exit(f"error: the rack needs the Debian packages {', '.join(packages)}: run `make rack-setup`")
+    image()
+    ramdisk()
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except subprocess.CalledProcessError as error:
+        sys.exit(error.returncode)  # The program has said why.
