@@ -1,5 +1,7 @@
 """The rules of a ramdisk that need no disk: where it runs, what it allows, boot entries and boot menus."""
 
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -11,7 +13,7 @@ from bettercompute.daemon.ramdisk.boot_entries import BootEntries
 from bettercompute.daemon.ramdisk.kexec import KernelEntry, find_kernel
 from bettercompute.daemon.ramdisk.settings import write_settings
 from bettercompute.errors import Refused
-from bettercompute.metal.boot_file import BootFile
+from bettercompute.metal.boot_file import BOOT_FILE, BootFile
 
 KEPT, GONE = "0a1b2c3d-0000-4000-8000-00000000000a", "0a1b2c3d-0000-4000-8000-00000000000b"
 ENTRIES = f"""BootCurrent: 0002
@@ -49,6 +51,14 @@ def test_bcd_ramdisk_exits_2_on_an_ordinary_host(arguments, tmp_path, monkeypatc
     assert bcd.run(["ramdisk", *arguments]) == 2
     assert capsys.readouterr().err.count("\n") == 1
     assert not list(tmp_path.iterdir())
+
+
+def test_a_ramdisk_that_cannot_join_says_why_and_restarts_its_machine(tmp_path):
+    boot = BootFile(workflow_id="w1", mac_address="", join_string="damaged", assertion=b"")
+    files(tmp_path, {BOOT_FILE: boot.encode().decode()})
+    argv = [sys.executable, "-m", "bettercompute.cli.bcd", "ramdisk", "--root", tmp_path]
+    assert "cannot join" in subprocess.run(argv, capture_output=True, text=True, check=True).stderr
+    assert (tmp_path / "run/left").read_text() == "firmware"
 
 
 def test_only_a_ramdisk_that_stays_runs_programs(tmp_path):

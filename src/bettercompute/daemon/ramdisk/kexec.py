@@ -58,7 +58,7 @@ async def load_kernel(context: HandlerContext, machine: Machine) -> bool:
                 initramfs = [f"--initrd={entry.initramfs}"] if entry.initramfs else []
                 await run_tool(
                     context,
-                    *("kexec", "--kexec-syscall-auto", "--load", entry.kernel, *initramfs),
+                    *("kexec", "--kexec-syscall-auto", "--load", str(entry.kernel), *initramfs),
                     f"--command-line={entry.command_line}",
                 )
                 return True

@@ -56,9 +56,9 @@ def noted_departure(state_dir: Path) -> Departure | None:
         return None
 
 
-def leave(machine: Machine, departure: Departure) -> None:
+def leave(machine: Machine, method: messages.LeaveMethod.ValueType) -> None:
     """End this boot. It returns only on a pretend machine, whose owner reads the method from `run/left`."""
-    name, programs = _METHODS[departure.method]
+    name, programs = _METHODS[method]
     log.info("leaving the ramdisk", method=name)
     if machine.pretend:
         replace_file(LocalFiles(), machine.root.folder / _LEFT_FILE, name.encode())

@@ -25,7 +25,7 @@ from bettercompute.daemon.ramdisk.machine import Machine
 from bettercompute.daemon.ramdisk.settings import write_settings
 from bettercompute.daemon.state_folder import file_system_of, prepare_folder
 from bettercompute.daemon.status.systemd import SystemdNotifier
-from bettercompute.errors import Refused
+from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.metal.boot_file import BOOT_FILE, BootFile
 from bettercompute.pki.identity import ROLE_RAMDISK
 from bettercompute.protocol import messages
@@ -40,6 +40,8 @@ log = structlog.get_logger("bcd")
 
 _IN_MEMORY: Final = frozenset({"rootfs", "tmpfs", "ramfs"})
 _DEPARTURE_POLL_S: Final = 0.1
+# How long the console shows why a join has failed.
+_READING_TIME_S: Final = 60.0
 
 
 def run_ramdisk(pretend_root: Path | None) -> None:
@@ -61,9 +63,17 @@ def run_ramdisk(pretend_root: Path | None) -> None:
     if parts.identities.load() is None:
         if not machine.pretend:
             _correct_clock(machine.boot, now_ms=parts.world.clock.now_ms())
-        asyncio.run(_join(parts, machine))
+        try:
+            asyncio.run(_join(parts, machine))
+        except BetterComputeError as error:
+            # Its assertion will not get better, and nobody can reach it here. A new boot brings a new assertion or,
+            # without a lease, the system on the disk.
+            log.warning("this ramdisk cannot join, so the machine restarts", why=error.message)
+            time.sleep(0 if machine.pretend else _READING_TIME_S)
+            leave(machine, messages.LEAVE_METHOD_FIRMWARE)
+            return
     if (departure := asyncio.run(_serve(parts, config_path))) is not None:
-        leave(machine, departure)
+        leave(machine, departure.method)
 
 
 def _real_machine() -> Machine:
