@@ -27,6 +27,8 @@ from bettercompute.api import (
     instance_views,
     instances,
     kinds,
+    machine_rollouts,
+    machines,
     moves,
     networks,
     node_locks,
@@ -138,6 +140,8 @@ def create_app(context: ApiContext) -> FastAPI:
         booking_table.router,
         backups.router,
         moves.router,
+        machines.router,
+        machine_rollouts.router,
     ):
         app.include_router(part)
     return app

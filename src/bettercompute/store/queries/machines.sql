@@ -66,11 +66,10 @@ UPDATE machines SET hardware = NULL, inspected_at = NULL, state = CASE state WHE
 DELETE FROM machines WHERE name = :name RETURNING name;
 
 -- name: machines.open_rollouts
--- other: read; few rollouts have not ended
+-- other: read; only the workflows of machines have an agent
 SELECT w.subject AS name, r.rollout_id, r.type, r.state
-  FROM rollouts r JOIN workflows w ON w.rollout_id = r.rollout_id
- WHERE r.ended_at IS NULL AND r.type IN ('inspect', 'deploy', 'wipe') AND w.state IN ('waiting', 'running')
-   AND w.subject = ANY (:names::text[]);
+  FROM workflows w JOIN rollouts r ON r.rollout_id = w.rollout_id
+ WHERE w.subject = ANY (:names::text[]) AND w.agent_id IS NOT NULL AND w.state IN ('waiting', 'running');
 
 -- name: machines.rollout_with_image
 -- other: read; every workflow of a machine boots the ramdisk
@@ -108,7 +107,7 @@ SELECT m.name, m.site FROM machines m
  ORDER BY m.name LIMIT :page_size;
 
 -- name: machines.half_written
--- other: read; a machine is also `failed` while it is being written
+-- other: read; not those that are being tried again
 SELECT m.name FROM machines m
  WHERE m.state = 'failed' AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = m.name AND w.state = 'running')
  ORDER BY m.name LIMIT :page_size;

@@ -1,0 +1,493 @@
+"""`/v1/machines`: physical machines, from the supplier's list to the records of their wipes. See docs/metal.md."""
+
+from __future__ import annotations
+
+import base64
+import ssl
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Annotated, Any, Final
+
+from fastapi import APIRouter, Depends, Query
+from pydantic import BaseModel, Field
+
+from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Body, Id, LowerText, NodeId, Storable, Text
+from bettercompute.api.idempotent import Once
+from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
+from bettercompute.api.schemas import rfc3339
+from bettercompute.delivery import selectors
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.metal import machine_list
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.machines import agents, erasures, lookup, registry
+from bettercompute.services.machines.registry import Entry
+from bettercompute.services.workflow_types.machine_steps import cancel_machine
+from bettercompute.store import erasures as stored_erasures
+from bettercompute.store import machine_workflows, machines, nodes
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.erasures import Erasure
+from bettercompute.store.machines import MachineSummary
+
+__all__ = ["DiskShape", "disk_shape", "router"]
+
+_FAULTS_MAX: Final = 50
+# DHCP's client architectures (RFC 4578). Machines send 7 or 9 for x86-64.
+_FIRMWARE: Final = {0: "bios", 7: "uefi", 9: "uefi"}
+# The year 9999. A site agent's clock may say anything.
+_TIME_MS_MAX: Final = 253_370_764_800_000
+
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
+_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+# The service bounds these, and names the machine.
+_Value = Annotated[str, Storable]
+
+router = APIRouter(prefix="/v1", tags=["machines"])
+
+
+class MachineEntry(Body):
+    """A machine to add or update. An absent field keeps what is stored, and an empty one clears it."""
+
+    name: LowerText
+    """Also the id of its node."""
+    mac: Text | None = None
+    """The hardware address that it boots from. A new machine needs one."""
+    serial: _Value | None = None
+    site: LowerText | None = None
+    """Default: the only site that has a site agent."""
+    agent: LowerText | None = None
+    """The site agent that boots it. Default: the only one of its site."""
+    bmc: _Value | None = None
+    bmc_user: _Value | None = None
+    bmc_password: _Value | None = Field(default=None, repr=False)
+    labels: dict[_Value, _Value | None] = Field(default_factory=dict)
+    """Its node gets them when it is deployed. Others stay, and null removes one."""
+    variables: dict[_Value, _Value | None] = Field(default_factory=dict)
+    """For `${KEY}` in a network configuration. Others stay, and null removes one."""
+
+
+class ListRequest(Body):
+    """A supplier's list, as a spreadsheet saves or copies it."""
+
+    text: _Value = Field(repr=False)
+    columns: dict[Text, Text] = Field(default_factory=dict)
+    """The field for each column whose title is another, such as `{"NIC1 MAC": "mac"}`."""
+
+
+class AddRequest(Body):
+    """Up to 5,000 machines, as `machines` or as the `text` of a list. All are stored, or none."""
+
+    machines: list[MachineEntry] | None = None
+    text: _Value | None = Field(default=None, repr=False)
+    columns: dict[Text, Text] = Field(default_factory=dict)
+    replace_passwords: bool = False
+    """Without it, a stored password stays, because it may be newer than the supplier's."""
+    dry_run: bool = False
+
+
+class AddAnswer(BaseModel):
+    """The names of the machines, by what has happened to them."""
+
+    added: list[str]
+    updated: list[str]
+    unchanged: list[str]
+
+
+class ListedShape(BaseModel):
+    """A row of a list, without its password."""
+
+    line: int
+    name: str
+    mac: str
+    serial: str
+    site: str
+    agent: str
+    bmc: str
+    bmc_user: str
+    has_password: bool
+    labels: dict[str, str]
+    variables: dict[str, str]
+
+
+class FaultShape(BaseModel):
+    """What is wrong with a line. Line 0 is the whole list."""
+
+    line: int
+    message: str
+
+
+class ListAnswer(BaseModel):
+    """How a list reads. It can be added if it has no faults."""
+
+    machines: list[ListedShape]
+    faults: list[FaultShape]
+    ignored_columns: list[str]
+
+
+class MachineWorkflow(BaseModel):
+    """The latest inspection, deployment or wipe of a machine."""
+
+    rollout_id: str
+    type: str
+    state: str
+    step: str
+    step_started_at: str | None
+    boots: int
+    reason: str
+    message: str
+    disks: list[str]
+    """The serials of the disks that it writes."""
+    differences: list[str]
+    """How the hardware differed from the inspection before."""
+
+
+class MachineShape(BaseModel):
+    """A machine."""
+
+    name: str
+    mac: str
+    site: str
+    agent: str
+    """The site agent that boots it. Empty: its site has none, or several."""
+    serial: str
+    labels: dict[str, str]
+    state: str
+    """`new`, `inspected`, `deployed`, `wiped`, or `failed` if writing began and did not finish."""
+    image: str
+    tenant: str | None = None
+    node_state: str | None
+    """The state of the node with its name, if there is one."""
+    in_ramdisk: bool
+    step: str
+    """The step of its running workflow."""
+    boot_step: str
+    """What it has fetched last from its site agent, while its workflow runs or after its boot has failed."""
+    workflow: MachineWorkflow | None
+
+
+class DiskShape(BaseModel):
+    """A disk, as the last inspection found it."""
+
+    serial: str
+    wwn: str
+    model: str
+    size_bytes: int
+    transport: str
+    removable: bool
+
+
+class HardwareSummary(BaseModel):
+    """What the last inspection found besides disks."""
+
+    vendor: str
+    product: str
+    serial: str
+    processors: list[str]
+    """The model in each socket."""
+    cores: int
+    memory_bytes: int
+    gpus: list[str]
+    """The model of each."""
+    mac_addresses: list[str]
+
+
+class MachineDetails(MachineShape):
+    """A machine with all that is known of it."""
+
+    variables: dict[str, str]
+    bmc: str
+    bmc_user: str
+    has_password: bool
+    ramdisk_node: str
+    """Its id as a node while it runs the ramdisk."""
+    created_at: str | None
+    created_by: str
+    inspected_at: str | None
+    uuid: str
+    firmware: str
+    """`bios` or `uefi`. Empty: it was not inspected."""
+    disks: list[DiskShape]
+    hardware: HardwareSummary | None
+
+
+class UnknownMachineShape(BaseModel):
+    """A machine that has asked to boot from the network, and that nobody has added."""
+
+    mac: str
+    uuid: str
+    site: str
+    agent: str
+    firmware: str
+    """`bios` or `uefi`. Empty: it is no x86 machine that boots by PXE."""
+    first_seen_at: str | None
+    last_seen_at: str | None
+
+
+class ErasedDisk(BaseModel):
+    """A disk that was wiped."""
+
+    serial: str
+    wwn: str
+    model: str
+    size_bytes: int
+    method: str
+    duration_ms: int
+
+
+class ErasureShape(BaseModel):
+    """The record of a wipe. The ramdisk has signed its level, its disks and the machine's identifiers."""
+
+    command_id: str
+    machine: str
+    uuid: str
+    serial: str
+    mac_addresses: list[str]
+    level: str
+    disks: list[ErasedDisk]
+    asked_by: str
+    started_at: str | None
+    ended_at: str | None
+    verified: bool
+    """The key of `certificate` has signed this, and the certificate is that of the machine's ramdisk."""
+    signed_update: str
+    """The ramdisk's `CommandUpdate`, in base64."""
+    certificate: str
+    """As PEM."""
+
+
+@router.post("/machines")
+async def add_machines(request: AddRequest, context: Context, caller: _Admin, once: Once) -> AddAnswer:
+    """Add machines, and update those whose names are known. No machine is started."""
+    entries = _entries(request)
+
+    async def work(transaction: Transaction) -> AddAnswer:
+        added = await registry.add(
+            context,
+            transaction,
+            entries,
+            asked_by=caller.name,
+            default_site=context.site,
+            secrets=context.secrets,
+            replace_passwords=request.replace_passwords,
+            dry_run=request.dry_run,
+        )
+        return AddAnswer(**asdict(added))
+
+    return await once(AddAnswer, work)
+
+
+@router.post("/machine-lists")
+async def read_list(request: ListRequest, caller: _Admin) -> ListAnswer:
+    """Show how a list reads. Nothing is stored."""
+    listed = _read(request.text, request.columns)
+    return ListAnswer(
+        machines=[ListedShape(**asdict(row), has_password=bool(row.bmc_password)) for row in listed.rows],
+        faults=[FaultShape(**asdict(fault)) for fault in listed.faults[: lookup.MACHINES_MAX]],
+        ignored_columns=list(listed.ignored_columns),
+    )
+
+
+@router.get("/machines")
+async def list_machines(
+    context: Context,
+    caller: _Viewer,
+    after: AfterNode = None,
+    limit: Limit = PAGE_ROWS,
+    selector: SelectorText | None = None,
+    site: LowerText | None = None,
+    state: LowerText | None = None,
+) -> Page[MachineShape]:
+    """List machines by name. In a selector, `state` is the machine's."""
+    requirements = [] if selector is None else list(selectors.parse(selector))
+    requirements += [
+        Requirement(key=key, values=(value,)) for key, value in (("site", site), ("state", state)) if value
+    ]
+    names = await lookup.choose(context.database, requirements, after=after or "", limit=limit)
+    found = await machines.summaries(context.database, names=names)
+    return Page(items=await _shapes(context.database, found), next=names[-1] if len(names) == limit else None)
+
+
+@router.get("/machines/{name}")
+async def get_machine(name: NodeId, context: Context, caller: _Viewer) -> MachineDetails:
+    """Return a machine with its hardware."""
+    return await _details(context.database, name)
+
+
+@router.delete("/machines/{name}", status_code=204)
+async def remove_machine(name: NodeId, context: Context, caller: _Admin) -> None:
+    """Remove a machine from the list. Its disks, its node and its erasures stay."""
+    await registry.remove(context, name, asked_by=caller.name)
+
+
+@router.post("/machines/{name}/cancel")
+async def cancel(
+    name: NodeId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+) -> MachineDetails:
+    """Cancel a machine's workflow, unless writing has begun. Its old system boots again."""
+    await lookup.find(context.database, name)
+    await cancel_machine(context, name=name, asked_by=caller.name)
+    return await _details(context.database, name)
+
+
+@router.get("/machines/{name}/erasures")
+async def list_erasures(
+    name: NodeId, context: Context, caller: _Viewer, after: AfterId = None, limit: Limit = PAGE_ROWS
+) -> Page[ErasureShape]:
+    """List the wipes of a machine, the newest first. They stay when the machine is removed."""
+    page = await stored_erasures.page(context.database, machine=name, before=after, page_size=limit)
+    if not page and after is None:
+        await lookup.find(context.database, name)
+    return Page(items=[_erasure(one) for one in page], next=page[-1].command_id if len(page) == limit else None)
+
+
+@router.get("/unknown-machines")
+async def list_unknown_machines(
+    context: Context,
+    caller: _Viewer,
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[UnknownMachineShape]:
+    """List, by hardware address, the machines that site agents have heard and that nobody has added."""
+    found = await agents.unknown_machines(context.database)
+    items = [
+        UnknownMachineShape(
+            mac=one.heard.mac_address,
+            uuid=one.heard.uuid,
+            site=one.agent.site,
+            agent=one.agent.node_id,
+            firmware=_FIRMWARE.get(one.heard.architecture, ""),
+            first_seen_at=_reported_time(one.heard.first_seen_ms),
+            last_seen_at=_reported_time(one.heard.last_seen_ms),
+        )
+        for one in [one for one in found if one.heard.mac_address > (after or "")][:limit]
+    ]
+    return Page(items=items, next=items[-1].mac if len(items) == limit else None)
+
+
+def disk_shape(disk: messages.Disk) -> DiskShape:
+    """Return what the API shows of a disk."""
+    return DiskShape(**{name: getattr(disk, name) for name in DiskShape.model_fields})
+
+
+def _read(text: str, columns: dict[str, str]) -> machine_list.MachineList:
+    listed = machine_list.read(text, columns=columns)
+    if len(listed.rows) > lookup.MACHINES_MAX:
+        raise refuse(
+            Reason.BAD_REQUEST, f"the list has {len(listed.rows):,} machines: add {lookup.MACHINES_MAX:,} at a time"
+        )
+    return listed
+
+
+def _entries(request: AddRequest) -> list[Entry]:
+    if (request.machines is None) == (request.text is None):
+        raise refuse(Reason.BAD_REQUEST, "give `machines`, or the `text` of a list; one of the two")
+    if request.machines is not None:
+        return [Entry(**machine.model_dump()) for machine in request.machines]
+    listed = _read(request.text or "", request.columns)
+    if listed.faults:
+        lines = [str(fault) for fault in listed.faults[:_FAULTS_MAX]]
+        more = [f"and {len(listed.faults) - _FAULTS_MAX:,} more"] if len(listed.faults) > _FAULTS_MAX else []
+        raise refuse(Reason.BAD_REQUEST, "\n".join(["nothing was added, because the list has faults:", *lines, *more]))
+    return [
+        Entry(**{key: value for key, value in asdict(row).items() if value and key != "line"}) for row in listed.rows
+    ]
+
+
+async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[MachineShape]:
+    names = [machine.name for machine in found]
+    workflows = await machine_workflows.latest(queries, names=names)
+    node_ids = names + [machine.ramdisk_id for machine in found]
+    states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
+    site_agents = await machines.agents(queries)
+    shapes = []
+    for machine in found:
+        agent, latest = agents.agent_of(machine, site_agents), workflows.get(machine.name)
+        is_running = latest is not None and latest.state == "running"
+        boot_failed = latest is not None and (latest.state, latest.step) == ("failed", "boot")
+        shapes.append(
+            MachineShape(
+                name=machine.name,
+                mac=machine.mac_address,
+                site=machine.site,
+                agent=machine.agent_id if agent is None else agent.node_id,
+                serial=machine.serial,
+                labels=dict(machine.labels),
+                state=machine.state,
+                image=machine.image,
+                node_state=states.get(machine.name),
+                in_ramdisk=states.get(machine.ramdisk_id) == "connected",
+                step=latest.step if latest and is_running else "",
+                boot_step=latest.boot_step if latest and (is_running or boot_failed) else "",
+                workflow=None if latest is None else _workflow(latest),
+            )
+        )
+    return shapes
+
+
+def _workflow(latest: machine_workflows.LatestWorkflow) -> MachineWorkflow:
+    return MachineWorkflow(**asdict(latest), step_started_at=rfc3339(latest.step_started_at_ms))
+
+
+async def _details(queries: Queries, name: str) -> MachineDetails:
+    machine = await lookup.find(queries, name)
+    [shape] = await _shapes(queries, [machine])
+    inspected: dict[str, Any] = {"uuid": "", "firmware": "", "disks": [], "hardware": None}
+    if (hardware := machine.hardware) is not None:
+        inspected = {
+            "uuid": hardware.system.uuid,
+            "firmware": "uefi" if hardware.system.uefi else "bios",
+            "disks": [disk_shape(disk) for disk in hardware.disks.disks if disk.transport != "md"],
+            "hardware": _summary(hardware),
+        }
+    return MachineDetails(
+        **dict(shape),
+        **inspected,
+        variables=dict(machine.variables),
+        bmc=machine.bmc,
+        bmc_user=machine.bmc_user,
+        has_password=bool(machine.bmc_password_ref),
+        ramdisk_node=machine.ramdisk_id,
+        created_at=rfc3339(machine.created_at_ms),
+        created_by=machine.created_by,
+        inspected_at=rfc3339(machine.inspected_at_ms),
+    )
+
+
+def _summary(hardware: messages.NodeInventory) -> HardwareSummary:
+    addresses = {port.permanent_mac_address or port.mac_address for port in hardware.network.interfaces}
+    return HardwareSummary(
+        vendor=hardware.system.vendor,
+        product=hardware.system.product,
+        serial=hardware.system.serial,
+        processors=[socket.model_name for socket in hardware.cpu.sockets],
+        cores=hardware.cpu.cores,
+        memory_bytes=sum(module.size_bytes for module in hardware.memory.modules) or hardware.memory.total_bytes,
+        gpus=[gpu.name for gpu in hardware.gpus.gpus],
+        mac_addresses=sorted(addresses - {"", "00:00:00:00:00:00"}),
+    )
+
+
+def _erasure(erasure: Erasure) -> ErasureShape:
+    reading = erasures.read(erasure)
+    result = reading.result
+    return ErasureShape(
+        command_id=erasure.command_id,
+        machine=erasure.machine,
+        uuid=result.machine.uuid,
+        serial=result.machine.serial,
+        mac_addresses=list(result.machine.mac_addresses),
+        level=reading.level,
+        disks=[ErasedDisk(**{name: getattr(disk, name) for name in ErasedDisk.model_fields}) for disk in result.disks],
+        asked_by=erasure.asked_by,
+        started_at=rfc3339(erasure.started_at_ms),
+        ended_at=rfc3339(erasure.ended_at_ms),
+        verified=reading.verified,
+        signed_update=base64.b64encode(erasure.signed_update).decode(),
+        certificate=ssl.DER_cert_to_PEM_cert(erasure.certificate),
+    )
+
+
+def _reported_time(at_ms: int) -> str | None:
+    return rfc3339(at_ms) if 0 < at_ms < _TIME_MS_MAX else None
