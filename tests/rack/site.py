@@ -119,7 +119,7 @@ class Site:
 
     def _boot_id(self, guest):
         node = self.node(guest.name)
-        return node["boot_id"] if node["state"] == "connected" else None
+        return node["session"]["boot_id"] if node["state"] == "connected" else None
 
     def _start(self, name, *command):
         with (self.folder / f"{name}.log").open("ab") as log:
