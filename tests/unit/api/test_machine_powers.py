@@ -60,7 +60,7 @@ async def test_only_the_control_plane_writes_the_section_site(clients, context, 
         assert (made["changed"], made["spec"]["site"]) == (["daemon"], shown["spec"]["site"])
 
 
-async def test_a_ramdisk_that_has_left_is_not_listed_selected_or_missed(clients, database):
+async def test_a_ramdisk_that_has_left_is_not_listed_selected_or_missed(clients, context, database):
     await add_node(database, "n1", role="node")
     await add_node(database, "m-here", role="ramdisk")
     await add_node(database, "m-left", role="ramdisk", state="disconnected")
@@ -70,11 +70,14 @@ async def test_a_ramdisk_that_has_left_is_not_listed_selected_or_missed(clients,
     assert await nodes.state_counts(database) == {"connected": 2}
     made = (await operator.post("/v1/commands", json={"kind": "inventory.refresh", "all": True})).json()
     assert [command["node_id"] for command in made["commands"]] == present
-    assert await liveness.long_disconnected(database, page_size=10, unreachable_after_ms=-1_000) == []
+    [away] = await liveness.long_disconnected(database, page_size=10, unreachable_after_ms=-1_000)
+    lost = liveness.UnreachableNode(node=away, reason="away", outbox_id=context.world.ids.uuid7(), payload={})
+    await liveness.mark_unreachable(database, [lost], event_type="node.unreachable")
+    assert not await database.query("SELECT id FROM outbox WHERE type = 'node.unreachable'")
     presence = await database.fetch_one("doctor.presence", named_max=5)
     assert (presence["expected"], presence["offline"]) == (2, 0)
     assert sum(holders.nodes for holders in await trust.holders(database)) == 2
-    assert (await operator.get("/v1/nodes/m-left")).json()["state"] == "disconnected"
+    assert (await operator.get("/v1/nodes/m-left")).json()["role"] == "ramdisk"
 
 
 @pytest.mark.parametrize(("login", "status"), [("user", 403), ("root", 201)])

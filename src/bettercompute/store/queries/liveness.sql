@@ -15,11 +15,11 @@ ORDER BY s.node_id
 LIMIT :page_size;
 
 -- name: liveness.long_disconnected
--- other: read; nodes that have been disconnected for a long time; a ramdisk is not expected back
+-- other: read; nodes that have been disconnected for a long time
 SELECT s.node_id, s.session_id, s.session_epoch, to_ms(compute_now()) - to_ms(n.state_changed_at) AS disconnected_age_ms
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
 WHERE n.state = 'disconnected' AND n.state_changed_at < compute_now() - ms(:unreachable_after_ms)
-  AND s.gateway_id IS NULL AND n.role <> 'ramdisk'
+  AND s.gateway_id IS NULL
 ORDER BY n.state_changed_at
 LIMIT :page_size;
 
@@ -63,7 +63,7 @@ WITH input AS MATERIALIZED (
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), nodes_locked AS MATERIALIZED (
-  SELECT n.node_id, locked.reason, locked.outbox_id, locked.outbox_payload
+  SELECT n.node_id, n.role, locked.reason, locked.outbox_id, locked.outbox_payload
   FROM nodes n JOIN locked ON locked.node_id = n.node_id
   WHERE n.state = 'disconnected'
   ORDER BY n.node_id
@@ -73,6 +73,8 @@ WITH input AS MATERIALIZED (
   FROM nodes_locked WHERE n.node_id = nodes_locked.node_id
 ), published AS (
   INSERT INTO outbox (id, type, node_id, payload)
-  SELECT outbox_id, :event_type, node_id, outbox_payload::jsonb FROM nodes_locked ORDER BY outbox_id
+  SELECT outbox_id, :event_type, node_id, outbox_payload::jsonb FROM nodes_locked
+  WHERE role <> 'ramdisk' -- nobody expects it back
+  ORDER BY outbox_id
 )
 SELECT node_id FROM nodes_locked;
