@@ -58,7 +58,8 @@ class Site:
         )
         (self.folder / "agent.toml").write_text(
             f'state_dir = "{self.folder}/agent"\nvolatile_state = true\n[reboot]\nallowed = false\n'
-            f'[log]\nlevel = "debug"\n[logs]\nallow_http = true\n[boot]\ninterface = "rack"\n{tables}'
+            f'[log]\nlevel = "debug"\n[logs]\nallow_http = true\nallow_networks = ["127.0.0.1/32"]\n'
+            f'[boot]\ninterface = "rack"\n{tables}'
         )
         token = self.run("token", "create", "--role", "site", "--node-id", AGENT).stdout
         join = (*BCD, "join", "--role", "site", "--config", self.folder / "agent.toml")
