@@ -27,7 +27,7 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
     assert standing is not None, "its session's row is locked"
     if standing.discovered and granted_by.startswith("node/"):
         return  # the machine has booted again, and its last ramdisk is gone, even if the session has not ended yet
-    state = _protected_state(standing)
+    state = await _protected_state(transaction, standing, node_id=node_id)
     if state and not await identities.made_by_admin(transaction, token_id=granted_by.removeprefix("token/")):
         raise refuse(
             Reason.ACCESS_DENIED,
@@ -37,7 +37,7 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
     await count_ending(transaction, node_id=node_id)
 
 
-def _protected_state(standing: identities.Standing) -> str:
+async def _protected_state(transaction: Transaction, standing: identities.Standing, *, node_id: str) -> str:
     """Return why only an administrator may replace the node, or an empty text."""
     if standing.locked:
         return "is locked, or was within the last hour"
@@ -46,7 +46,9 @@ def _protected_state(standing: identities.Standing) -> str:
     # In their place, an operator would get the user data of deployments, and could then join as the deployed nodes.
     if standing.discovered:
         return "is the ramdisk of a machine"
-    return "is the agent of a site with machines" if standing.boots_machines else ""
+    if await identities.boots_machines(transaction, node_id=node_id):
+        return "is the agent of a site with machines"
+    return ""
 
 
 async def count_ending(transaction: Transaction, *, node_id: str) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from bettercompute.store.database import Queries, Transaction
 
-__all__ = ["Standing", "agent_of_ramdisk", "made_by_admin", "standing", "take_slot"]
+__all__ = ["Standing", "agent_of_ramdisk", "boots_machines", "made_by_admin", "standing", "take_slot"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,8 +20,6 @@ class Standing:
     """It is locked, or its lock ended within the window and it has not connected since."""
     discovered: bool
     """It is a ramdisk that a site agent has vouched for."""
-    boots_machines: bool
-    """It is an agent of a site that has machines."""
     overwritten: bool
     """An image was written to its machine after it had joined."""
 
@@ -36,6 +34,11 @@ async def agent_of_ramdisk(queries: Queries, *, ramdisk_id: str) -> str | None:
     """Return the agent of the ramdisk's machine. Empty: the only one of its site. None: the machine is not known."""
     row = await queries.fetch_one("identities.agent_of_ramdisk", ramdisk_id=ramdisk_id)
     return None if row is None else str(row["agent_id"])
+
+
+async def boots_machines(queries: Queries, *, node_id: str) -> bool:
+    """Return whether the node is an agent of a site that has machines."""
+    return await queries.fetch_one("identities.boots_machines", node_id=node_id) is not None
 
 
 async def made_by_admin(queries: Queries, *, token_id: str) -> bool:

@@ -56,7 +56,7 @@ SELECT node_id, count(*) AS ends
   FROM (SELECT node_id, type FROM outbox WHERE created_at > compute_now() - ms(:within_ms)
          ORDER BY created_at DESC LIMIT :looked_at_max) newest
  WHERE type = :event_type
-   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = newest.node_id AND n.role = 'ramdisk')
+   AND (SELECT n.role FROM nodes n WHERE n.node_id = newest.node_id) IS DISTINCT FROM 'ramdisk'
  GROUP BY node_id HAVING count(*) >= :ends_min
  ORDER BY count(*) DESC, node_id LIMIT :named_max;
 

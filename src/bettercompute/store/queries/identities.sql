@@ -9,7 +9,6 @@ SELECT n.state = 'connected' AS connected, n.revoked_at IS NOT NULL AS revoked,
                    WHERE a.target = 'node/' || n.node_id AND a.action = 'node.unlock'
                      AND a.at > compute_now() - ms(:window_ms) AND a.at > coalesce(s.connected_at, '-infinity')) AS locked,
        n.attestor = 'discovery' AS discovered,
-       n.role = 'site' AND EXISTS (SELECT FROM machines m WHERE m.site = n.site) AS boots_machines,
        EXISTS (SELECT FROM machines m JOIN commands c ON c.node_id = m.ramdisk_id
                 WHERE m.name = n.node_id AND c.kind = 'deploy.image' AND c.state = 5
                   AND c.finished_at > n.joined_at) AS overwritten
@@ -19,6 +18,11 @@ SELECT n.state = 'connected' AS connected, n.revoked_at IS NOT NULL AS revoked,
 -- name: identities.agent_of_ramdisk
 -- other: read when a ramdisk joins
 SELECT agent_id FROM machines WHERE ramdisk_id = :ramdisk_id;
+
+-- name: identities.boots_machines
+-- other: read when a node joins again
+SELECT n.node_id FROM nodes n
+ WHERE n.node_id = :node_id AND CASE WHEN n.role = 'site' THEN EXISTS (SELECT FROM machines m WHERE m.site = n.site) END;
 
 -- name: identities.made_by_admin
 -- other: read; the role of an API token never changes, and its name is never used again

@@ -118,5 +118,5 @@ SELECT s.trust_version, count(*) FILTER (WHERE s.gateway_id IS NOT NULL) AS conn
 SELECT s.node_id, s.trust_version, s.gateway_id IS NOT NULL AS connected, s.approver_set_epoch, s.approver_set_sha256
   FROM node_sessions s
  WHERE s.node_id > :after AND (:behind_only::boolean IS NOT TRUE OR s.trust_version < :version::bigint)
-   AND NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = s.node_id AND n.role = 'ramdisk' AND n.state <> 'connected')
+   AND (SELECT n.role <> 'ramdisk' OR n.state = 'connected' FROM nodes n WHERE n.node_id = s.node_id)
  ORDER BY s.node_id LIMIT :page_size;
