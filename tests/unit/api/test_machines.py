@@ -201,9 +201,10 @@ async def test_a_plan_shows_the_disks_or_says_what_stands_in_the_way(rack):
     assert len((await deploy(disks=["b0", "b2"]))["machines"][1]["disks"]) == 2
 
     await rack.database.query(
-        "INSERT INTO allocations (allocation_id, node_id, vcpus, memory_bytes, disk_bytes) VALUES ('x', 'a', 1, 1, 1)"
+        "INSERT INTO allocations (allocation_id, node_id, vcpus, memory_bytes, disk_bytes) VALUES ('x', 'old', 1, 1, 1)"
     )
-    assert (await deploy("a", interrupt=True))["reason"] == "has-instances"
+    await rack.join("old", state="disconnected", mac_addresses=[A])
+    assert "a: its node old has instances" in (await deploy("a", interrupt=True))["detail"]
     await rack.join("b", mac_addresses=["52:54:00:99:99:99"])
     assert (await rack.ask("inspect", "b", interrupt=True))["reason"] == "name-taken"
     await rack.join("agent", role="site", mac_addresses=[A])

@@ -36,7 +36,7 @@ from bettercompute.store.machines import Machine
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
 
-__all__ = ["in_use", "plan"]
+__all__ = ["plan"]
 
 
 async def plan(context: ServiceContext, transaction: Transaction, request: MachineRequest) -> list[PlannedMachine]:
@@ -62,8 +62,9 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         await lookup.check_idle(transaction, list(skipped))
         loses = "restart it" if request.action is Action.INSPECT else "restart it and destroy what its disks hold"
         refuse_each(IN_USE, skipped, cure=f"add --interrupt to {loses}")
-    await _check_machines(transaction, request.action, machines)
-    agent_ids = await _agents(transaction, machines)
+    claimed = await _claimed(transaction, machines)
+    await _check_machines(transaction, request.action, machines, claimed)
+    agent_ids = await _agents(transaction, machines, claimed)
     disks = {} if request.action is Action.INSPECT else _disks(request, machines)
     if image is not None:
         _check_fit(image, disks)
@@ -160,7 +161,16 @@ async def _hold(transaction: Transaction, name: str) -> Image | None:
     return await images.get(transaction, name) if await images.hold(transaction, name) else None
 
 
-async def _check_machines(queries: Queries, action: Action, machines: Sequence[Machine]) -> None:
+async def _claimed(queries: Queries, machines: Sequence[Machine]) -> set[tuple[str, str]]:
+    """Return each machine's name with the id of each node that has its hardware address."""
+    names = {machine.mac_address: machine.name for machine in machines}
+    claimants = await stored_machines.claimants(queries, mac_addresses=list(names))
+    return {(names[node.mac_address], node.node_id) for node in claimants}
+
+
+async def _check_machines(
+    queries: Queries, action: Action, machines: Sequence[Machine], claimed: set[tuple[str, str]]
+) -> None:
     names = [machine.name for machine in machines]
     await lookup.check_idle(queries, names)
     inspections = {machine.name: machine.hardware for machine in machines if machine.hardware is not None}
@@ -172,25 +182,27 @@ async def _check_machines(queries: Queries, action: Action, machines: Sequence[M
         {name: "nobody has looked at its disks yet" for name in names if name not in inspections},
         cure="run `better-compute machines inspect NAME` first",
     )
+    # A node that was installed by hand may have another name than its machine.
+    machine_of = {name: name for name in names} | {node_id: name for name, node_id in claimed}
     refuse_each(
         "has-instances",
-        dict.fromkeys(await stored_machines.hosting(queries, node_ids=names), "its node has instances or bookings"),
-        cure="move them away with `better-compute capacity drain NAME`, or give them up with `capacity lost NAME`",
+        {
+            machine_of[node_id]: f"its node {node_id} has instances or bookings"
+            for node_id in await stored_machines.hosting(queries, node_ids=list(machine_of))
+        },
+        cure="move them away with `better-compute capacity drain NODE`, or give them up with `capacity lost NODE`",
     )
 
 
-async def _agents(queries: Queries, machines: Sequence[Machine]) -> dict[str, str]:
+async def _agents(queries: Queries, machines: Sequence[Machine], claimed: set[tuple[str, str]]) -> dict[str, str]:
     agents = await stored_machines.agents(queries)
     found = {machine.name: agent.node_id for machine in machines if (agent := agent_of(machine, agents))}
     refuse_each("no-agent", {one.name: why_none(one, agents) for one in machines if one.name not in found})
-    claimants = await stored_machines.claimants(queries, mac_addresses=[machine.mac_address for machine in machines])
-    claimed = {(node.node_id, node.mac_address) for node in claimants}
     refuse_each(
         "own-agent",
         {
-            machine.name: f"it is the host of its own site agent {found[machine.name]}, so nothing would boot it"
-            for machine in machines
-            if (found[machine.name], machine.mac_address) in claimed
+            name: f"it is the host of its own site agent {agent_id}, so nothing would boot it"
+            for name, agent_id in found.items() & claimed
         },
         cure="give it an agent on another host with `machines add --agent`",
     )
