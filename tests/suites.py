@@ -55,6 +55,7 @@ SYSTEM = {
         "sim/test_instances.py",
         "sim/test_seeds.py",
         "unit/api/test_foreign_text.py",
+        "unit/api/test_machines.py",
         "unit/daemon/test_identity.py",
         "unit/services/test_bcd_joins.py",
         "unit/services/test_rotation_files.py",

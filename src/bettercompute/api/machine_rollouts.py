@@ -175,12 +175,15 @@ async def _answer(
     context: ApiContext, wanted: MachineRequest, planned: Sequence[PlannedMachine], rollout: RolloutShape | None
 ) -> MachineRolloutAnswer:
     image = await images.get(context.database, wanted.image)
+    shown_image = None
+    if image is not None:
+        shown_image = PlannedImage(name=image.name, sha256=image.sha256.hex(), created_by=image.created_by)
     return MachineRolloutAnswer(
         rollout=rollout,
         approvals_required=(
             rollout.approvals_required if rollout else await approvals_required(context.database, wanted, planned)
         ),
-        image=image and PlannedImage(name=image.name, sha256=image.sha256.hex(), created_by=image.created_by),
+        image=shown_image,
         machines=[
             PlannedShape(
                 name=one.machine.name,
