@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 def _main(*, root: Path, home: Path) -> int:
     live = HostRoot.live()
-    pretend = replace(live, folder=root, calls=replace(live.calls, nvml=_no_driver))
+    pretend = replace(live, folder=root, calls=replace(live.calls, nvml=_no_driver, ipv4_addresses=tuple))
     # This must precede the import of the daemon, whose functions take `HostRoot.live` as a default.
     HostRoot.live = lambda: pretend  # type: ignore[method-assign]  # no option may make a real bcd lie about its host
     from bettercompute.cli import bcd
