@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any
 
@@ -127,19 +128,12 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             "serial": found["serial"],
             "bmc": found["bmc"],
             "bmc user": found["bmc_user"],
+            "bmc password": "stored" if found["has_password"] else None,
             "labels": _pairs(found["labels"]),
             "variables": _pairs(found["variables"]),
         }
     )
-    output.print_facts(
-        {
-            "inspected": dated(found["inspected_at"]) or f"never: better-compute machines inspect {found['name']}",
-            "uuid": found["uuid"],
-            "firmware": found["firmware"],
-            "disks": "\n".join(map(_describe_disk, found["disks"])),
-        },
-        title="hardware",
-    )
+    output.print_facts(_hardware_facts(found), title="hardware")
     if workflow := found["workflow"]:
         output.print_facts(
             {
@@ -151,6 +145,28 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             },
             title=workflow["type"],
         )
+
+
+def _hardware_facts(machine: dict[str, Any]) -> dict[str, object]:
+    if (hardware := machine["hardware"]) is None:
+        return {"inspected": f"never: better-compute machines inspect {machine['name']}"}
+    cores = output.pluralize(hardware["cores"], "core") if hardware["cores"] else ""
+    return {
+        "inspected": dated(machine["inspected_at"]),
+        "model": f"{hardware['vendor']} {hardware['product']}".strip(),
+        "serial": hardware["serial"],
+        "uuid": machine["uuid"],
+        "firmware": machine["firmware"],
+        "processors": ", ".join(filter(None, (_counted(hardware["processors"]), cores))),
+        "memory": format_size(hardware["memory_bytes"]),
+        "gpus": _counted(hardware["gpus"]),
+        "ports": ", ".join(hardware["mac_addresses"]),
+        "disks": "\n".join(map(_describe_disk, machine["disks"])),
+    }
+
+
+def _counted(models: Iterable[str]) -> str:
+    return ", ".join(f"{count} x {model}" for model, count in Counter(models).items())
 
 
 def _describe_disk(disk: dict[str, Any]) -> str:
