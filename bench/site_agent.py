@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http.client
+import multiprocessing
 import random
 import re
 import socket
@@ -17,7 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -131,11 +132,15 @@ class SiteAgent:
 
     def fetch(self, mac_address: str, name: str) -> tuple[int, int]:
         """Return the status of an answer, and the size of its body."""
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_S)) as connection:
-            connection.request("GET", f"{folder_of(mac_address)}/{name}")
-            with connection.getresponse() as answer:
-                piece = bytearray(1 << 18)
-                return answer.status, sum(iter(lambda: answer.readinto(piece), 0))
+        return _fetch(self.port, mac_address, name)
+
+
+def _fetch(port: int, mac_address: str, name: str) -> tuple[int, int]:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
+        connection.request("GET", f"{folder_of(mac_address)}/{name}")
+        with connection.getresponse() as answer:
+            piece = bytearray(1 << 18)
+            return answer.status, sum(iter(lambda: answer.readinto(piece), 0))
 
 
 @contextlib.asynccontextmanager
@@ -156,22 +161,29 @@ async def site_agent(running: BenchStack, home: Path) -> AsyncIterator[SiteAgent
             agent.kill()
 
 
-def _boot_all(agent: SiteAgent, mac_addresses: list[str], *, asker: str) -> Figures:
+def _boot(port: int, mac_addresses: list[str]) -> int:
     def boot(mac_address: str) -> int:
-        answers = [agent.fetch(mac_address, name) for name in BOOT * BOOTS]
+        answers = [_fetch(port, mac_address, name) for name in BOOT * BOOTS]
         assert {status for status, _ in answers} == {200}, answers
         return sum(size for _, size in answers)
 
-    meter, scripts_ms = Meter(agent.process.pid), list[float]()
-    cpu_s, began = meter.read().cpu_s, time.perf_counter()
     with ThreadPoolExecutor(len(mac_addresses)) as threads:
-        boots = [threads.submit(boot, mac_address) for mac_address in mac_addresses]
-        while not (scripts_ms and all(each.done() for each in boots)):
+        return sum(threads.map(boot, mac_addresses))
+
+
+def _boot_all(agent: SiteAgent, mac_addresses: list[str], *, asker: str) -> Figures:
+    meter, scripts_ms = Meter(agent.process.pid), list[float]()
+    # The machines have a process of their own, or the script's time would be that of waiting for their threads.
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as rack:
+        rack.submit(_fetch, agent.port, asker, "script").result()
+        cpu_s, began = meter.read().cpu_s, time.perf_counter()
+        booting = rack.submit(_boot, agent.port, mac_addresses)
+        while not (scripts_ms and booting.done()):
             asked = time.perf_counter()
             assert agent.fetch(asker, "script")[0] == 200
             scripts_ms.append(1000 * (time.perf_counter() - asked))
             time.sleep(0.02)
-    sent_mb, took_s = sum(each.result() for each in boots) / 1e6, time.perf_counter() - began
+        sent_mb, took_s = booting.result() / 1e6, time.perf_counter() - began
     [peak_kb] = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{agent.process.pid}/status").read_text(encoding="utf-8"))
     return {
         "rss_mb": int(peak_kb) / 1024,

@@ -29,9 +29,10 @@ _CONNECTIONS_MAX: Final = 384
 _CONNECTIONS_PER_ADDRESS_MAX: Final = 128
 _REQUEST_BYTES_MAX: Final = 8 * 1024
 _REQUEST_TIMEOUT_S: Final = 10
-# A client must take each piece within this time. A ramdisk whose disk is slower than that resumes.
+# A ramdisk whose disk is slower than these allow resumes.
+_STALL_TIMEOUT_S: Final = 120
+_FILE_TIMEOUT_S: Final = 3600
 _PIECE_BYTES: Final = 1 << 20
-_PIECE_TIMEOUT_S: Final = 120
 _RANGE: Final = re.compile(rb"bytes=(\d{1,18})-")
 
 
@@ -63,11 +64,11 @@ def error_response(status: HTTPStatus, sentence: str) -> Response:
 async def serve(listener: socket.socket, answer: Callable[[Request], Awaitable[Response]]) -> None:
     """Answer until cancelled. Then the listener and every connection are closed."""
     tasks: set[asyncio.Task[None]] = set()
-    counts = Counter[str]()
+    counts, turn = Counter[str](), asyncio.Lock()
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
         try:
-            await _converse(reader, writer, answer, peer=peer)
+            await _converse(reader, writer, answer, peer=peer, turn=turn)
         except (OSError, TimeoutError) as error:
             log.debug("a request was not finished", peer=peer, error=repr(error))
         except Exception:
@@ -103,6 +104,7 @@ async def _converse(
     answer: Callable[[Request], Awaitable[Response]],
     *,
     peer: str,
+    turn: asyncio.Lock,
 ) -> None:
     # So `drain` returns only when the kernel has everything, and the connection can be dropped without loss.
     writer.transport.set_write_buffer_limits(0)
@@ -121,7 +123,7 @@ async def _converse(
         return await _send(writer, response)
     with contextlib.suppress(FileNotFoundError), response.body.open("rb", buffering=0) as file:
         wanted = _RANGE.fullmatch(dict(head.headers).get(b"range", b""))
-        return await _send_file(writer, file, first=int(wanted[1]) if wanted else None)
+        return await _send_file(writer, file, first=int(wanted[1]) if wanted else None, turn=turn)
     log.warning("a file is gone from the cache: cancel the workflow and begin again", file=str(response.body))
     return await _send(writer, error_response(HTTPStatus.NOT_FOUND, "the file is gone from the site agent's cache"))
 
@@ -137,24 +139,43 @@ async def _read(reader: asyncio.StreamReader) -> h11.Request | None:
 async def _send(writer: asyncio.StreamWriter, response: Response, *headers: str) -> None:
     assert isinstance(response.body, bytes), "files are sent by `_send_file`"
     writer.write(_head(response.status, len(response.body), *headers) + response.body)
-    async with asyncio.timeout(_PIECE_TIMEOUT_S):
+    async with asyncio.timeout(_STALL_TIMEOUT_S):
         await writer.drain()
 
 
-async def _send_file(writer: asyncio.StreamWriter, file: BinaryIO, *, first: int | None) -> None:
+async def _send_file(writer: asyncio.StreamWriter, file: BinaryIO, *, first: int | None, turn: asyncio.Lock) -> None:
     size = os.fstat(file.fileno()).st_size
     if first is None:
-        writer.write(_head(HTTPStatus.OK, size))
+        head = _head(HTTPStatus.OK, size)
     elif first < size:
-        writer.write(_head(HTTPStatus.PARTIAL_CONTENT, size - first, f"content-range: bytes {first}-{size - 1}/{size}"))
+        head = _head(HTTPStatus.PARTIAL_CONTENT, size - first, f"content-range: bytes {first}-{size - 1}/{size}")
     else:
         await _send(writer, Response(b"", HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE), f"content-range: bytes */{size}")
         return
-    for offset in range(first or 0, size, _PIECE_BYTES):
-        if writer.is_closing():
-            return
-        async with asyncio.timeout(_PIECE_TIMEOUT_S):
-            await asyncio.get_running_loop().sendfile(writer.transport, file, offset, min(_PIECE_BYTES, size - offset))
+    with writer.get_extra_info("socket").dup() as connection:
+        writer.transport.abort()  # the copy keeps the connection open
+        offset = first or 0
+        async with asyncio.timeout(_FILE_TIMEOUT_S):
+            await asyncio.get_running_loop().sock_sendall(connection, head)
+            while offset < size:
+                await _writable(connection)
+                # One piece in each turn of the loop. Otherwise a script would wait for a piece of every machine.
+                async with turn:
+                    with contextlib.suppress(BlockingIOError):
+                        if not (sent := os.sendfile(connection.fileno(), file.fileno(), offset, _PIECE_BYTES)):
+                            return  # the file was cut
+                        offset += sent
+                    await asyncio.sleep(0)
+
+
+async def _writable(connection: socket.socket) -> None:
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_writer(connection, ready.set)
+    try:
+        async with asyncio.timeout(_STALL_TIMEOUT_S):
+            await ready.wait()
+    finally:
+        loop.remove_writer(connection)
 
 
 def _head(status: HTTPStatus, body_bytes: int, *headers: str) -> bytes:

@@ -188,6 +188,18 @@ async def test_clients_that_hang_or_leave_cost_others_nothing(site, monkeypatch)
     assert [entry for entry in logs if entry["log_level"] != "debug"] == []
 
 
+async def test_a_client_that_does_not_read_keeps_no_agent_from_stopping(site):
+    with (site.cache / f"ramdisk-{site.ramdisk.sha256.hex()}" / "ramdisk").open("r+b") as file:
+        file.truncate(1 << 30)
+    reader, writer = await connect(site)
+    with contextlib.closing(writer):
+        writer.write(f"GET {folder_of(MAC)}/ramdisk HTTP/1.0\r\n\r\n".encode())
+        await reader.readline()
+        async with asyncio.timeout(30):
+            await site.part.close()
+            assert len(await reader.read()) < 1 << 30
+
+
 async def test_a_port_that_is_taken_is_reported_before_a_machine_goes_down(site, monkeypatch):
     monkeypatch.setattr(part, "_RETRY_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as other:
