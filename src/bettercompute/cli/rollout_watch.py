@@ -115,7 +115,7 @@ class RolloutWatch:
         if rollout["state"] == "paused" != before["state"]:
             output.note(f"{rollout['message']}; {resume_hint(rollout)}")
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
-        if waits and not self._reported_waiting:
+        if waits and rollout["nodes"]["waiting"] and not self._reported_waiting:
             self._reported_waiting = True
             output.note(
                 f"waiting for {output.pluralize(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
