@@ -89,9 +89,9 @@ class Stack:
 
 
 @contextlib.contextmanager
-def dev_stack(*arguments: str) -> Iterator[Stack]:
-    """Run a development stack until the block ends."""
-    process = subprocess.Popen([*BETTER_COMPUTE, "dev", "--json", *arguments], stdout=subprocess.PIPE, text=True)
+def dev_stack(*arguments: str, program: tuple[str, ...] = BETTER_COMPUTE, **options: Any) -> Iterator[Stack]:
+    """Run a development stack until the block ends. `options` are those of `Popen`."""
+    process = subprocess.Popen([*program, "dev", "--json", *arguments], stdout=subprocess.PIPE, text=True, **options)
     try:
         assert process.stdout is not None
         line = process.stdout.readline()
@@ -120,7 +120,7 @@ def loop_lag_s(stack: Stack) -> float:
     return float(re.findall(r"(?m)^\w+loop_lag_seconds (.+)", metrics)[0])
 
 
-def until(found: Callable[[], Any], *, what: str, timeout_s: float = WAIT_S) -> Any:
+def until(found: Callable[[], Any], *, what: str, timeout_s: float = WAIT_S, pause_s_max: float = 0.3) -> Any:
     """Return the first truthy answer of `found`, or fail saying what never came."""
     deadline = time.monotonic() + timeout_s
     pause_s = 0.02
@@ -131,7 +131,7 @@ def until(found: Callable[[], Any], *, what: str, timeout_s: float = WAIT_S) -> 
         assert time.monotonic() < deadline, f"{what} did not come within {timeout_s} s"
         # Another process is awaited, which has no signal to give us; asking it often takes its time away.
         time.sleep(pause_s)
-        pause_s = min(pause_s * 1.4, 0.3)
+        pause_s = min(pause_s * 1.4, pause_s_max)
 
 
 @pytest.fixture
