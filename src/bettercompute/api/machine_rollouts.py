@@ -15,7 +15,7 @@ from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import AnyCase, Body, NodeId, Storable, Text
-from bettercompute.api.machines import DiskShape, disk_shape
+from bettercompute.api.machines import DiskShape, disk_shapes
 from bettercompute.api.paging import SelectorText
 from bettercompute.api.rollouts import RolloutShape, Share
 from bettercompute.capacity import entries
@@ -187,7 +187,7 @@ async def _answer(
         machines=[
             PlannedShape(
                 name=one.machine.name,
-                disks=[disk_shape(disk) for disk in one.disks],
+                disks=disk_shapes(one.machine, one.disks),
                 in_use=one.in_use,
                 skipped=one.skipped,
                 message=one.message,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import base64
 import ssl
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Annotated, Any, Final
 
@@ -29,9 +30,9 @@ from bettercompute.store import erasures as stored_erasures
 from bettercompute.store import machine_workflows, machines, nodes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.erasures import Erasure
-from bettercompute.store.machines import MachineSummary
+from bettercompute.store.machines import Machine, MachineSummary
 
-__all__ = ["DiskShape", "disk_shape", "router"]
+__all__ = ["DiskShape", "disk_shapes", "router"]
 
 _FAULTS_MAX: Final = 50
 # DHCP's client architectures (RFC 4578). Machines send 7 or 9 for x86-64.
@@ -170,6 +171,8 @@ class MachineShape(BaseModel):
 class DiskShape(BaseModel):
     """A disk, as the last inspection found it."""
 
+    id: str
+    """What `disks` of a rollout takes: its serial, or its WWN if the serial is missing or not its own."""
     serial: str
     wwn: str
     model: str
@@ -366,9 +369,17 @@ async def list_unknown_machines(
     return Page(items=items, next=items[-1].mac if len(items) == limit else None)
 
 
-def disk_shape(disk: messages.Disk) -> DiskShape:
-    """Return what the API shows of a disk."""
-    return DiskShape(**{name: getattr(disk, name) for name in DiskShape.model_fields})
+def disk_shapes(machine: Machine, disks: Iterable[messages.Disk]) -> list[DiskShape]:
+    """Return what the API shows of these disks of a machine."""
+    serials = Counter(disk.serial.casefold() for disk in (machine.hardware or messages.NodeInventory()).disks.disks)
+    return [
+        DiskShape(
+            id=disk.serial if disk.serial and serials[disk.serial.casefold()] == 1 else disk.wwn,
+            **{name: getattr(disk, name) for name in DiskShape.model_fields.keys() - {"id"}},
+        )
+        for disk in disks
+        if disk.transport != "md"
+    ]
 
 
 def _read(text: str, columns: dict[str, str]) -> machine_list.MachineList:
@@ -438,7 +449,7 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
         inspected = {
             "uuid": hardware.system.uuid,
             "firmware": "uefi" if hardware.system.uefi else "bios",
-            "disks": [disk_shape(disk) for disk in hardware.disks.disks if disk.transport != "md"],
+            "disks": disk_shapes(machine, hardware.disks.disks),
             "hardware": _summary(hardware),
         }
     return MachineDetails(

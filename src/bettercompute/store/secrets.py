@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from bettercompute.store import json_columns
+from bettercompute.store.columns import columns
 from bettercompute.store.database import Queries, Row, Transaction
 
 
@@ -42,6 +43,11 @@ async def put(
     )
     assert row is not None, "an upsert returns its row"
     return bool(row["inserted"])
+
+
+async def put_many(transaction: Transaction, rows: Sequence[tuple[str, bytes, str]], *, updated_by: str) -> None:
+    """Insert or replace secrets without labels. A row is a name, the sealed value and the id of its key."""
+    await transaction.execute("secrets.put_many", **columns(rows, "names", "sealed", "key_ids"), updated_by=updated_by)
 
 
 async def get(queries: Queries, *, name: str) -> StoredSecret | None:

@@ -215,6 +215,23 @@ async def test_a_plan_shows_the_disks_or_says_what_stands_in_the_way(rack):
     assert (await rack.ask("inspect"))["reason"] == "no-ramdisk"
 
 
+async def test_the_disks_of_a_plan_can_be_named_again(rack):
+    hardware = messages.NodeInventory()
+    for name, serial, wwn in (
+        ("nvme0n1", "N", "eui.1"),
+        ("nvme0n2", "N", "eui.2"),
+        ("sda", "A", "0"),
+        ("sdb", "B", "0"),
+    ):
+        hardware.disks.disks.add(name=name, serial=serial, wwn=wwn, size_bytes=GIB)
+    async with rack.database.transaction() as transaction:
+        await machines.set_hardware(transaction, name="a", hardware=hardware)
+    plan = await rack.ask("wipe", "a")
+    named = [disk["id"] for disk in plan["machines"][0]["disks"]]
+    assert named == ["A", "B", "eui.1", "eui.2"]
+    assert await rack.ask("wipe", "a", disks_by_machine={"a": named}) == plan
+
+
 async def test_what_a_workflow_needs_stays_until_it_has_ended(rack):
     async def begin():
         user_data = base64.b64encode(b"#!/bin/sh").decode()

@@ -22,7 +22,7 @@ from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import machines
+from bettercompute.store import audit, machines
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Agent, NewMachine
 from bettercompute.text.quoting import shown
@@ -111,14 +111,14 @@ async def add(
         await machines.forget_hardware(transaction, names=exchanged)
         for name, password in passwords.items():
             await _store_password(transaction, secrets, name=name, password=password)
-        for machine in changed:
-            details = {key: value for key, value in changes[machine.name].items() if key != "bmc_password_ref"}
-            await context.record(
-                transaction,
-                actor=asked_by,
-                action="machine.update" if machine.name in stored else "machine.add",
-                target=f"machine/{machine.name}",
-                details=details | {"new_password": bool(passwords.get(machine.name))},
+        for action, is_known in (("machine.add", False), ("machine.update", True)):
+            details = {
+                f"machine/{one.name}": changes[one.name] | {"new_password": bool(passwords.get(one.name))}
+                for one in changed
+                if (one.name in stored) == is_known
+            }
+            await audit.record_each(
+                transaction, details, actor=asked_by, action=action, why="", draw_id=context.world.ids.uuid7
             )
     names = {machine.name for machine in changed}
     return Added(

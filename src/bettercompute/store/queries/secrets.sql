@@ -13,6 +13,14 @@ ON CONFLICT (name) DO UPDATE
        updated_at = compute_now()
 RETURNING xmax = 0 AS inserted;
 
+-- name: secrets.put_many
+-- other: the control plane's own secrets, under the lock of what they belong to
+INSERT INTO secrets (name, sealed, key_id, labels, updated_by)
+SELECT given.name, given.sealed, given.key_id, '{}', :updated_by
+  FROM unnest(:names::text[], :sealed::bytea[], :key_ids::text[]) AS given (name, sealed, key_id) ORDER BY given.name
+ON CONFLICT (name) DO UPDATE
+   SET sealed = excluded.sealed, key_id = excluded.key_id, updated_by = excluded.updated_by, updated_at = compute_now();
+
 -- name: secrets.get
 -- other: read
 SELECT name, sealed, key_id, labels::text AS labels, to_ms(created_at) AS created_at_ms,
