@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 
 import psutil
 import pytest
@@ -20,7 +21,7 @@ from bettercompute.daemon.site import part
 from bettercompute.daemon.site.host import search_path
 from tests.hosts.namespaces import Namespace
 from tests.unit.daemon.fake_gateway import join
-from tests.unit.daemon.site.site_bench import FILES, LEASE_MS, MAC, OTHER_MAC, site_bench, until
+from tests.unit.daemon.site.site_bench import FILES, LEASE_MS, MAC, OTHER_MAC, archive, site_bench, source, until
 from tests.unit.metal.test_dhcp import UUID, firmware, request
 
 pytestmark = pytest.mark.skipif(
@@ -32,6 +33,7 @@ AGENT, RACK, RELAY, PROXIED_RELAY = "192.0.2.1", "192.0.2.2", "198.51.100.1", "2
 LOCAL = {"cidr": "192.0.2.0/24", "range": "192.0.2.100-192.0.2.199", "router": RACK, "dns": ["192.0.2.53"]}
 ROUTED = {"cidr": "198.51.100.0/24", "range": "198.51.100.100-198.51.100.199"}
 SCRIPT = f"http://{AGENT}:8680/boot/${{netX/mac:hexhyp}}/script?uuid=${{uuid}}"
+IPXE, OVMF = Path("/usr/lib/ipxe"), Path("/usr/share/ovmf/OVMF.fd")
 # A machine that always has a lease. dnsmasq answers in order, so its answer shows that an earlier request got none.
 WITNESS = "52:54:00:aa:bb:ff"
 
@@ -163,6 +165,42 @@ async def test_beside_another_dhcp_server_it_gives_boot_answers_and_no_address(h
         again = request(MAC, {53: b"\x03", **firmware(7)}, client=socket.inet_aton(RACK))
         assert parsed(await rack.exchange(again, port=4011, own_port=4011)).file == "ipxe.efi"
         assert (await rack.ask(MAC, firmware(7), relay=RELAY)).file == "ipxe.efi"
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not (IPXE / "ipxe.efi").exists() or not OVMF.exists(), reason="ipxe or ovmf is not installed")
+@pytest.mark.parametrize("uefi", [False, True])
+async def test_real_firmware_boots_beside_another_dhcp_server_and_starts_over(host, rack, tmp_path, uefi):
+    rack.network.ip(
+        "address flush dev cable",
+        "link add switch up type bridge",
+        "tuntap add guest mode tap",
+        *(f"link set {port} up master switch" for port in ("cable", "guest")),
+        f"address add {RACK}/24 dev switch",
+    )
+    other_server = (
+        *("dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--port=0", "--leasefile-ro", "--no-ping"),
+        "--dhcp-range=192.0.2.100,192.0.2.199",
+    )
+    guest = (
+        *("qemu-system-x86_64", "-nographic", "-m", "256", "-boot", "n", *(("-bios", OVMF) if uefi else ())),
+        *("-netdev", "tap,id=net,ifname=guest,script=no,downscript=no", "-device", "virtio-rng"),
+        *("-device", f"virtio-net-pci,netdev=net,mac={MAC},bootindex=0" + (",romfile=" if uefi else "")),
+    )
+    files = {name: (IPXE / name).read_bytes() for name in ("undionly.kpxe", "ipxe.efi")}
+    # Any file will do that iPXE takes for a kernel.
+    files["kernel"] = (IPXE / ("ipxe.efi" if uefi else "ipxe.lkrn")).read_bytes()
+    async with serving(host, tmp_path, {"cidr": "192.0.2.0/24"}) as site:
+        site.ramdisk = source(site.images, archive(FILES | files), "ramdisk")
+        await site.prepare()
+        site.lease(MAC)
+        site.broker = [site.broker(), b"the first is no join string"].pop
+        with contextlib.ExitStack() as stack:
+            for argv in (other_server, guest):
+                process = subprocess.Popen(rack.network.command(*argv), stdin=subprocess.DEVNULL)  # noqa: ASYNC220
+                stack.enter_context(process)
+                stack.callback(process.kill)
+            await until(lambda: site.steps()[MAC][1], timeout_s=600)
 
 
 async def test_tftp_serves_ipxe_and_nothing_else(host, rack, tmp_path):

@@ -48,8 +48,8 @@ def source(images, content, image_format):
     return messages.site.ImageSource(url=image.url, sha256=image.sha256, format=image_format)
 
 
-async def until(holds):
-    async with asyncio.timeout(30):
+async def until(holds, *, timeout_s=30):
+    async with asyncio.timeout(timeout_s):
         while not (found := holds()):  # noqa: ASYNC110 - the conditions have no event
             await asyncio.sleep(0.01)
     return found
