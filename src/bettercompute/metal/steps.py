@@ -57,6 +57,7 @@ _NOTHING_WRITTEN: Final = frozenset(
         "wrong-boot",
         "wrong-machine",
         "wrong-disk",
+        "image-mismatch",
         "not-bootable",
         "too-small",
         "sector-size",

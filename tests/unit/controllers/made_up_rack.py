@@ -1,0 +1,357 @@
+"""A site agent and machines that are only rows: they answer as well-behaved daemons would, unless a test says otherwise.
+
+The controllers, the services and the database are real, and so are the signatures of the ramdisks.
+"""
+
+import hashlib
+import secrets
+from dataclasses import dataclass, field
+
+from bettercompute.controllers.attestation import AttestationController
+from bettercompute.controllers.node_spec import NodeSpecController
+from bettercompute.controllers.rollouts import RolloutController
+from bettercompute.metal import hardware
+from bettercompute.pki import certificates, signatures
+from bettercompute.pki.identity import NodeIdentity
+from bettercompute.pki.keyfiles import KeyFolder
+from bettercompute.protocol import messages
+from bettercompute.protocol.envelopes import command_update_input
+from bettercompute.protocol.kinds import KINDS, unpack_payload
+from bettercompute.server.keys import worker_signing
+from bettercompute.services import pki_setup, rollouts
+from bettercompute.services.attestors.discovery import discovered_node_id
+from bettercompute.services.commands.targets import Targets
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.installation import Installation, publish_trust
+from bettercompute.services.keys import load_service_keys
+from bettercompute.services.machines.requests import Action, MachineRequest
+from bettercompute.services.secrets.sealing import SecretKeyFile
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import certificates as stored_certificates
+from bettercompute.store import images, inventory, machine_workflows, machines, nodes, tokens
+from bettercompute.system import system_world
+
+AGENT, SITE, DOMAIN = "agent", "default", "bc.test"
+SUCCEEDED, FAILED, CANCELLED = 5, 6, 7
+GIB = 1 << 30
+DUE = """
+SELECT id, node_id, kind, body, cancel_requested_at IS NOT NULL AS cancelled FROM commands
+ WHERE state < 5 AND coalesce(not_before, '-infinity') <= compute_now()
+   AND node_id IN (SELECT node_id FROM nodes WHERE state = 'connected') ORDER BY seq
+"""
+
+
+@dataclass
+class MadeUpMachine:
+    name: str
+    mac: str
+    disks: list[str]
+    runs: str = ""
+    """`ramdisk`, `node`, or nothing."""
+    booted_by: str = ""
+    credential: bytes = b""
+    """The digest of the credential on its disk."""
+    installed: bool = False
+    on: bool = True
+    network_first: bool = True
+    root: str = "/dev/md127p1"
+    key: object = None
+    story: list[str] = field(default_factory=list)
+    """The kinds that it has carried out."""
+
+    @property
+    def ramdisk_id(self):
+        return discovered_node_id(site=SITE, mac_address=self.mac)
+
+    @property
+    def inventory(self):
+        found = messages.NodeInventory()
+        found.system.serial = f"sn-{self.name}"
+        found.disks.mounts.add(mount_point="/", source=self.root)
+        for number, serial in enumerate(self.disks, 1):
+            found.disks.disks.add(name=f"nvme{number}n1", serial=serial, size_bytes=number * GIB, transport="nvme")
+        return found
+
+
+class MadeUpRack:
+    def __init__(self, context, folder):
+        self.context, self.database = context, context.database
+        self.secrets = SecretStore(SecretKeyFile(folder))
+        self.machines = {}
+        self.leases = {}
+        """The boot entries that the agent has applied, by hardware address."""
+        self.agent_up = True
+        self.stalls = set()
+        """The kinds that daemons take and never finish."""
+        self.fails = {}
+        """The reason with which a kind fails, once."""
+        self.signs = True
+        self.payloads = {}
+        """The last payload of each kind."""
+        self.controller = RolloutController(context)
+        self._others = [
+            AttestationController(self.database, world=context.world),
+            NodeSpecController(self.database, world=context.world),
+        ]
+        self._booted = set()
+        self._authority = certificates.make_node_ca(serial=secrets.token_bytes(16), now_ms=self._now_ms())
+
+    @classmethod
+    async def build(cls, database, path, *, count):
+        world, folder = system_world(), KeyFolder(path / "pki")
+        pki_setup.initialise(folder, world=world)
+        installation = Installation(trust_domain=DOMAIN, gateway_urls=(), command_signing=True)
+        await publish_trust(database, keys=load_service_keys(folder), installation=installation, world=world)
+        signing = worker_signing(folder, world=world)
+        rack = cls(ServiceContext(database=database, world=world, trust_domain=DOMAIN, signing=signing), folder)
+        await rack.connect(AGENT, role="site")
+        for number in range(1, count + 1):
+            mac = f"52:54:00:00:{number >> 8:02x}:{number & 255:02x}"
+            rack.machines[f"m{number}"] = MadeUpMachine(f"m{number}", mac, [f"small-{number}", f"large-{number}"])
+        rows = [
+            machines.NewMachine(
+                name=each.name, site=SITE, mac_address=each.mac, ramdisk_id=each.ramdisk_id, labels={"unit": each.name}
+            )
+            for each in rack.machines.values()
+        ]
+        async with database.transaction() as transaction:
+            await machines.put(transaction, rows, created_by="anna")
+            for name, form in (("ramdisk", "ramdisk"), ("demo", "raw")):
+                digest = hashlib.sha256(name.encode()).digest()
+                image = images.NewImage(
+                    name=name, url=f"https://i.test/{name}", sha256=digest, format=form, created_by="anna", mdadm=True
+                )
+                await images.insert(transaction, image)
+        return rack
+
+    # What operators do and see
+
+    async def begin(self, action, *names, max_concurrency="10", max_failures="0", canary="", **asked):
+        if action == "deploy":
+            asked = {"image": "demo", "disks": ["smallest"]} | asked
+        request = rollouts.RolloutRequest(
+            machines=MachineRequest(action=Action(action), names=names or None, **asked),
+            secret_store=self.secrets,
+            targets=Targets(node_ids=None),
+            asked_by="anna",
+            max_concurrency=max_concurrency,
+            max_failures=max_failures,
+            canary=canary,
+        )
+        return await rollouts.begin(self.context, request)
+
+    async def do(self, action, *names, **asked):
+        """Begin a rollout with fresh stories, and play until nothing more happens."""
+        for machine in self.machines.values():
+            machine.story.clear()
+        rollout_id = await self.begin(action, *names, **asked)
+        await self.play()
+        return rollout_id
+
+    async def latest(self, name="m1"):
+        return (await machine_workflows.latest(self.database, names=[name]))[name]
+
+    async def outcome(self, name="m1"):
+        """Return the machine's state, and the reason, step or state of its latest workflow."""
+        latest, machine = await self.latest(name), await machines.get(self.database, name=name)
+        return machine.state, latest.reason or (latest.step if latest.state == "running" else latest.state)
+
+    async def open_commands(self):
+        return [row["kind"] for row in await self.database.query("SELECT kind FROM commands WHERE state < 5")]
+
+    async def later(self, minutes):
+        """Let the steps of all running workflows have begun this much earlier."""
+        await self.database.query(
+            "UPDATE workflows SET data = jsonb_set(data, '{progress,since_ms}', "
+            "to_jsonb((data #>> '{progress,since_ms}')::bigint - $1)) WHERE state = 'running'",
+            minutes * 60_000,
+        )
+        await self.play()
+
+    # What controllers and daemons do
+
+    async def play(self):
+        while True:
+            await self.control()
+            if not await self.daemons_act():
+                return
+
+    async def control(self):
+        for controller in (*self._others, self.controller):
+            while await controller.reconcile():
+                pass
+
+    async def daemons_act(self):
+        """Return whether any has done something."""
+        acted = self.agent_up and await self._agent_applies()
+        for machine in self.machines.values():
+            if machine.on and not machine.runs:
+                acted |= await self._boot(machine)
+        for command in await self.database.query(DUE):
+            acted |= await self._carry_out(command)
+        return acted
+
+    async def agent_leaves(self):
+        self.agent_up = False
+        await self.disconnect(AGENT)
+
+    async def agent_returns(self):
+        self.agent_up = True
+        await self.connect(AGENT, role="site")
+
+    async def restart(self, machine):
+        await self.disconnect(machine.ramdisk_id, machine.name)
+        machine.runs = ""
+
+    async def connect(self, node_id, *, role="node", machine=None, capabilities=()):
+        claims = {"mac_addresses": [machine.mac]} if machine else {}
+        attestor = "discovery" if role == "ramdisk" else "join-token"
+        node = nodes.JoinedNode(
+            node_id=node_id, site=SITE, role=role, tenant_controlled=False, attestor=attestor, hardware_claims=claims
+        )
+        async with self.database.transaction() as transaction:
+            await nodes.insert_joined(transaction, node)
+        await self.database.query(
+            "WITH n AS (UPDATE nodes SET state = 'connected' WHERE node_id = $1) UPDATE node_sessions "
+            "SET connected_at = compute_now(), boot_id = $2, capabilities = $3 WHERE node_id = $1",
+            *(node_id, secrets.token_hex(8), list(capabilities)),
+        )
+        if machine is not None:
+            await self._send_inventory(node_id, machine.inventory)
+
+    async def disconnect(self, *node_ids):
+        await self.database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = ANY ($1)", list(node_ids))
+
+    async def _agent_applies(self):
+        [row] = await self.database.query(
+            "SELECT spec_body, (SELECT report FROM node_status WHERE node_id = $1) FROM nodes WHERE node_id = $1", AGENT
+        )
+        section = messages.site.SiteSpec()
+        messages.DesiredStateBody.FromString(row["spec_body"] or b"").full.site.Unpack(section)
+        self.leases = {entry.mac_address: entry for entry in section.boot_entries}
+        self._booted &= {entry.workflow_id for entry in section.boot_entries}
+        status = messages.site.SiteStatus()
+        for entry in section.boot_entries:
+            booted = entry.workflow_id in self._booted
+            status.leases.add(workflow_id=entry.workflow_id, ramdisks=int(booted), last_step="secret" * booted)
+        report = messages.StatusReport()
+        report.site.Pack(status)
+        if report.SerializeToString() == row["report"]:
+            return False
+        await self.database.query(
+            "INSERT INTO node_status (node_id, report) VALUES ($1, $2) ON CONFLICT (node_id) DO UPDATE SET report = $2",
+            *(AGENT, report.SerializeToString()),
+        )
+        return True
+
+    async def _boot(self, machine):
+        if machine.network_first and self.agent_up and machine.mac in self.leases:
+            await self._boot_ramdisk(machine, self.leases[machine.mac].workflow_id)
+        elif machine.installed and await self._redeem(machine):
+            machine.runs = "node"
+            await self.connect(machine.name, machine=machine)
+        return bool(machine.runs)
+
+    async def _redeem(self, machine):
+        if machine.credential:
+            if not await machine_workflows.is_credential(self.database, machine.credential):
+                return False
+            async with self.database.transaction() as transaction:
+                await tokens.redeem(
+                    transaction,
+                    secret_sha256=machine.credential,
+                    csr_sha256=secrets.token_bytes(32),
+                    role="node",
+                    drawn_node_id="drawn",
+                    asked_node_id=None,
+                    source="tests",
+                    attestor="provisioned",
+                )
+            machine.credential = b""
+        return True
+
+    async def _boot_ramdisk(self, machine, workflow_id):
+        machine.runs, machine.booted_by, machine.key = "ramdisk", workflow_id, certificates.generate_key()
+        self._booted.add(workflow_id)
+        await self.connect(machine.ramdisk_id, role="ramdisk", machine=machine, capabilities=[f"boot.{workflow_id}"])
+        await self.database.query(
+            "UPDATE commands SET state = 6, reason = 'journal-lost', finished_at = compute_now() "
+            "WHERE node_id = $1 AND state = 4 AND kind <> 'boot.kexec'",
+            machine.ramdisk_id,
+        )
+        leaf = certificates.make_node_leaf(
+            self._authority,
+            public_key=machine.key.public_key(),
+            identity=NodeIdentity(trust_domain=DOMAIN, site=SITE, node_id=machine.ramdisk_id, role="ramdisk"),
+            serial=secrets.token_bytes(16),
+            now_ms=self._now_ms(),
+        )
+        certificate = stored_certificates.NewCertificate(
+            serial=certificates.serial_text(leaf),
+            node_id=machine.ramdisk_id,
+            identity_generation=1,
+            csr_sha256=secrets.token_bytes(32),
+            chain=leaf.public_bytes(certificates.Encoding.PEM),
+            not_before_ms=certificates.not_before_ms(leaf),
+            not_after_ms=certificates.not_after_ms(leaf),
+        )
+        async with self.database.transaction() as transaction:
+            await stored_certificates.insert(transaction, certificate)
+
+    async def _send_inventory(self, node_id, found):
+        bodies = {name: getattr(found, name).SerializeToString() for name in hardware.SECTIONS}
+        hashes = {name: hashlib.sha256(body).digest() for name, body in bodies.items()}
+        await inventory.record_hashes(self.database, {node_id: hashes})
+        if "inventory" not in self.stalls:
+            sections = [
+                inventory.NewSection(node_id=node_id, section=name, sha256=hashes[name], body=body, collected_at_ms=1)
+                for name, body in bodies.items()
+            ]
+            await inventory.store_sections(self.database, sections)
+
+    async def _carry_out(self, command):
+        kind = command["kind"]
+        if command["cancelled"]:
+            await self._end(command, CANCELLED, reason="cancelled")
+        elif kind in self.stalls:
+            await self.database.query(
+                "UPDATE commands SET state = 4, dispatched_at = compute_now() WHERE id = $1", command["id"]
+            )
+            return False
+        elif reason := self.fails.pop(kind, ""):
+            await self._end(command, FAILED, reason=reason)
+        else:
+            self.payloads[kind] = unpack_payload(KINDS[kind], messages.CommandBody.FromString(command["body"]))
+            await self._succeed(command, self.payloads[kind])
+        return True
+
+    async def _succeed(self, command, payload):
+        kind, result, key = command["kind"], b"", None
+        for machine in self.machines.values():
+            if command["node_id"] not in {machine.name, machine.ramdisk_id}:
+                continue
+            if kind != "node.reboot" and getattr(payload, "machine", payload).workflow_id != machine.booted_by:
+                return await self._end(command, FAILED, reason="wrong-boot")
+            machine.story.append(kind)
+            key = machine.key if self.signs else None
+            if kind == "disk.wipe":
+                wiped = [messages.WipedDisk(serial=disk.serial) for disk in payload.disks]
+                result = messages.DiskWipeResult(level=payload.level, disks=wiped).SerializeToString()
+                machine.installed &= all(disk.serial != machine.disks[0] for disk in wiped)
+            elif kind == "deploy.image":
+                machine.credential, machine.installed = secrets.token_bytes(32), True
+                result = messages.DeployImageResult(credential_sha256=machine.credential).SerializeToString()
+            else:
+                await self.restart(machine)
+        return await self._end(command, SUCCEEDED, result=result, key=key)
+
+    async def _end(self, command, state, *, reason="", result=b"", key=None):
+        covered = command_update_input(command_id=command["id"], state=state, result=result)
+        await self.database.query(
+            "UPDATE commands SET state = $2, reason = $3, result = $4, update_signature = $5, "
+            "dispatched_at = compute_now(), finished_at = compute_now() WHERE id = $1",
+            *(command["id"], state, reason, result, key and signatures.sign(key, covered).SerializeToString()),
+        )
+
+    def _now_ms(self):
+        return self.context.world.clock.now_ms()
