@@ -56,6 +56,7 @@ SYSTEM = {
         "sim/test_seeds.py",
         "unit/api/test_foreign_text.py",
         "unit/api/test_machines.py",
+        "unit/controllers/test_machine_rollouts.py",
         "unit/daemon/test_identity.py",
         "unit/services/test_bcd_joins.py",
         "unit/services/test_rotation_files.py",

@@ -337,7 +337,6 @@ async def resume(
         max_concurrency=request.max_concurrency,
         max_failures=request.max_failures,
         admin=caller.role is Role.ADMIN,
-        scoped=caller.labels is not None,
     )
     return await read(context, rollout_id)
 

@@ -121,7 +121,8 @@ class Progress:
     begun_again: bool = False
     leaving: bool = False
     """The workflow's own ramdisk was asked to end."""
-    cancelled_by: str = ""
+    cancellation: str = ""
+    """Says who has cancelled it. Empty: nobody has."""
 
 
 class SystemKind(Enum):
@@ -138,6 +139,7 @@ class System:
 
     kind: SystemKind
     boot_id: str
+    can_reboot: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -191,7 +193,7 @@ class Seen:
     root_on_array: bool | None = None
     """None: the deployed system has not sent its inventory."""
     old_node_connected: bool = False
-    cancelled_by: str = ""
+    cancellation: str = ""
     void: tuple[str, str] | None = None
     """The reason and the message why the order no longer holds."""
 
@@ -248,10 +250,12 @@ Decision: TypeAlias = Wait | GoTo | End
 
 def next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
     """Return what follows for a running workflow."""
-    if seen.cancelled_by and may_cancel(progress):
-        return GoTo(_enter(Step.START, progress, seen, cancelled_by=seen.cancelled_by), (Effect.CANCEL_COMMAND,))
+    if seen.cancellation and may_cancel(progress):
+        boot_step = (seen.agent and seen.agent.boot_step) or progress.boot_step
+        cancelled = replace(progress, cancellation=seen.cancellation, boot_step=boot_step)
+        return GoTo(_enter(Step.START, cancelled, seen), (Effect.CANCEL_COMMAND,))
     if seen.void is not None and progress.step is not Step.START:
-        return _fail(progress, seen, *seen.void)
+        return _fail(order, progress, seen, *seen.void)
     return _STEPS[progress.step](order, progress, seen)
 
 
@@ -282,14 +286,14 @@ def _prepare(order: Order, progress: Progress, seen: Seen) -> Decision:
     # Before the result is read, so that a result from long ago starts no boot.
     if command is None or _is_overdue(order, progress, seen):
         message = f"site agent {order.agent_id} has not fetched the images in time: look at its log"
-        return _fail(progress, seen, "no-answer", message)
+        return _fail(order, progress, seen, "no-answer", message)
     if command.state not in TERMINAL:
         return Wait("" if seen.agent.connected else f"site agent {order.agent_id} is not connected")
     if command.state is not CommandState.SUCCEEDED:
-        return _fail(progress, seen, *_failure_of(command))
+        return _fail(order, progress, seen, *_failure_of(command))
     if command.image_bytes > order.disk_bytes:
         sizes = f"the image has {format_size(command.image_bytes)}, and the disk {format_size(order.disk_bytes)}"
-        return _fail(progress, seen, "too-small", f"{sizes}: name a larger disk")
+        return _fail(order, progress, seen, "too-small", f"{sizes}: name a larger disk")
     return GoTo(_enter(Step.BOOT, progress, seen))
 
 
@@ -301,9 +305,13 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
     if agent is None:
         return _agent_forgotten(order, progress, seen)
     if system is not None and system.kind is SystemKind.NODE and not order.interrupt:
-        return _fail(progress, seen, "in-use", "a node has connected from the machine: --interrupt takes it down")
+        return _fail(
+            order, progress, seen, "in-use", "a node has connected from the machine: --interrupt takes it down"
+        )
     if _is_overdue(order, progress, seen):
-        return _not_joined(progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * _BOOT_MS)}")
+        return _not_joined(
+            order, progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * _BOOT_MS)}"
+        )
     if not agent.connected or agent.failure or not agent.serves:
         return _await_lease(order, progress, seen, agent)
     reported = replace(progress, leased=True, boots=agent.boots, boot_step=agent.boot_step)
@@ -321,7 +329,7 @@ def _await_lease(order: Order, progress: Progress, seen: Seen, agent: Agent) -> 
     trouble = agent.failure if agent.connected else "it is not connected"
     message = f"site agent {order.agent_id} does not serve the boot: {trouble or 'it has not confirmed the lease'}"
     if not progress.leased and seen.now_ms >= progress.since_ms + _BOOT_MS:
-        return _fail(progress, seen, "lease-not-applied", message)
+        return _fail(order, progress, seen, "lease-not-applied", message)
     return Wait(message) if trouble else Wait(due=True)
 
 
@@ -335,11 +343,11 @@ def _restart(order: Order, progress: Progress, seen: Seen, system: System) -> De
     asking = replace(progress, asked_boot_id=system.boot_id)
     if system.kind is SystemKind.OTHER_RAMDISK:
         return GoTo(asking, (Effect.CANCEL_COMMAND, Effect.RESTART_RAMDISK))
-    if progress.reboots < order.reboots_max:
+    if system.can_reboot and progress.reboots < order.reboots_max:
         return GoTo(replace(asking, reboots=progress.reboots + 1), (Effect.REBOOT_NODE,))
     if asked or not progress.reboots:
         return Wait(by_hand)
-    return _not_joined(progress, seen, "it has restarted into its old system")
+    return _not_joined(order, progress, seen, "it has restarted into its old system")
 
 
 def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings) -> Decision:
@@ -348,7 +356,7 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
             f"the machine with this hardware address has the serial {findings.other_serial}: correct the address or "
             "the serial with `better-compute machines add`"
         )
-        return _fail(progress, seen, "wrong-machine", message)
+        return _fail(order, progress, seen, "wrong-machine", message)
     if findings.differences != progress.differences:
         return GoTo(replace(progress, differences=findings.differences))
     # A reboot that no node has taken would be sent again, to the next system of this name.
@@ -360,16 +368,16 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         more = len(findings.differences) - _DIFFERENCES_NAMED_MAX
         named = "; ".join(findings.differences[:_DIFFERENCES_NAMED_MAX]) + (f"; and {more} more" if more > 0 else "")
         cure = f"`better-compute machines inspect {order.name}` accepts the change"
-        return _fail(progress, seen, "hardware-changed", f"{named}: {cure}")
+        return _fail(order, progress, seen, "hardware-changed", f"{named}: {cure}")
     if order.wipe_ms and not progress.wiped:
         return GoTo(_enter(Step.WIPE, progress, seen), (*tidy, Effect.WIPE))
     return GoTo(_enter(Step.WRITE, progress, seen), (*tidy, Effect.WRITE))
 
 
-def _not_joined(progress: Progress, seen: Seen, what: str) -> End:
+def _not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
     last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
     cure = _BOOT_CURES.get(progress.boot_step, "look at its console")
-    return _fail(progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {cure}")
+    return _fail(order, progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {cure}")
 
 
 _BOOT_CURES: Final = {
@@ -396,28 +404,31 @@ def _wipe(order: Order, progress: Progress, seen: Seen) -> Decision:
 def _write(order: Order, progress: Progress, seen: Seen) -> Decision:
     if (unfinished := _unless_verified(order, progress, seen)) is not None:
         return unfinished
-    return GoTo(_enter(Step.START, progress, seen, written=True), (Effect.ADMIT_SYSTEM,))
+    return GoTo(_enter(Step.START, replace(progress, written=True), seen), (Effect.ADMIT_SYSTEM,))
 
 
 def _unless_verified(order: Order, progress: Progress, seen: Seen) -> Decision | None:
     """Return what follows for a command that writes, or None if the ramdisk has signed its success."""
     command = seen.command
     if command is None:
-        return _fail(progress, seen, "command-gone", "its command no longer exists")
+        return _fail(order, progress, seen, "command-gone", "its command no longer exists")
     if command.state is CommandState.SUCCEEDED:
         if command.attestation is Attestation.VERIFIED:
             return None
         if command.attestation is Attestation.EXPECTED:
             return Wait(due=True)
-        return _fail(progress, seen, "not-attested", f"the result is {command.attestation}, so it is not believed")
+        message = f"the result is {command.attestation}, so a gateway may have made it up"
+        return _fail(order, progress, seen, "not-attested", message)
     if command.state in TERMINAL:
         if command.reason in {JOURNAL_LOST, INTERRUPTED} and not order.held and not progress.begun_again:
-            return GoTo(_enter(Step.BOOT, progress, seen, written=True, begun_again=True))
-        return _fail(progress, seen, *_failure_of(command))
+            return GoTo(_enter(Step.BOOT, replace(progress, written=True, begun_again=True), seen))
+        return _fail(order, progress, seen, *_failure_of(command))
     if seen.system is not None and seen.system.kind is SystemKind.NODE:
-        return _fail(progress, seen, "left-ramdisk", "the machine has left the ramdisk, and runs a node again")
+        return _fail(order, progress, seen, "left-ramdisk", "the machine has left the ramdisk, and runs a node again")
     if _is_overdue(order, progress, seen) or (not command.sent and seen.now_ms >= progress.since_ms + _BOOT_MS):
-        return _fail(progress, seen, "no-answer", "the ramdisk has not answered in time: look at the machine's console")
+        return _fail(
+            order, progress, seen, "no-answer", "the ramdisk has not answered in time: look at the machine's console"
+        )
     return Wait("" if seen.system else "the ramdisk is not connected")
 
 
@@ -444,7 +455,7 @@ def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
 
 def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
     """Return the end of a workflow whose machine has arrived where it belongs."""
-    if progress.cancelled_by:
+    if progress.cancellation:
         # A machine that has fetched its secret is on its way into the ramdisk, and must be led out again.
         entered = progress.leaving or progress.boot_step == "secret" or _runs(seen, SystemKind.OWN_RAMDISK)
         settled = _lease_has_ended(progress, seen) and (not entered or _has_left(progress, seen))
@@ -468,7 +479,7 @@ def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
 
 def _not_started(order: Order, progress: Progress) -> End:
     within = f"within {format_duration(_START_MS)}"
-    if progress.cancelled_by:
+    if progress.cancellation:
         return _cancelled(progress, f"; the machine has not come back {within}: look at its console")
     if order.action is WorkflowType.DEPLOY:
         message = (
@@ -481,7 +492,7 @@ def _not_started(order: Order, progress: Progress) -> End:
 
 
 def _cancelled(progress: Progress, remark: str = "") -> End:
-    return End(WorkflowState.CANCELLED, "cancelled", f"cancelled by {progress.cancelled_by}{remark}")
+    return End(WorkflowState.CANCELLED, "cancelled", progress.cancellation + remark)
 
 
 def _lease_has_ended(progress: Progress, seen: Seen) -> bool:
@@ -499,7 +510,7 @@ def _has_left(progress: Progress, seen: Seen) -> bool:
         return False
     if progress.leaving and seen.command is not None and seen.command.state is CommandState.SUCCEEDED:
         return True
-    patience_ms = _BOOT_MS if progress.cancelled_by else _SILENCE_MS
+    patience_ms = _BOOT_MS if progress.cancellation else _SILENCE_MS
     return seen.system is None and seen.now_ms >= progress.since_ms + patience_ms
 
 
@@ -514,8 +525,8 @@ _STEPS: Final[Mapping[Step, Callable[[Order, Progress, Seen], Decision]]] = Mapp
 )
 
 
-def _enter(step: Step, progress: Progress, seen: Seen, **changes: str | bool) -> Progress:
-    return replace(progress, step=step, since_ms=seen.now_ms, **changes)  # type: ignore[arg-type]  # each is a field
+def _enter(step: Step, progress: Progress, seen: Seen) -> Progress:
+    return replace(progress, step=step, since_ms=seen.now_ms)
 
 
 def _runs(seen: Seen, kind: SystemKind) -> bool:
@@ -531,14 +542,19 @@ def _failure_of(command: Command) -> tuple[str, str]:
 
 
 def _agent_forgotten(order: Order, progress: Progress, seen: Seen) -> End:
-    return _fail(progress, seen, "agent-forgotten", f"site agent {order.agent_id} was forgotten")
+    return _fail(order, progress, seen, "agent-forgotten", f"site agent {order.agent_id} was forgotten: begin again")
 
 
-def _fail(progress: Progress, seen: Seen, reason: str, message: str) -> End:
+def _fail(order: Order, progress: Progress, seen: Seen, reason: str, message: str) -> End:
     """End before `start`. The machine stays where it is, and counts as failed if a disk may be half written."""
     command = seen.command
     writing = progress.step in {Step.WIPE, Step.WRITE} and (
         command is None
         or (command.sent and command.reason not in _NOTHING_WRITTEN and not command.reason.startswith("rejected-"))
     )
-    return End(WorkflowState.FAILED, reason, message, (Effect.MARK_FAILED,) if progress.written or writing else ())
+    if progress.written or writing:
+        again = f"its disks may be half written: `better-compute machines {order.action} {order.name}` begins again"
+        return End(WorkflowState.FAILED, reason, f"{message}; {again}", (Effect.MARK_FAILED,))
+    if progress.reboots and _runs(seen, SystemKind.OWN_RAMDISK):
+        message += f"; nothing was written: `better-compute machines inspect {order.name} --interrupt` boots its disk"
+    return End(WorkflowState.FAILED, reason, message)

@@ -95,13 +95,12 @@ async def resume(
     max_concurrency: str | None = None,
     max_failures: str | None = None,
     admin: bool = False,
-    scoped: bool = False,
 ) -> None:
     """Resume a paused or halted rollout despite earlier failures. A running one only gets the new limits.
 
     If it needs approval, its limits can only be lowered, and its failures keep counting.
     If the id names a batch that an older CLI left with unreleased commands, that batch becomes a rollout.
-    `admin` and `scoped` describe the caller's token, as in `Operator`.
+    `admin`: the caller has that role.
     """
     async with context.database.transaction() as transaction:
         rollout = await rollouts.lock_waiting(transaction, rollout_id=rollout_id)
@@ -110,7 +109,7 @@ async def resume(
             rollout = await _adopt(context, transaction, batch_id=rollout_id)
         if rollout.type not in WORK:
             raise refuse(Reason.CONFLICT, f"a newer release has begun rollout {rollout_id}: resume it through that one")
-        operator = Operator(name=asked_by, login=login, admin=admin, scoped=scoped)
+        operator = Operator(name=asked_by, login=login, admin=admin)
         await WORK[rollout.type].check_may_resume(transaction, rollout, operator)
         if rollout.state not in OPEN and not (retry_failed and rollout.state == RolloutState.FAILED):
             cure = "; --retry-failed retries the failed nodes" if rollout.state == RolloutState.FAILED else ""

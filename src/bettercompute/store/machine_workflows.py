@@ -16,6 +16,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import StoredRollout
 
 __all__ = [
+    "REMOVED",
     "RESTORED",
     "Change",
     "LatestWorkflow",
@@ -39,6 +40,7 @@ __all__ = [
     "was_restored",
 ]
 
+REMOVED: Final = "the machine was removed, or has another hardware address by now"
 RESTORED: Final = (
     "the database was restored from a backup, and the machine may be in use by now: look at it, and begin again"
 )

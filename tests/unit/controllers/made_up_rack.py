@@ -1,4 +1,4 @@
-"""A site agent and machines that are only rows: they answer as well-behaved daemons would, unless a test says otherwise.
+"""A site agent and machines that are only rows. They answer as daemons would, unless a test says otherwise.
 
 The controllers, the services and the database are real, and so are the signatures of the ramdisks.
 """
@@ -123,6 +123,15 @@ class MadeUpRack:
                 )
                 await images.insert(transaction, image)
         return rack
+
+    async def assume_inspected(self):
+        """Leave what an inspection leaves, in a fraction of its time."""
+        for machine in self.machines.values():
+            await self.connect(machine.ramdisk_id, role="ramdisk", machine=machine)
+            await self.disconnect(machine.ramdisk_id)
+            async with self.database.transaction() as transaction:
+                await machines.set_hardware(transaction, name=machine.name, hardware=machine.inventory)
+                await machines.set_state(transaction, name=machine.name, state=machines.MachineState.INSPECTED)
 
     # What operators do and see
 
@@ -249,7 +258,7 @@ class MadeUpRack:
             await self._boot_ramdisk(machine, self.leases[machine.mac].workflow_id)
         elif machine.installed and await self._redeem(machine):
             machine.runs = "node"
-            await self.connect(machine.name, machine=machine)
+            await self.connect(machine.name, machine=machine, capabilities=["reboot"])
         return bool(machine.runs)
 
     async def _redeem(self, machine):

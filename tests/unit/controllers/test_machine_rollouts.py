@@ -2,6 +2,8 @@
 
 import pytest
 
+from bettercompute.api import label_scopes
+from bettercompute.api.auth import Principal, Role
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services import nodes as node_services
@@ -9,7 +11,7 @@ from bettercompute.services import rollouts as services
 from bettercompute.services.machines import erasures as erasure_services
 from bettercompute.services.machines.requests import Start, WipeLevel
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
-from bettercompute.store import approvers, erasures, machines, nodes, rollouts, tokens
+from bettercompute.store import api_tokens, approvers, erasures, machines, nodes, rollouts, tokens
 from tests.unit.controllers.made_up_rack import AGENT, MadeUpRack
 
 
@@ -21,7 +23,7 @@ async def new(database, tmp_path):
 @pytest.fixture
 async def rack(new):
     """Two inspected machines with empty disks."""
-    await new.do("inspect")
+    await new.assume_inspected()
     return new
 
 
@@ -141,11 +143,16 @@ async def test_a_deployment_is_cancelled_before_it_writes_and_the_old_system_ret
     assert await nothing_is_left(deployed)
 
 
-async def test_a_machine_that_is_switched_on_after_its_rollout_was_cancelled_is_not_touched(rack):
+@pytest.mark.parametrize("revoked", [False, True])
+async def test_a_machine_that_is_switched_on_after_a_cancel_or_a_revoked_token_is_not_touched(rack, revoked):
+    await api_tokens.create(rack.database, token_id="t", name="anna", sha256=bytes(32), role="admin", created_by="ben")
     rack.machines["m1"].on = False
     rollout_id = await rack.do("wipe", "m1", wipe_level=WipeLevel.CLEAR)
     assert "switch it on" in (await rack.latest()).message
-    await services.cancel(rack.context, rollout_id=rollout_id, asked_by="ben")
+    if revoked:
+        await rack.database.query("UPDATE api_tokens SET revoked_at = compute_now(), revoked_by = 'ben'")
+    else:
+        await services.cancel(rack.context, rollout_id=rollout_id, asked_by="ben")
     await rack.play()
     rack.machines["m1"].on = True
     await rack.play()
@@ -258,9 +265,11 @@ async def test_a_failure_halts_the_rest_and_only_an_admin_goes_on(rack):
         ("inspected", "waiting"),
         ("inspected", "not-bootable"),
     ]
-    for token in ({"admin": False}, {"scoped": True}):
-        with pytest.raises(Refused, match=r"admin|limited"):
-            await resume(rack, rollout_id, **token)
+    with pytest.raises(Refused, match="role admin"):
+        await resume(rack, rollout_id, admin=False)
+    scoped = Principal(name="ben", role=Role.ADMIN, labels={"unit": "m1"})
+    with pytest.raises(Refused, match="sees no machines"):
+        await label_scopes.check_rollout(rack.database, scoped, rollout_id)
     await resume(rack, rollout_id)
     assert (await rack.outcome(), await state_of(rack, rollout_id)) == (("deployed", "succeeded"), "failed")
     with pytest.raises(Refused, match="user data was deleted"):
@@ -286,6 +295,15 @@ async def test_a_machine_is_checked_again_when_its_turn_comes(rack):
     await rack.play()
     assert [(await rack.latest(name)).reason for name in rack.machines] == ["in-use", "machine-removed"]
     assert await nothing_is_left(rack)
+
+
+async def test_a_node_that_took_the_name_of_a_waiting_machine_is_not_restarted(rack):
+    await rack.agent_leaves()
+    await rack.do("deploy", "m1", interrupt=True)
+    await rack.connect("m1", capabilities=["reboot"])
+    await rack.agent_returns()
+    await rack.play()
+    assert (await rack.outcome(), rack.machines["m1"].story) == (("inspected", "name-taken"), [])
 
 
 async def test_machines_of_a_forgotten_agent_end(rack):

@@ -31,7 +31,7 @@ from bettercompute.services.workflow_types.work import ACTOR, Operator, Plan, Ro
 from bettercompute.store import approvers, commands, images, machine_workflows, machines, rollouts
 from bettercompute.store import nodes as stored_nodes
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.machine_workflows import MachineWorkflow, Target
+from bettercompute.store.machine_workflows import REMOVED, MachineWorkflow, Target
 from bettercompute.store.machines import Machine
 from bettercompute.store.nodes import SelectedNode
 from bettercompute.store.rollouts import EndedNode, NewWorkflow, ReadyNode, RolloutInsert, StartedNode, StoredRollout
@@ -72,7 +72,7 @@ class MachineWork(Work):
         older: Sequence[StoredRollout],
         message: str,
     ) -> None:
-        """Keep `resume --retry-failed` of an older rollout from undoing this one. An inspection cannot be undone."""
+        """Keep a retry of an older rollout from undoing this one. An inspection supersedes only its like."""
         types = [request.type] if request.type is WorkflowType.INSPECT else sorted(ON_MACHINES)
         names = [each.machine.name for each in plan.machines if not each.skipped]
         await machine_workflows.supersede(transaction, names=names, types=types, message=message)
@@ -117,8 +117,6 @@ class MachineWork(Work):
     async def check_may_resume(self, queries: Queries, rollout: StoredRollout, operator: Operator) -> None:
         """Refuse a token that could not have begun the rollout, and a deployment whose user data is gone."""
         terms = await Terms.of(queries, rollout.rollout_id)
-        if operator.scoped:
-            raise refuse(Reason.ACCESS_DENIED, "a token that is limited to labels cannot resume work on machines")
         if (terms.writing_kinds or terms.stay) and not operator.admin:
             raise refuse(Reason.ACCESS_DENIED, f"this {rollout.type} needed the role admin, and so does resuming it")
         if terms.user_data_ref and rollout.ended_at_ms is not None:
@@ -283,6 +281,7 @@ async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[Machine
     """Return the end of each workflow whose machine must be left alone after all."""
     present = {each.name: each for each in await machines.named(queries, names=[each.name for each in workflows])}
     in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))
+    taken = await _names_taken(queries, list(present.values()))
     node_ids = [workflow.target.node_id for workflow in workflows]
     hosting = await machines.hosting(queries, node_ids=node_ids) if terms.writing_kinds else set()
     held_ids = [command_id for workflow in workflows for command_id in workflow.target.held.values()]
@@ -297,7 +296,7 @@ async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[Machine
         if workflow.superseded_by:
             state, reason, message = WorkflowState.CANCELLED, SUPERSEDED, workflow.superseded_by
         elif machine is None or machine.ramdisk_id != workflow.target.ramdisk_id:
-            state, reason, message = WorkflowState.CANCELLED, "machine-removed", "it was removed, or has new addresses"
+            state, reason, message = WorkflowState.CANCELLED, "machine-removed", REMOVED
         elif machine.hardware is None and terms.writing_kinds:
             reason, message = "not-inspected", f"run `better-compute machines inspect {workflow.name}` first"
         elif workflow.name in in_use:
@@ -305,8 +304,8 @@ async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[Machine
         elif workflow.target.node_id in hosting:
             reason = "has-instances"
             message = f"its node has instances or bookings by now: `better-compute capacity drain {workflow.name}`"
-        elif taken := await _name_taken(queries, machine):
-            reason, message = taken.reason, taken.message
+        elif refused := taken.get(workflow.name):
+            reason, message = refused.reason, refused.message
         elif not spent.isdisjoint(workflow.target.held.values()):
             reason, message = "cancelled", "a command that approvers have signed was cancelled: begin again"
         else:
@@ -315,13 +314,17 @@ async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[Machine
     return ended
 
 
-async def _name_taken(queries: Queries, machine: Machine) -> Refused | None:
-    inspections = {} if machine.hardware is None else {machine.name: machine.hardware}
-    try:
-        await occupants.check_names(queries, [machine], inspections=inspections)
-    except Refused as refused:
-        return refused
-    return None
+async def _names_taken(queries: Queries, present: Sequence[Machine]) -> dict[str, Refused]:
+    """Return the refusal of each machine whose name a node on other hardware has taken."""
+    taken = {node.node_id for node in await stored_nodes.existing(queries, node_ids=[each.name for each in present])}
+    refusals = {}
+    for machine in (each for each in present if each.name in taken):
+        inspections = {} if machine.hardware is None else {machine.name: machine.hardware}
+        try:
+            await occupants.check_names(queries, [machine], inspections=inspections)
+        except Refused as refused:
+            refusals[machine.name] = refused
+    return refusals
 
 
 def _matches(labels: Mapping[str, str], requirements: Sequence[Requirement]) -> bool:

@@ -18,6 +18,7 @@ from bettercompute.metal.leases import LEASED_STEPS, AgentReport
 from bettercompute.metal.steps import Decision, Effect, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
+from bettercompute.protocol.capabilities import REBOOT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
@@ -35,8 +36,8 @@ from bettercompute.text.quoting import printable, shown
 
 __all__ = ["StepsTaken", "cancel_machine", "take"]
 
-# A step holds the rollout's lock, and an inventory may be megabytes in size.
-_CHANGES_MAX: Final = 25
+# A step holds the rollout's lock, and each change may sign a command or read an inventory. The next follows at once.
+_CHANGES_MAX: Final = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,8 +53,11 @@ class StepsTaken:
 async def take(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> StepsTaken:
     """Take a step for each running machine of a locked rollout."""
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
-    cancelled_by = rollout.message.removeprefix("cancelled by ") if rollout.state == RolloutState.CANCELLED else ""
-    return await _take(context, transaction, rollout, running, cancelled_by=cancelled_by) if running else StepsTaken()
+    # Unlike a node's command, a machine that waits to boot may be hours from its wipe. So both of these stop it.
+    cancellation = rollout.message if rollout.state == RolloutState.CANCELLED else ""
+    if rollout.operator_token_revoked and not cancellation:
+        cancellation = f"the API token of {rollout.leader} was revoked or has expired"
+    return await _take(context, transaction, rollout, running, cancellation=cancellation) if running else StepsTaken()
 
 
 async def cancel_machine(context: ServiceContext, *, name: str, asked_by: str) -> None:
@@ -95,8 +99,8 @@ async def _cancel_running(
     [machine] = [each for each in running if each.workflow.name == name]
     progress = machine.progress
     if steps.may_cancel(progress):
-        await _take(context, transaction, rollout, [machine], cancelled_by=asked_by)
-    elif not progress.cancelled_by:
+        await _take(context, transaction, rollout, [machine], cancellation=f"cancelled by {asked_by}")
+    elif not progress.cancellation:
         why = "is on its way out of the ramdisk" if progress.step is Step.START else "has begun to write its disks"
         raise refuse(Reason.CONFLICT, f"machine {name} {why}, so it is too late to cancel: wait until it has ended")
 
@@ -107,7 +111,7 @@ async def _take(
     rollout: StoredRollout,
     running: Sequence[RunningMachine],
     *,
-    cancelled_by: str,
+    cancellation: str,
 ) -> StepsTaken:
     terms = await Terms.of(transaction, rollout.rollout_id)
     agents = await machine_workflows.agents(transaction, agent_ids=sorted({each.workflow.agent_id for each in running}))
@@ -131,7 +135,7 @@ async def _take(
             joined=machine.joined,
             root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
             old_node_connected=machine.old_node_connected,
-            cancelled_by=cancelled_by,
+            cancellation=cancellation,
             void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
         )
         decision = steps.next_step(order, machine.progress, seen)
@@ -205,7 +209,7 @@ async def _publish_leases(context: ServiceContext, transaction: Transaction, age
 def _void(machine: RunningMachine, *, restored: bool) -> tuple[str, str] | None:
     if restored or machine.workflow.superseded_by:
         return SUPERSEDED, machine.workflow.superseded_by or machine_workflows.RESTORED
-    return ("machine-removed", "it was removed, or has new addresses") if machine.removed else None
+    return ("machine-removed", machine_workflows.REMOVED) if machine.removed else None
 
 
 def _system(machine: RunningMachine) -> System | None:
@@ -215,7 +219,7 @@ def _system(machine: RunningMachine) -> System | None:
     if machine.system_id == machine.workflow.target.ramdisk_id:
         own = booted_by(machine) == machine.workflow.workflow_id
         kind = SystemKind.OWN_RAMDISK if own else SystemKind.OTHER_RAMDISK
-    return System(kind=kind, boot_id=machine.boot_id or "")
+    return System(kind=kind, boot_id=machine.boot_id or "", can_reboot=REBOOT in (machine.capabilities or ()))
 
 
 def _command(machine: RunningMachine) -> steps.Command | None:

@@ -117,8 +117,6 @@ class Operator:
     name: str
     login: Login
     admin: bool = False
-    scoped: bool = False
-    """The token is limited to nodes with certain labels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

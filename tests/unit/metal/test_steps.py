@@ -1,0 +1,300 @@
+"""The steps of a machine's workflow: stories of what is seen and decided, and rules that hold for all that is seen."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.metal import leases
+from bettercompute.metal.leases import LEASED_STEPS, AgentReport, Lease
+from bettercompute.metal.steps import (
+    Agent,
+    Command,
+    Effect,
+    End,
+    Findings,
+    GoTo,
+    Order,
+    Progress,
+    Seen,
+    Step,
+    System,
+    SystemKind,
+    Wait,
+    deadline_ms,
+    next_step,
+)
+from bettercompute.pki.attestation import Attestation
+from bettercompute.protocol import messages
+from bettercompute.rollouts.workflows import WorkflowType
+
+MINUTE = 60_000
+INSPECT = Order(action=WorkflowType.INSPECT, name="m1", agent_id="agent")
+DEPLOY = replace(INSPECT, action=WorkflowType.DEPLOY, disk_bytes=1 << 30)
+REDEPLOY = replace(DEPLOY, interrupt=True)
+WIPE = replace(INSPECT, action=WorkflowType.WIPE, wipe_ms=360 * MINUTE, all_disks=True, interrupt=True)
+
+IDLE, SERVING, AWAY = Agent(connected=True), Agent(connected=True, serves=True), Agent(connected=False, serves=True)
+SENT, DONE = Command(state=CommandState.RUNNING), Command(state=CommandState.SUCCEEDED)
+VERIFIED = replace(DONE, attestation=Attestation.VERIFIED)
+SAME = Findings()
+
+
+def node(boot_id="old"):
+    return System(kind=SystemKind.NODE, boot_id=boot_id)
+
+
+def ramdisk(boot_id="first", kind=SystemKind.OWN_RAMDISK):
+    return System(kind=kind, boot_id=boot_id)
+
+
+def failed(reason):
+    return Command(state=CommandState.FAILED, reason=reason, message="it said why")
+
+
+class Story:
+    """One workflow. Calling it changes what is seen, and returns what has followed, as words."""
+
+    def __init__(self, order, step=Step.PREPARE, **seen):
+        self.order, self.progress = order, Progress(step=step, since_ms=0)
+        self.seen = Seen(**{"now_ms": 0, "agent": IDLE, "command": DONE} | seen)
+        self.message = ""
+
+    def __call__(self, minutes=0, **changes):
+        self.seen = replace(self.seen, now_ms=self.seen.now_ms + minutes * MINUTE, **changes)
+        told = []
+        while isinstance(decision := next_step(self.order, self.progress, self.seen), GoTo):
+            told += [effect.name for effect in decision.effects if effect is not Effect.CANCEL_COMMAND]
+            told += [decision.progress.step] if decision.progress.step is not self.progress.step else []
+            self.progress = decision.progress
+            if SENDING & set(decision.effects):
+                self.seen = replace(self.seen, command=SENT)
+        self.message = decision.message
+        if isinstance(decision, End):
+            told += [*(effect.name for effect in decision.effects), decision.reason or decision.state]
+        return " ".join(told)
+
+
+SENDING = {Effect.REBOOT_NODE, Effect.RESTART_RAMDISK, Effect.WIPE, Effect.WRITE, Effect.LEAVE_RAMDISK}
+
+
+def writing(order):
+    """Return the story of a machine whose node was restarted, and whose first writing command runs."""
+    story = Story(order, Step.BOOT)
+    story(agent=SERVING, system=node())
+    story(system=ramdisk(), findings=SAME)
+    return story
+
+
+def test_a_machine_in_production_is_deployed_again():
+    then = Story(replace(REDEPLOY, wipe_ms=MINUTE), system=node(), command=SENT)
+    assert then() == ""
+    assert then(command=DONE) == "boot"
+    assert then(agent=SERVING) == "REBOOT_NODE"  # only now, or it would boot its disk
+    assert then(system=None) == ""
+    assert then(system=ramdisk()) == ""
+    assert then(findings=SAME) == "WIPE wipe"
+    assert then(command=replace(DONE, attestation=Attestation.EXPECTED)) == ""
+    assert then(command=VERIFIED) == "RECORD_ERASURE WRITE write"
+    assert then(command=VERIFIED) == "ADMIT_SYSTEM start"
+    assert then(agent=IDLE) == "LEAVE_RAMDISK"  # only now, or it would boot the ramdisk
+    assert then(command=DONE, system=None) == ""
+    assert then(joined=True, system=node("new")) == "succeeded"
+
+
+def test_an_inspection_waits_for_a_person_and_accepts_what_it_finds():
+    then = Story(INSPECT)
+    assert then(agent=SERVING) == "boot"
+    assert "switch it on" in then.message
+    assert then(system=ramdisk(), findings=Findings(differences=("a disk is new",))) == "ACCEPT_HARDWARE start"
+    assert then(agent=IDLE) == "LEAVE_RAMDISK"
+    assert then(command=DONE) == "succeeded"
+    assert then.progress.differences == ("a disk is new",)
+
+
+def test_an_inspection_that_stays_only_ends_its_lease():
+    then = Story(replace(INSPECT, stay=True), Step.BOOT, system=ramdisk("earlier", SystemKind.OTHER_RAMDISK))
+    assert then(agent=SERVING) == "RESTART_RAMDISK"
+    assert then(system=ramdisk(), findings=SAME) == "ACCEPT_HARDWARE start"
+    assert then(agent=IDLE) == "succeeded"
+
+
+def test_an_inspection_that_took_a_node_down_fails_if_it_does_not_return():
+    then = writing(replace(INSPECT, interrupt=True))
+    assert then(agent=IDLE) == "LEAVE_RAMDISK"
+    assert then(command=DONE, system=None) == ""
+    assert then(minutes=30) == "not-back"
+
+
+def test_a_wipe_forgets_the_node_once_its_session_is_gone():
+    then = writing(WIPE)
+    assert then(command=VERIFIED, agent=IDLE) == "RECORD_ERASURE MARK_WIPED start LEAVE_RAMDISK"
+    assert then(command=DONE, old_node_connected=True) == ""
+    assert then(old_node_connected=False) == "FORGET_NODE succeeded"
+
+
+@pytest.mark.parametrize(
+    ("seen", "told"),
+    [
+        ({"command": failed("image-mismatch")}, "image-mismatch"),
+        ({"command": replace(DONE, image_bytes=2 << 30)}, "too-small"),
+        ({"minutes": 60}, "no-answer"),
+        ({"agent": None}, "agent-forgotten"),
+        ({"cancellation": "cancelled by ben"}, "start cancelled"),
+    ],
+)
+def test_a_machine_stays_up_if_its_preparation_fails(seen, told):
+    assert Story(REDEPLOY, system=node())(**seen) == told
+
+
+@pytest.mark.parametrize(
+    ("seen", "told", "says"),
+    [
+        ({"system": node()}, "in-use", "--interrupt"),
+        ({"minutes": 20, "agent": AWAY}, "lease-not-applied", "not connected"),
+        ({"minutes": 20, "agent": replace(SERVING, failure="no dnsmasq")}, "lease-not-applied", "no dnsmasq"),
+        ({"system": ramdisk(), "findings": Findings(other_serial="X1")}, "wrong-machine", "X1"),
+        (
+            {"system": ramdisk(), "findings": Findings(differences=tuple("abcdefg"))},
+            "hardware-changed",
+            "e; and 2 more",
+        ),
+    ],
+)
+def test_a_boot_fails_before_anything_is_written(seen, told, says):
+    then = Story(DEPLOY, Step.BOOT, agent=SERVING)
+    assert then(**seen) == told
+    assert says in then.message
+
+
+def test_a_boot_that_stops_names_its_last_step():
+    then = Story(DEPLOY, Step.BOOT)
+    assert then(agent=replace(SERVING, boot_step="kernel")) == ""
+    assert then(minutes=59, agent=AWAY) == ""
+    assert then(minutes=1) == "ramdisk-not-joined"
+    assert "the last step of its boot was kernel" in then.message
+
+
+def test_a_node_is_asked_again_only_if_it_has_not_heard_or_has_come_back():
+    then = Story(REDEPLOY, Step.BOOT, agent=SERVING, system=node())
+    assert then() == "REBOOT_NODE"
+    assert then(command=Command(state=CommandState.EXPIRED)) == "REBOOT_NODE"
+    assert then(command=failed("inhibited")) == ""
+    assert "restart it" in then.message
+    assert then(system=node("second")) == "REBOOT_NODE"
+    assert then(system=node("third")) == "ramdisk-not-joined"
+
+
+def test_a_node_that_cannot_reboot_waits_for_a_person():
+    then = Story(REDEPLOY, Step.BOOT, agent=SERVING, system=replace(node(), can_reboot=False))
+    assert (then(), then.message) == ("", "restart it, so that it boots from the network")
+
+
+@pytest.mark.parametrize("reason", ["journal-lost", "interrupted"])
+def test_a_cut_write_begins_again_once_and_not_without_comparing_the_hardware(reason):
+    then = writing(REDEPLOY)
+    assert then(command=failed(reason), system=ramdisk("second"), findings=None) == "boot"
+    assert then(cancellation="too late") == ""
+    assert then(findings=SAME) == "WRITE write"
+    assert then(command=failed(reason)) == f"MARK_FAILED {reason}"
+    assert writing(replace(REDEPLOY, held=True))(command=failed(reason)) == f"MARK_FAILED {reason}"
+
+
+@pytest.mark.parametrize(
+    ("seen", "told"),
+    [
+        ({"command": failed("not-bootable")}, "not-bootable"),
+        ({"command": failed("rejected-approval-required")}, "rejected-approval-required"),
+        ({"command": Command(state=CommandState.PENDING, sent=False), "minutes": 20}, "no-answer"),
+        ({"command": failed("write-failed")}, "MARK_FAILED write-failed"),
+        ({"command": replace(DONE, attestation=Attestation.FORGED)}, "MARK_FAILED not-attested"),
+        ({"system": node("again")}, "MARK_FAILED left-ramdisk"),
+        ({"minutes": 150}, "MARK_FAILED no-answer"),
+    ],
+)
+def test_a_machine_has_failed_only_if_a_disk_may_be_half_written(seen, told):
+    then = writing(REDEPLOY)
+    assert then(**seen) == told
+    assert ("half written" if "MARK_FAILED" in told else "inspect m1 --interrupt") in then.message
+
+
+def test_a_cancel_leads_out_a_ramdisk_that_was_already_on_its_way():
+    then = Story(REDEPLOY, Step.BOOT, agent=SERVING, system=node())
+    assert then() == "REBOOT_NODE"
+    assert then(system=None, agent=replace(SERVING, boot_step="secret"), cancellation="cancelled by ben") == "start"
+    assert then(agent=IDLE, minutes=5) == ""
+    assert then(system=ramdisk(), findings=SAME) == "LEAVE_RAMDISK"
+    assert then(command=DONE, system=None) == ""
+    assert then(system=node("back")) == "cancelled"
+
+
+def test_a_written_machine_is_led_out_of_each_ramdisk_even_without_its_agent():
+    then = writing(REDEPLOY)
+    assert then(command=VERIFIED, agent=AWAY) == "ADMIT_SYSTEM start"
+    assert then(minutes=2) == "LEAVE_RAMDISK"
+    assert then(command=DONE, system=ramdisk("second")) == "LEAVE_RAMDISK"
+    assert then(minutes=28) == "node-not-joined"
+
+
+def everything():
+    """Yield each order in each step with all that it may see there."""
+    systems = [None, node(), ramdisk(), ramdisk(kind=SystemKind.OTHER_RAMDISK)]
+    commands = [None, SENT, DONE, VERIFIED, failed("journal-lost")]
+    findings = [None, SAME, Findings(differences=("changed",))]
+    for order, step, agent, system, command, found, stop in itertools.product(
+        (INSPECT, REDEPLOY, WIPE),
+        Step,
+        (None, IDLE, SERVING),
+        systems,
+        commands,
+        findings,
+        ({}, {"cancellation": "cancelled"}, {"void": ("superseded", "")}),
+    ):
+        progress = Progress(step=step, since_ms=0, leased=True)
+        if order.action is not WorkflowType.INSPECT or step not in {Step.WIPE, Step.WRITE}:
+            yield order, progress, Seen(now_ms=0, agent=agent, system=system, command=command, findings=found, **stop)
+
+
+def test_disks_are_written_only_from_the_own_ramdisk_with_the_inspected_hardware():
+    writes = 0
+    for order, progress, seen in everything():
+        decision = next_step(order, progress, seen)
+        effects = set() if isinstance(decision, Wait) else set(decision.effects)
+        if Effect.REBOOT_NODE in effects:
+            assert (order.interrupt, seen.agent, seen.cancellation, seen.void) == (True, SERVING, "", None)
+        if effects & {Effect.WIPE, Effect.WRITE}:
+            writes += 1
+            assert (order.action is not WorkflowType.INSPECT, seen.void) == (True, None)
+            if progress.step is Step.WIPE:
+                assert (order.action, seen.command) == (WorkflowType.DEPLOY, VERIFIED)
+            else:
+                assert (progress.step, seen.system, seen.findings, seen.cancellation) == (
+                    Step.BOOT,
+                    ramdisk(),
+                    SAME,
+                    "",
+                )
+        if effects & {Effect.ADMIT_SYSTEM, Effect.RECORD_ERASURE}:
+            assert seen.command == VERIFIED
+    assert writes
+
+
+def test_no_step_waits_beyond_its_deadline():
+    for order, progress, seen in everything():
+        late = replace(seen, now_ms=deadline_ms(order, progress))
+        assert not isinstance(next_step(order, progress, late), Wait), (order, progress, seen)
+
+
+def test_an_agent_gets_its_leases_in_one_order_and_is_believed_only_in_known_words():
+    both = [
+        Lease(workflow_id=mac, mac_address=mac, not_after_ms=1, ramdisk_sha256=b"r", image_sha256=b"", stay=False)
+        for mac in ("52:54:00:00:00:02", "52:54:00:00:00:01")
+    ]
+    assert leases.section_of(both) == leases.section_of(reversed(both))
+    assert Step.START not in LEASED_STEPS
+    report = messages.StatusReport()
+    report.site.Pack(messages.site.SiteStatus(leases=[{"workflow_id": "w", "last_step": "\x1b[2J", "ramdisks": 2}]))
+    assert AgentReport(report, connected=True).about("w") == replace(SERVING, boots=2)
+    report.site.value = b"\xff"
+    assert AgentReport(report, connected=True).about("w") == IDLE
