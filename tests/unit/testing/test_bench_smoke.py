@@ -18,6 +18,7 @@ from bench import (
     bcd_idle,
     booking_room,
     commands,
+    deploy_image,
     events,
     gateway_streams,
     herd,
@@ -42,6 +43,7 @@ ROWS = {
     "placement": {"place_ms", "place_cpu_ms", "selector_ms", "dedicated_ms", "refusal_ms"},
     "booking_room": {"nodes", "bookings"},
     "bcd_idle": {"rss_mb", "cpu_percent"},
+    "deploy_image": {"image_mib", "mb_per_s", "rss_mb"},
     "site_agent": {"machines", "rss_mb", "script_p99_ms", "mb_per_s"},
     **{
         name: {"mb_per_s", "gateway_api_cpu_ms_per_mb", "bcd_cpu_ms_per_mb", "client_cpu_ms_per_mb"}
@@ -110,6 +112,12 @@ def test_journal(printed: Printed) -> None:
 def test_bcd_idle(running: BenchStack, printed: Printed) -> None:
     uvloop.run(bcd_idle.measure(running, bcd_idle.QUICK))
     assert printed()["bcd_idle"]["rss_mb"] > 0
+
+
+@pytest.mark.long
+def test_deploy_image(printed: Printed) -> None:
+    deploy_image.measure(deploy_image.QUICK_MIB)
+    assert printed()["deploy_image"]["rss_mb"] > 0
 
 
 @pytest.mark.long
