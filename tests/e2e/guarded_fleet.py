@@ -14,6 +14,7 @@ from bettercompute.cli import approve
 from bettercompute.daemon import node as node_module
 from bettercompute.daemon.access import AccessSettings
 from bettercompute.daemon.agent import Agent
+from bettercompute.daemon.boot_settings import BootSettings
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed, load_handlers
 from bettercompute.daemon.identity.join import JoinSettings, join
@@ -62,22 +63,24 @@ class GuardedFleet:
         assert response.is_success, response.text
         return response.json()
 
-    async def join(self, node_id, join_token=None):
-        join_token = join_token or (await self.ask("POST", "/v1/tokens", {"node_id": node_id}))["token"]
+    async def join(self, node_id, join_token=None, *, role="node"):
+        join_token = join_token or (await self.ask("POST", "/v1/tokens", {"node_id": node_id, "role": role}))["token"]
         state_dir = self.site.folder / WORLD.ids.uuid7()
-        await join(IdentityStore(state_dir), JoinSettings(token=join_token, daemon_version="0.1.0"), world=WORLD)
+        settings = JoinSettings(token=join_token, role=role, daemon_version="0.1.0")
+        await join(IdentityStore(state_dir), settings, world=WORLD)
         return state_dir
 
-    async def start(self, node_id, access=None, *, runtime="none"):
+    async def start(self, node_id, access=None, *, runtime="none", role="node"):
         root = self.site.folder / node_id
         for name, content in {"proc/sys/kernel/random/boot_id": node_id, PAGES_FILE: "0"}.items():
             (root / name).parent.mkdir(parents=True)
             (root / name).write_text(f"{content}\n")
         config = DaemonConfig(
-            state_dir=await self.join(node_id),
+            state_dir=await self.join(node_id, role=role),
             host_root=root,
             access=access or AccessSettings(),
             instances=InstancesSettings(runtime=runtime),
+            boot=BootSettings(listen="127.0.0.1:0" if role == "site" else ""),
         )
         parts = NodeParts(
             world=WORLD,

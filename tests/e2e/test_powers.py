@@ -6,7 +6,7 @@ import base64
 import itertools
 import json
 import socket
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 import pytest
 from google.protobuf.json_format import ParseDict
@@ -15,10 +15,10 @@ from websockets.asyncio.client import connect
 from bettercompute.daemon.access import OPS, AccessSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import SNAPSHOT_KIND
+from bettercompute.protocol.kinds import IMAGE_KIND, LEAVE_KIND, PREPARE_KIND, SNAPSHOT_KIND, WIPE_KIND
 from bettercompute.protocol.powers import HOST_INSTANCES, POWERS, Consent, Token, Way
 from bettercompute.server.keys import worker_signing
-from bettercompute.services import specs
+from bettercompute.services import site_section, specs
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
@@ -32,6 +32,13 @@ __all__ = ["in_process_site"]
 
 REFUSALS = {"not-allowed", "approval-required", "rejected-approval-required"}
 OPEN_STATES = {"pending", "dispatched", "acked", "running"}
+# The weakest workflow that sends each kind, and the node that gets it.
+MACHINE_KINDS = {
+    PREPARE_KIND: ("inspect", "agent"),
+    LEAVE_KIND: ("inspect", "ramdisk"),
+    WIPE_KIND: ("wipe", "ramdisk"),
+    IMAGE_KIND: ("deploy", "ramdisk"),
+}
 
 
 @dataclass(frozen=True)
@@ -94,6 +101,10 @@ class Thief:
         if name == SNAPSHOT_KIND:
             assert made is None, "only a backup or a move sends it"
             made = await self.snapshot_of_a_backup()
+        elif name in MACHINE_KINDS:
+            assert made is None, "only the workflows of machines send it"
+            action, node_id = MACHINE_KINDS[name]
+            made = await self.internal(name, node_id) if await self.may_begin(action) else None
         if made is None:
             return False
         path = f"/v1/commands/{made['commands'][0]['id']}"
@@ -101,7 +112,7 @@ class Thief:
             batch = await self.fleet.sign(made["batch_id"], APPROVER_NAMES[: self.credential.approver])
             return batch["state"] != "waiting" or (await self.fleet.ask("GET", path))["state"] != "pending"
         await self.context.database.query("UPDATE commands SET not_before = NULL WHERE batch_id = $1", made["batch_id"])
-        await self.context.database.query("SELECT pg_notify('bc_dispatch', 'host')")
+        await self.context.database.query("SELECT pg_notify('bc_dispatch', $1)", made["commands"][0]["node_id"])
 
         async def ended():
             command = await self.fleet.ask("GET", path)
@@ -112,17 +123,41 @@ class Thief:
     async def snapshot_of_a_backup(self):
         if (await self.fleet.call("POST", "/v1/instances/guest/backup", {}, token=self.token)).status_code == 403:
             return None
-        request = EnqueueRequest(
-            kind=SNAPSHOT_KIND, payload={}, targets=Targets(node_ids=["host"]), asked_by="a", internal=True
-        )
-        made = await enqueue(self.context, request)
-        return {"commands": [{"id": made.commands[0].id}], "batch_id": made.batch_id, "approvals_required": 0}
+        return await self.internal(SNAPSHOT_KIND, "host")
+
+    async def internal(self, kind, node_id):
+        request = EnqueueRequest(kind=kind, targets=Targets(node_ids=[node_id]), asked_by="a", internal=True)
+        return asdict(await enqueue(self.context, request))
+
+    async def may_begin(self, action):
+        request = {"action": action, "machines": ["absent"], "dry_run": True}
+        request |= {"image": "demo"} if action == "deploy" else {}
+        answer = await self.fleet.call("POST", "/v1/rollouts/machines", request, token=self.token)
+        assert answer.status_code == 403 or "absent" in answer.text, answer.text
+        return self.credential.forges or answer.status_code != 403
+
+    async def lease(self):
+        """Only a workflow writes the section."""
+        by_hand = {"sections": {"site": {"@type": "type.googleapis.com/bettercompute.site.v1.SiteSpec"}}}
+        answer = await self.fleet.call("PATCH", "/v1/nodes/agent/spec", by_hand, token=self.token)
+        assert answer.status_code in {400, 403}
+        if not await self.may_begin("inspect"):
+            return False
+        async with self.context.database.transaction() as transaction:
+            locked = await stored_specs.lock(transaction, node_id="agent")
+            lease = {"mac_address": "52:54:00:00:00:01", "workflow_id": WORLD.ids.uuid7()}
+            section = messages.site.SiteSpec(boot_entries=[lease | {"not_after_ms": locked.now_ms + 60_000}])
+            await site_section.publish(self.context, transaction, locked, section, agent_id="agent")
+        [state] = (await self.fleet.settled("agent"))["sections"]
+        return state["reason"] not in REFUSALS
 
     async def spec(self, name):
         if name == HOST_INSTANCES:
             return await self.host_instances()
         if name == "devices":
             return await self.book()
+        if name == "site":
+            return await self.lease()
         number = next(self.numbers)
         value = {
             "daemon": {"status_interval_ms": 3_600_000 + number},
@@ -131,7 +166,6 @@ class Thief:
             "host.k8s_join": JOIN | {"node_labels": [f"try={number}"]},
             "host.telemetry": {"otlp_endpoint": f"http://127.0.0.1:{self.port}/{number}"},
             "instances": {"instances": [{"instance_id": f"guest-{number}"}]},
-            "site": {"@type": "type.googleapis.com/bettercompute.site.v1.SiteSpec"},
         }.get(name, {})
         path, (section, _, unit) = "/v1/nodes/host/spec", name.partition(".")
         await self.fleet.ask("PUT", path, {"spec": {"daemon": {}}})
@@ -237,6 +271,8 @@ async def test_no_single_credential_can_do_more_or_less_than_the_table_says(
             node = await fleet.start(
                 "host", AccessSettings(ops=() if closed else OPS, root=True, ssh=f"127.0.0.1:{port}"), runtime="files"
             )
+            await fleet.start("agent", node.config.access, role="site")
+            await fleet.start("ramdisk", node.config.access, role="ramdisk")
             approved = await fleet.start_guest("approved")
             config = approved.running[0]._parts.config
             config.value = replace(config.value, access=node.config.access)
