@@ -150,7 +150,7 @@ async def test_a_machine_that_is_switched_on_after_a_cancel_or_a_revoked_token_i
     rollout_id = await rack.do("wipe", "m1", wipe_level=WipeLevel.CLEAR)
     assert "switch it on" in (await rack.latest()).message
     if revoked:
-        await rack.database.query("UPDATE api_tokens SET revoked_at = compute_now(), revoked_by = 'ben'")
+        await rack.database.query("UPDATE api_tokens SET revoked_at = compute_now()")
     else:
         await services.cancel(rack.context, rollout_id=rollout_id, asked_by="ben")
     await rack.play()

@@ -24,6 +24,7 @@ from bench import (
     herd,
     herd_sim,
     journal,
+    machine_rollout,
     placement,
     rollouts,
     site_agent,
@@ -151,6 +152,11 @@ def test_herd_sim(printed: Printed, postgres_server: postgres.TestServer) -> Non
 def test_rollouts(printed: Printed, postgres_server: postgres.TestServer) -> None:
     rollouts.measure(rollouts.QUICK, repeats=1, server=postgres_server)
     assert printed()["rollout_step"]["step_ms"] > 0
+
+
+def test_machine_rollout(printed: Printed, postgres_server: postgres.TestServer) -> None:
+    machine_rollout.measure(machine_rollout.QUICK, repeats=1, server=postgres_server)
+    assert printed()["machine_rollout_step"]["step_ms"] > 0
 
 
 @pytest.mark.long

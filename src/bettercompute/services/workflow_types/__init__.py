@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from bettercompute.rollouts.workflows import ON_MACHINES, WorkflowType
+from bettercompute.rollouts.workflows import WorkflowType
 from bettercompute.services.workflow_types.command import CommandWork
 from bettercompute.services.workflow_types.machine import MachineWork
 from bettercompute.services.workflow_types.spec import SpecWork
@@ -20,6 +20,12 @@ from bettercompute.services.workflow_types.work import Work
 __all__ = ["WORK"]
 
 WORK: Final[Mapping[str, Work]] = MappingProxyType(
-    {WorkflowType.COMMAND: CommandWork(), WorkflowType.SPEC: SpecWork(), WorkflowType.UPGRADE: UpgradeWork()}
-    | dict.fromkeys(sorted(ON_MACHINES), MachineWork())
+    {
+        WorkflowType.COMMAND: CommandWork(),
+        WorkflowType.SPEC: SpecWork(),
+        WorkflowType.UPGRADE: UpgradeWork(),
+        WorkflowType.INSPECT: MachineWork(),
+        WorkflowType.DEPLOY: MachineWork(),
+        WorkflowType.WIPE: MachineWork(),
+    }
 )

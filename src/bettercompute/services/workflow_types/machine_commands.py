@@ -90,7 +90,8 @@ class Terms:
         guard = hardware.guard_of(machine.hardware, workflow_id=workflow.workflow_id, mac_address=target.mac_address)
         disks = [messages.DiskTarget(**disk) for disk in target.disks]
         if kind == WIPE_KIND:
-            wipe = messages.DiskWipePayload(machine=guard, disks=disks, level=f"WIPE_LEVEL_{self.wipe_level.upper()}")
+            level = messages.WipeLevel.Value(f"WIPE_LEVEL_{self.wipe_level.upper()}")
+            wipe = messages.DiskWipePayload(machine=guard, disks=disks, level=level)
             return PlannedCommand(node_id=target.ramdisk_id, kind=kind, payload=wipe, timeout_ms=_wipe_ms(workflow))
         assert self.image_file is not None, "a deployment has an image"
         write = messages.DeployImagePayload(

@@ -157,7 +157,10 @@ class Effects:
         assert command is not None, "the step has verified its result"
         signature = messages.Signature.FromString(signed.update_signature or b"")
         update = messages.CommandUpdate(
-            command_id=command_id, state=messages.COMMAND_STATE_SUCCEEDED, result=signed.result, signature=signature
+            command_id=command_id,
+            state=messages.COMMAND_STATE_SUCCEEDED,
+            result=signed.result or b"",
+            signature=signature,
         )
         signers = (
             certificates.chain_from_pem(certificate.chain)[0]
