@@ -6,13 +6,15 @@ commands of internal kinds, whose payloads no operator can choose.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.secrets.references import MACHINE_PREFIX, STORED_SCHEME
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.store import secrets
 from bettercompute.store.database import Transaction
 
-__all__ = ["delete", "put", "reference"]
+__all__ = ["delete", "put", "put_many", "reference"]
 
 
 def reference(name: str) -> str:
@@ -26,6 +28,11 @@ async def put(transaction: Transaction, store: SecretStore, *, name: str, value:
         raise refuse(Reason.BAD_REQUEST, f"{name} has {len(value)} bytes, the limit is {VALUE_BYTES_MAX}: shorten it")
     await store.put_internal(transaction, name=MACHINE_PREFIX + name, value=value)
     return reference(name)
+
+
+async def put_many(transaction: Transaction, store: SecretStore, values: Mapping[str, bytes]) -> None:
+    """Store or replace small secrets, by name: the passwords of a list of thousands of machines."""
+    await store.put_many_internal(transaction, {MACHINE_PREFIX + name: value for name, value in values.items()})
 
 
 async def delete(transaction: Transaction, *, name: str) -> None:

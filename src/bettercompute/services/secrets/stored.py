@@ -83,14 +83,17 @@ class SecretStore:
 
     async def put_internal(self, transaction: Transaction, *, name: str, value: bytes) -> None:
         """Store one of the control plane's own secrets in the caller's transaction."""
+        await self.put_many_internal(transaction, {name: value})
+
+    async def put_many_internal(self, transaction: Transaction, values: Mapping[str, bytes]) -> None:
+        """Store several of them, by name, in one statement."""
         # The table's lock would make all creates of instances wait for one another. Only the first secret needs it.
         if await secrets.one_used_key(transaction) not in key_ids(self.keys.keys()):
             await secrets.lock(transaction)
             await self._ensure_key(transaction)
-        sealed = self.keys.seal(name, value)
-        await secrets.put(
-            transaction, name=name, sealed=sealed.sealed, key_id=sealed.key_id, labels={}, updated_by=OWN_AUTHOR
-        )
+        sealed = {name: self.keys.seal(name, value) for name, value in values.items()}
+        rows = [(name, secret.sealed, secret.key_id) for name, secret in sealed.items()]
+        await secrets.put_many(transaction, rows, updated_by=OWN_AUTHOR)
 
     async def value(self, queries: Queries, *, name: str) -> bytes | None:
         """Return the value of a secret. None: there is none. Raises Unavailable without its key."""
