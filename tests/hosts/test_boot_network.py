@@ -19,6 +19,8 @@ from bettercompute.daemon.boot_settings import BootSettings, parse_networks
 from bettercompute.daemon.config import load
 from bettercompute.daemon.site import part
 from bettercompute.daemon.site.host import search_path
+from bettercompute.metal.boot_file import BootFile, GivenAddress
+from bettercompute.metal.boot_script import folder_of
 from tests.hosts.namespaces import Namespace
 from tests.unit.daemon.fake_gateway import join
 from tests.unit.daemon.site.site_bench import FILES, LEASE_MS, MAC, OTHER_MAC, archive, site_bench, source, until
@@ -145,6 +147,25 @@ async def test_only_firmware_with_a_lease_is_answered_and_every_system_gets_an_a
         site.lease(OTHER_MAC, WITNESS)
         await rack.until(MAC, answered=False)
         await rack.until(OTHER_MAC, answered=True)
+
+
+async def test_a_machine_is_told_an_address_from_the_range_as_its_own(host, rack, tmp_path):
+    def given(peer):
+        for name in ("script", "secret"):
+            with rack.network.socket() as line:
+                line.bind((peer, 0))
+                line.connect((AGENT, 8680))
+                line.sendall(f"GET {folder_of(MAC)}/{name} HTTP/1.0\r\n\r\n".encode())
+                answer = b"".join(iter(lambda: line.recv(1 << 16), b""))
+        return BootFile.from_initramfs(answer.partition(b"\r\n\r\n")[2]).given_address
+
+    rack.network.ip("address add 192.0.2.100/24 dev cable", "address add 198.51.100.199/24 dev cable")
+    async with serving(host, tmp_path, {**LOCAL, "router": ""}, {**ROUTED, "router": RELAY}):
+        assert [await asyncio.to_thread(given, peer) for peer in ("192.0.2.100", "198.51.100.199", RACK)] == [
+            GivenAddress(address="192.0.2.100/24", router=AGENT, dns=("192.0.2.53",)),
+            GivenAddress(address="198.51.100.199/24", router=RELAY),
+            None,
+        ]
 
 
 async def test_beside_another_dhcp_server_it_gives_boot_answers_and_no_address(host, rack, tmp_path):

@@ -16,7 +16,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki.quorum import NO_APPROVERS, ApproverSet, make_approver_set
 from bettercompute.protocol.statuses import Reason, refuse
 
-__all__ = ["BOOT_FILE", "BootFile"]
+__all__ = ["BOOT_FILE", "BootFile", "GivenAddress"]
 
 BOOT_FILE: Final = "etc/bcd/boot.json"
 
@@ -26,6 +26,16 @@ _SIZE_FIELD: Final = slice(54, 62)
 _NAME_SIZE_FIELD: Final = slice(94, 102)
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GivenAddress:
+    """An address from a site agent's own range. A deployed system keeps it, so that it starts without the agent."""
+
+    address: str
+    """With the length of its prefix, as in `10.0.7.100/24`."""
+    router: str = ""
+    dns: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +57,8 @@ class BootFile:
     """The content of the site agent's `websocket.proxy_ca_file`."""
     image_url: str = ""
     """Where the site agent serves the image. Empty: this boot writes none."""
+    given_address: GivenAddress | None = None
+    """None: another DHCP server gives the machine its address."""
 
     def encode(self) -> bytes:
         """Return the content of the file."""
@@ -67,6 +79,7 @@ class BootFile:
                 websocket_url=_typed(content["websocket_url"], str),
                 proxy_ca_pem=_typed(content["proxy_ca_pem"], str),
                 image_url=_typed(content["image_url"], str),
+                given_address=_given_address(content["given_address"]),
             )
         except (KeyError, TypeError, ValueError, RecursionError, Refused):
             raise _damaged() from None  # the cause could quote the secret
@@ -115,6 +128,16 @@ def _approvers(stored: Any) -> ApproverSet:
         threshold=_typed(stored["threshold"], int),
         tiers=[_typed(tier, int) for tier in stored["tiers"]],
         unbatched_per_hour=_typed(stored["unbatched_per_hour"], int),
+    )
+
+
+def _given_address(stored: Any) -> GivenAddress | None:
+    if stored is None:
+        return None
+    return GivenAddress(
+        address=_typed(stored["address"], str),
+        router=_typed(stored["router"], str),
+        dns=tuple(_typed(server, str) for server in stored["dns"]),
     )
 
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bettercompute.errors import Refused
-from bettercompute.metal.boot_file import BOOT_FILE, BootFile
+from bettercompute.metal.boot_file import BOOT_FILE, BootFile, GivenAddress
 from bettercompute.pki.quorum import make_approver_set
 
 APPROVER_KEY = (
@@ -24,6 +24,7 @@ BOOT = BootFile(
     assertion=b"\0\xff",
     approvers=make_approver_set([APPROVER_KEY], epoch=3, threshold=1, tiers=[2, 1], unbatched_per_hour=4),
     stay=True,
+    given_address=GivenAddress(address="192.0.2.100/24", router="192.0.2.1", dns=("192.0.2.53",)),
 )
 
 

@@ -9,10 +9,12 @@ import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus
+from ipaddress import IPv4Address
 from typing import Final
 
 import structlog
 
+from bettercompute.daemon.boot_settings import BootNetwork
 from bettercompute.daemon.config import WebSocketSettings
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.identity.store import LoadedIdentity
@@ -21,7 +23,7 @@ from bettercompute.daemon.site.http import Request, Response, error_response
 from bettercompute.daemon.site.leases import Lease, Leases, ServedScript
 from bettercompute.daemon.site.unpacking import IMAGE, MANIFEST
 from bettercompute.errors import BetterComputeError
-from bettercompute.metal.boot_file import BootFile
+from bettercompute.metal.boot_file import BootFile, GivenAddress
 from bettercompute.metal.boot_script import folder_of
 from bettercompute.metal.dhcp import firmware_uuid
 from bettercompute.pki import discovery, join_token
@@ -46,6 +48,7 @@ class BootServer:
 
     leases: Leases
     cache: BootCache
+    networks: tuple[BootNetwork, ...]
     identity: Callable[[], LoadedIdentity]
     websocket: Callable[[], WebSocketSettings]
     fetch_join_string: Callable[[messages.site.BootEntry], Awaitable[bytes]]
@@ -104,6 +107,7 @@ class BootServer:
             issued_at_ms=now_ms,
             not_after_ms=now_ms + _ASSERTION_MS,
         )
+        image_url = f"http://{request.host}:{request.port}{folder_of(entry.mac_address)}/image"
         return BootFile(
             workflow_id=entry.workflow_id,
             mac_address=entry.mac_address,
@@ -113,5 +117,19 @@ class BootServer:
             stay=entry.stay,
             websocket_url=websocket.url,
             proxy_ca_pem=websocket.proxy_ca_file.read_text("latin-1") if websocket.proxy_ca_file else "",
-            image_url=f"{request.origin}{folder_of(entry.mac_address)}/image" if entry.image_sha256 else "",
+            image_url=image_url if entry.image_sha256 else "",
+            given_address=self._given_address(request),
         )
+
+    def _given_address(self, request: Request) -> GivenAddress | None:
+        peer = IPv4Address(request.peer)
+        for network in self.networks:
+            if network.range is not None and network.range[0] <= peer <= network.range[1]:
+                # dnsmasq names itself as the router of its own network.
+                default_router = request.host if IPv4Address(request.host) in network.cidr else ""
+                return GivenAddress(
+                    address=f"{peer}/{network.cidr.prefixlen}",
+                    router=str(network.router or default_router),
+                    dns=tuple(map(str, network.dns)),
+                )
+        return None

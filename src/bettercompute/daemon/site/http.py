@@ -44,8 +44,9 @@ class Request:
     query: str
     peer: str
     """The client's IP address."""
-    origin: str
-    """How this client reaches the server, as in `http://10.0.7.1:8680`."""
+    host: str
+    """The IP address at which this client has reached the server."""
+    port: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +118,8 @@ async def _converse(
     if head.method != b"GET":
         return await _send(writer, Response(b"", HTTPStatus.METHOD_NOT_ALLOWED), "allow: GET")
     path, _, query = head.target.decode("latin-1").partition("?")
-    origin = "http://{}:{}".format(*writer.get_extra_info("sockname"))
-    response = await answer(Request(path=path, query=query, peer=peer, origin=origin))
+    host, port = writer.get_extra_info("sockname")
+    response = await answer(Request(path=path, query=query, peer=peer, host=host, port=port))
     if not isinstance(response.body, Path):
         return await _send(writer, response)
     with contextlib.suppress(FileNotFoundError), response.body.open("rb", buffering=0) as file:

@@ -178,6 +178,7 @@ class SitePart:
         server = BootServer(
             leases=self._leases,
             cache=self._cache,
+            networks=settings.networks,
             identity=node.identity,
             websocket=lambda: node.config().websocket,
             fetch_join_string=self._fetch_join_string,
