@@ -117,6 +117,8 @@ class RolloutShape(BaseModel):
     kind: str
     sections: list[str]
     version: str
+    image: str = ""
+    """The image that it deploys."""
     state: str
     """`running`, `paused`, `halted`, `succeeded`, `failed` or `cancelled`."""
     waits_for: str
@@ -397,6 +399,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         kind=rollout.kind,
         sections=list(rollout.sections),
         version=rollout.version,
+        image=rollout.image,
         state=rollout.state,
         waits_for=rollout.waits_for,
         waits_until=rfc3339(rollout.waits_until_ms),

@@ -98,6 +98,8 @@ class StoredRollout(RolloutTerms):
     now_ms: int
     step_error: str = ""
     """Why the controller's step keeps failing."""
+    image: str = ""
+    """The name of the image that it deploys."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

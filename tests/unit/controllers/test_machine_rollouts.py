@@ -58,7 +58,8 @@ async def test_new_machines_are_inspected_and_become_nodes(new):
 
     rollout_id = await new.do("deploy", user_data=b"#cloud-config\n", network_config="a: ${name}\n", start=Start.KEXEC)
     assert [await new.outcome(name) for name in new.machines] == [("deployed", "succeeded")] * 2
-    assert await state_of(new, rollout_id) == "succeeded"
+    rollout = await services.find(new.database, rollout_id)
+    assert (rollout.state, rollout.image) == ("succeeded", "demo")
     assert new.machines["m2"].story == ["deploy.image", "boot.kexec"]
     written = new.payloads["deploy.image"]
     assert ([disk.serial for disk in written.disks], written.hostname) == (["small-2"], "m2")
