@@ -109,8 +109,7 @@ async def add(
     if not dry_run:
         await machines.put(transaction, changed, created_by=asked_by)
         await machines.forget_hardware(transaction, names=exchanged)
-        for name, password in passwords.items():
-            await _store_password(transaction, secrets, name=name, password=password)
+        await _store_passwords(transaction, secrets, passwords)
         for action, is_known in (("machine.add", False), ("machine.update", True)):
             details = {
                 f"machine/{one.name}": changes[one.name] | {"new_password": bool(passwords.get(one.name))}
@@ -259,11 +258,13 @@ def _still_fits(inspection: messages.NodeInventory, before: NewMachine, after: N
     return after.mac_address in addresses and after.serial.casefold() in serials
 
 
-async def _store_password(transaction: Transaction, secrets: SecretStore | None, *, name: str, password: str) -> None:
-    if secrets is not None and password:
-        await machine_secrets.put(transaction, secrets, name=_password_name(name), value=password.encode())
-    else:
-        await machine_secrets.delete(transaction, name=_password_name(name))
+async def _store_passwords(transaction: Transaction, secrets: SecretStore | None, passwords: Mapping[str, str]) -> None:
+    if values := {_password_name(name): password.encode() for name, password in passwords.items() if password}:
+        assert secrets is not None, "passwords were refused without a store"
+        await machine_secrets.put_many(transaction, secrets, values)
+    for name, password in passwords.items():
+        if not password:
+            await machine_secrets.delete(transaction, name=_password_name(name))
 
 
 def _password_name(name: str) -> str:
