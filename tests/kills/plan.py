@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 from bettercompute.protocol.kinds import KINDS
 
-KIND_NAMES = tuple(sorted({name for name, kind in KINDS.items() if not kind.internal} - {"daemon.downgrade"}))
-"""Every kind that an operator can send to these daemons, which cannot replace themselves.
+KIND_NAMES = tuple(
+    sorted({name for name, kind in KINDS.items() if not kind.internal} - {"daemon.downgrade", "diag.dcgm"})
+)
+"""Every kind that an operator can send to these daemons, which cannot replace themselves and have no DCGM.
 One without a handler is rejected."""
 
 JOURNAL_BOUNDARIES = 75
