@@ -46,8 +46,8 @@ def _file_of(path: str) -> str:
     """Map a URL path to a file. A view's path has no extension, and all views but the terminal use `index.html`."""
     if path == "terminal":
         return "terminal.html"
-    # The id of a node may have dots.
-    return path if Path(path).suffix and not path.startswith("nodes/") else "index.html"
+    # The id of a node, and so the name of a machine, may have dots.
+    return path if Path(path).suffix and not path.startswith(("nodes/", "machines/")) else "index.html"
 
 
 def console_routes() -> list[BaseRoute]:

@@ -74,8 +74,8 @@ export const marked = (state) => h("span", { class: "state" }, mark(state), stat
 export const nodeLink = (id) => h("a", { class: "link", href: `/console/nodes/${id}` }, id);
 
 /** @param {string[]} ids */
-export const nodeLinks = (ids) => [
-  ids.slice(0, NAMES_MAX).map((id, index) => [index > 0 && ", ", nodeLink(id)]),
+export const nodeLinks = (ids, link = nodeLink) => [
+  ids.slice(0, NAMES_MAX).map((id, index) => [index > 0 && ", ", link(id)]),
   ids.length > NAMES_MAX && ` and ${number(ids.length - NAMES_MAX)} more`,
 ];
 

@@ -18,6 +18,9 @@ import { instancesPage } from "./instances_page.js";
 import { joinPage } from "./join_page.js";
 import { facts, quiet, top } from "./lists.js";
 import { tableKeys } from "./long_table.js";
+import { machinePage } from "./machine_page.js";
+import { hasSiteAgent, machines } from "./machines.js";
+import { machinesPage } from "./machines_page.js";
 import { nodePage } from "./node_page.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
@@ -37,6 +40,8 @@ const VIEWS = new Map(Object.entries({
   instances: { name: "Instances", page: instancesPage },
   "instances/ID": { name: "", page: instancePage, below: "instances" },
   gpus: { name: "GPUs", page: gpusPage },
+  machines: { name: "Machines", page: machinesPage, whole: true },
+  "machines/ID": { name: "", page: machinePage, whole: true, below: "machines" },
   runs: { name: "Runs", page: runsPage, provider: true },
   "runs/ID": { name: "Run", page: runPage, provider: true, below: "runs" },
   approvals: { name: "Approvals", page: approvalsPage, whole: true },
@@ -52,7 +57,7 @@ const KEYS = {
   "/": "go to the box; Enter goes on to the first row",
   "↑ ↓ Page Home End": "move in the table or the calendar",
   "← →": "move in the picture of the hosts, or among a node's bookings",
-  Enter: "open the node, the instance or the booking",
+  Enter: "open the node, the instance, the booking or the machine",
   x: "select the node",
   Esc: "leave the box, or close a dialog",
 };
@@ -95,8 +100,9 @@ const links = (current) =>
   [...VIEWS].filter(([path, view]) => view.below === undefined && !refusal(view) && (path === current || isInUse(path)))
     .map(([path, { name }]) => h("a", { href: `/console/${path}`, "aria-current": path === current && "page" }, name));
 
-/** Instances and GPUs enter the bar once there is one. @param {string} path */
+/** Instances and GPUs enter the bar once there is one, and machines with a site agent. @param {string} path */
 function isInUse(path) {
+  if (path === "machines") return hasSiteAgent();
   if (path === "instances") return fleet.hasInstances || customer();
   if (path !== "gpus") return true;
   return customer() ? read("/v1/bookings?all=true&limit=1", BOOKED_EVERY_MS).value?.items.length : fleet.hasGpus;
@@ -106,7 +112,7 @@ function isInUse(path) {
  * @param {import("./api.js").Reading | null} instance */
 function oldest(instance) {
   const own_s = instance?.failure && instance.value ? staleness_s(instance.heard_ms, 0) : 0;
-  return Math.max(customer() ? 0 : fleet.age_s, instances.age_s, hosts.age_s, holds.age_s, own_s);
+  return Math.max(customer() ? 0 : fleet.age_s, instances.age_s, hosts.age_s, holds.age_s, machines.age_s, own_s);
 }
 
 /** @param {number} age_s */

@@ -20,6 +20,8 @@ import {
   top,
   withCode,
 } from "./lists.js";
+import { ACTIONS, machineLink, machines } from "./machines.js";
+import { rackFill } from "./rack_fill.js";
 import { runDialog } from "./run_dialog.js";
 import { paceOf } from "./run_request.js";
 import { bar, nodeState, ofBatch, ofRollout, OPEN, pace, STATES, tally } from "./runs.js";
@@ -46,6 +48,7 @@ function rolloutView(rollout) {
     read(query(`${path}/nodes`, { state, limit: NODES_READ }), EVERY_MS).value?.items ?? []
   );
   const command = rollout.type === "command" && firstCommand(run.id), right = rightFor(rollout.kind);
+  const isOfMachines = Object.hasOwn(ACTIONS, rollout.type);
   const pause = () => attempt(() => ask(`${path}/pause`, { method: "POST" }));
   return [
     top(
@@ -57,6 +60,7 @@ function rolloutView(rollout) {
       againButton(run, command, () => failedNodes(path)),
     ),
     progress(run, run.state === "running" ? ["next step: ", nextStep(rollout, nodes)] : withCode(rollout.message)),
+    isOfMachines && racks(rollout.type, nodes),
     facts({
       pace: run.counts.total > 1 && pace(rollout),
       window: rollout.window,
@@ -68,9 +72,23 @@ function rolloutView(rollout) {
       id: h("code", null, run.id),
     }),
     payloadView(command),
-    reasons(run, nodes),
+    reasons(run, nodes, isOfMachines ? machineLink : undefined),
     rollout.type !== "spec" && results(run),
   ];
+}
+
+/** @param {string} type @param {any[]} nodes */
+function racks(type, nodes) {
+  machines.watch();
+  return rackFill(nodes.map((one) => {
+    const workflow = machines.items.get(one.node_id)?.workflow;
+    return {
+      ...one,
+      type,
+      name: one.node_id,
+      step_started_at: workflow?.step === one.step ? workflow?.step_started_at : null,
+    };
+  }));
 }
 
 /** A run that asked all its nodes at once. @param {string} id */
@@ -135,8 +153,9 @@ function why({ state, reason, message }) {
   return [reason, message].filter((part) => part && part !== state).join(": ");
 }
 
-/** The nodes, grouped by state and reason. @param {Run} run @param {RunNode[]} nodes */
-function reasons({ counts }, nodes) {
+/** The nodes, grouped by state and reason. @param {Run} run @param {RunNode[]} nodes
+ * @param {typeof machineLink} [link] */
+function reasons({ counts }, nodes, link) {
   const rows = BY_URGENCY.flatMap((state) => {
     const groups = [...Map.groupBy(nodes.filter((node) => node.state === state), why)]
       .map(([reason, group]) => ({
@@ -156,7 +175,7 @@ function reasons({ counts }, nodes) {
     state: ({ state }) => h("span", { class: "state" }, mark(state), STATES[state]),
     count: ({ count }) => number(count),
     reason: ({ reason }) => h("div", { class: "outcome" }, reason),
-    nodes: ({ ids }) => nodeLinks(ids),
+    nodes: ({ ids }) => nodeLinks(ids, link),
   });
 }
 

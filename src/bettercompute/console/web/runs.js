@@ -29,13 +29,15 @@ export const nodeState = (state) => OF_COMMANDS[state] ?? state;
 
 /** @param {any} rollout @returns {Run} */
 export function ofRollout(
-  { rollout_id, type, kind, sections, version, created_by, created_at, state, nodes, why, waits_for },
+  { rollout_id, type, kind, sections, version, image, created_by, created_at, state, nodes, why, waits_for },
 ) {
   const title = type === "upgrade"
     ? `upgrade to ${version}`
     : type === "spec"
     ? `spec of ${sections.join(", ")}`
-    : kind;
+    : type === "command"
+    ? kind
+    : `${type} ${image || "machines"}`;
   return { id: rollout_id, title, by: created_by, at: created_at, state, counts: nodes, why, waits_for };
 }
 

@@ -1,0 +1,232 @@
+// @ts-check
+/** `Inspect…`, `Deploy…` and `Wipe…`: one dialog, which shows each disk that is overwritten before it asks. */
+import { ask, read } from "./api.js";
+import { checkbox, choice, field, fields, fold, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { draw, go, offer, refusal } from "./frame.js";
+import { entries } from "./inputs.js";
+import { keysField, userDataField } from "./instance_fields.js";
+import { seedOf } from "./instance_request.js";
+import { missing, quiet, withCode } from "./lists.js";
+import { ADMIN, compareNames, isBusy, OPERATOR } from "./machines.js";
+import { Preview } from "./preview.js";
+import { shellLine } from "./run_request.js";
+import { counted, number, size } from "./words.js";
+
+/** @typedef {import("./machines.js").Machine} Machine */
+/** @typedef {{name: string, in_use: boolean, disks: {id: string, size_bytes: number, model: string}[]}} Planned */
+
+const PATH = "/v1/rollouts/machines";
+const MACHINES_MAX = 1_000;
+const LEVELS = [
+  { value: "clear", text: "clear: all data" },
+  { value: "purge", text: "purge: also for a laboratory" },
+  { value: "signatures", text: "signatures: only labels" },
+];
+
+/** The buttons for what can be done to some of these machines now. @param {Machine[]} machines */
+export function workflowButtons(machines) {
+  const idle = machines.filter((one) => !isBusy(one)), inspected = idle.filter(({ state }) => state !== "new");
+  return [
+    idle.length > 0 && offer("Inspect…", OPERATOR, () => new WorkflowForm("Inspect", idle).open()),
+    inspected.length > 0 &&
+    ["Deploy", "Wipe"].map((verb) => offer(`${verb}…`, ADMIN, () => new WorkflowForm(verb, inspected).open())),
+  ];
+}
+
+class WorkflowForm {
+  /** @type {Record<string, any>} */
+  values = { disk: "", serials: "", level: "clear", wipe: "", at_once: "10", typed: "" };
+  /** @type {Preview<{machines: Planned[], image: {sha256: string} | null, approvals_required: number}>} */
+  #plan = new Preview(() => this.#question(), async (body) => {
+    const plan = await ask(PATH, { method: "POST", body: { ...body, interrupt: true, dry_run: true } });
+    // Only the control plane knows of a node that runs on the machine under another name.
+    for (const { name, in_use } of plan.machines) {
+      if (!in_use || this.inUse.has(name)) continue;
+      this.inUse.add(name);
+      this.ticked.delete(name);
+    }
+    return plan;
+  });
+
+  /** @param {string} verb @param {Machine[]} machines */
+  constructor(verb, machines) {
+    this.verb = verb;
+    this.action = verb.toLowerCase();
+    this.count = machines.length;
+    this.names = machines.map(({ name }) => name).sort(compareNames).slice(0, MACHINES_MAX);
+    this.inUse = new Set(
+      machines.filter((one) => one.state === "deployed" || one.node_state === "connected").map(({ name }) => name),
+    );
+    this.ticked = new Set(this.names.filter((name) => !this.inUse.has(name)));
+  }
+
+  open() {
+    formDialog(`${this.verb} ${this.count > 1 ? "machines" : this.names[0]}`, {
+      button: () => `${this.verb} ${counted(this.ticked.size, "machine")}`,
+      content: () => this.#content(),
+      isReady: () =>
+        this.#plan.current !== null && (!this.#asksToType || this.values.typed.trim().toLowerCase() === this.#toType),
+      command: () => this.#command(),
+      submit: async (key) => {
+        const { rollout } = await ask(PATH, { method: "POST", body: this.#order(), key });
+        go(`/console/runs/${rollout.rollout_id}`);
+      },
+    });
+  }
+
+  get #interrupts() {
+    return [...this.ticked].some((name) => this.inUse.has(name));
+  }
+
+  get #asksToType() {
+    return this.ticked.size > 0 && (this.action !== "inspect" || this.#interrupts);
+  }
+
+  get #toType() {
+    return this.ticked.size === 1 ? [...this.ticked][0] : String(this.ticked.size);
+  }
+
+  /** @returns {Record<string, any>} */
+  #question() {
+    const { action, values } = this, machines = this.names.filter((name) => this.ticked.has(name));
+    if (!machines.length) throw new Error("Tick a machine.");
+    const body = { action, machines, max_concurrency: values.at_once.trim() || "10" };
+    if (action === "inspect") return { ...body, stay: Boolean(values.stay) };
+    const disks = entries(values.disk === "serials" ? values.serials : values.disk);
+    if (values.disk && !disks.length) throw new Error("Name a disk by its serial.");
+    if (action === "wipe") return { ...body, disks, level: values.level };
+    if (!values.image) throw new Error("Choose an image.");
+    return {
+      ...body,
+      ...seedOf(values),
+      disks,
+      image: values.image,
+      wipe: values.wipe || null,
+      network_config: values.network_config ?? "",
+      start: values.kexec ? "kexec" : "firmware",
+    };
+  }
+
+  /** The request, bound to the disks and the image that were shown. */
+  #order() {
+    const plan = this.#plan.current;
+    if (!plan) throw new Error("The form has changed: wait for its disks.");
+    const named = plan.machines.map(({ name, disks }) => [name, disks.map(({ id }) => id)]);
+    return {
+      ...this.#question(),
+      interrupt: this.#interrupts,
+      disks_by_machine: this.action === "inspect" ? {} : Object.fromEntries(named),
+      image_sha256: plan.image?.sha256 ?? "",
+    };
+  }
+
+  #command() {
+    const { action, machines, disks = [], ssh_keys = [], stay, start, ...body } = this.#question();
+    const line = shellLine([
+      ...["better-compute", "machines", action, ...machines],
+      ...["image", "wipe", "level", "max_concurrency"].flatMap((name) =>
+        body[name] ? [`--${name.replace("_", "-")}`, body[name]] : []
+      ),
+      ...disks.flatMap((/** @type {string} */ disk) => ["--disk", disk]),
+      ...ssh_keys.flatMap((/** @type {string} */ key) => ["--ssh-key", key]),
+      ...stay ? ["--stay"] : [],
+      ...start === "kexec" ? ["--start", start] : [],
+      ...this.#interrupts ? ["--interrupt"] : [],
+    ]);
+    const files = ["user_data", "network_config"].filter((name) => body[name]).map((name) =>
+      ` --${name.replace("_", "-")} <(${shellLine(["printf", "%s", this.values[name]])})`
+    );
+    return line + files.join("");
+  }
+
+  #content() {
+    const { values, names, inUse } = this, plan = this.#plan;
+    plan.watch();
+    const planned = new Map(plan.current?.machines.map((one) => [one.name, one]));
+    const used = names.filter((name) => inUse.has(name));
+    const loses = this.action === "inspect" ? "restart" : "lose what these disks hold";
+    return [
+      h("div", { class: "part" }, this.#fields()),
+      h(
+        "div",
+        { key: "plan", class: "plan" },
+        this.#list(names.filter((name) => !inUse.has(name)), planned),
+        used.length > 0 && [h("b", null, `In use. If you tick them, they ${loses}.`), this.#list(used, planned)],
+        this.count > MACHINES_MAX && quiet(`These are the first ${number(MACHINES_MAX)} of ${number(this.count)}.`),
+        h("p", { class: "alarm", "aria-live": "polite", hidden: !plan.problem }, withCode(plan.problem)),
+        Boolean(plan.value?.approvals_required) && quiet("No machine goes down before the approvers have signed."),
+      ),
+      this.#asksToType && h("div", { key: "typed" }, field(`Type ${this.#toType} to confirm`, values, "typed")),
+    ];
+  }
+
+  /** @param {string[]} names @param {Map<string, Planned>} planned */
+  #list(names, planned) {
+    return names.length > 0 && h(
+      "div",
+      { class: "scrolled ticks" },
+      names.map((name) => {
+        const oninput = () => {
+          if (!this.ticked.delete(name)) this.ticked.add(name);
+          draw();
+        };
+        const disks = planned.get(name)?.disks.map(({ id, size_bytes }) => `${id} (${size(size_bytes)})`) ?? [];
+        return h(
+          "div",
+          { key: name },
+          h(
+            "label",
+            { class: "check" },
+            h("input", { type: "checkbox", checked: this.ticked.has(name), oninput }),
+            name,
+          ),
+          h("span", null, disks.join(", ")),
+        );
+      }),
+    );
+  }
+
+  #fields() {
+    const { action, values } = this, atOnce = this.count > 1 && field("At once", values, "at_once");
+    if (action === "inspect") {
+      return [
+        quiet("Each boots into the ramdisk and reports its hardware. No disk is written."),
+        !refusal(ADMIN) && checkbox("Stay in the ramdisk, for rescue and burn-in", values, "stay"),
+        atOnce && fields(atOnce),
+      ];
+    }
+    const rules = action === "wipe"
+      ? { "": "all" }
+      : { "": "the only one", smallest: "the smallest", mirror: "a mirror" };
+    const options = Object.entries({ ...rules, serials: "by serial" }).map(([value, text]) => ({ value, text }));
+    const disks = choice("Disks", values, "disk", options);
+    const serials = values.disk === "serials" && field("Serials", values, "serials");
+    if (action === "wipe") return [fields(choice("Level", values, "level", LEVELS), disks, atOnce), serials];
+    return [
+      fields(this.#imageChoice(), disks, atOnce),
+      serials,
+      keysField(values, "ssh-ed25519 AAAA…, one on each line"),
+      fold(
+        "User data, network and wiping",
+        userDataField(values, "#cloud-config"),
+        field("Network configuration", values, "network_config", {
+          rows: 4,
+          placeholder: "cloud-init's; default: DHCP",
+        }),
+        choice("Wipe first", values, "wipe", [{ value: "", text: "no" }, ...LEVELS]),
+        checkbox("Start by kexec, without the firmware's self-test", values, "kexec"),
+      ),
+    ];
+  }
+
+  #imageChoice() {
+    const reading = read("/v1/images?limit=500"), { values } = this;
+    if (!reading.value) return missing(reading);
+    if (reading.value.next) return field("Image", values, "image");
+    const names = /** @type {any[]} */ (reading.value.items)
+      .filter(({ owner, backup_of, format }) => !owner && !backup_of && format !== "ramdisk").map(({ name }) => name);
+    if (!names.includes(values.image)) values.image = names[0] ?? "";
+    return choice("Image", values, "image", names);
+  }
+}

@@ -1,0 +1,68 @@
+// @ts-check
+/** The machines as this page holds them, and the words for how one stands. */
+import { ask } from "./api.js";
+import { h } from "./dom.js";
+import { fleet } from "./fleet.js";
+import { Feed } from "./instances.js";
+import { query } from "./lists.js";
+
+/** @typedef {{rollout_id: string, type: string, state: string, step: string, step_started_at: string | null, boots: number, reason: string, message: string, disks: string[], differences: string[]}} Workflow */
+/** @typedef {{id: string, name: string, mac: string, site: string, serial: string, labels: Record<string, string>, state: string, image: string, node_state: string | null, in_ramdisk: boolean, step: string, boot_step: string, workflow: Workflow | null}} Machine */
+
+/** The types of rollout whose nodes are machines. @type {Record<string, {doing: string, done: string}>} */
+export const ACTIONS = {
+  inspect: { doing: "Inspecting", done: "inspected" },
+  deploy: { doing: "Deploying", done: "connected" },
+  wipe: { doing: "Wiping", done: "wiped" },
+};
+export const ADMIN = { needs: "admin", whole: true }, OPERATOR = { needs: "operator", whole: true };
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
+const PAUSE_PER_READ = 4;
+
+/** The API tells no changes, so they are read whole, and less often the longer that takes. @type {Feed<Machine>} */
+export const machines = new Feed(async () => {
+  /** @type {[string, Machine][]} */ const changed = [];
+  let after = "";
+  do {
+    const page = await ask(query("/v1/machines", { limit: "500", after }));
+    for (const one of page.items) changed.push([one.name, { ...one, id: one.name }]);
+    after = page.next;
+  } while (after);
+  return { tag: "", whole: true, gone: [], changed };
+}, PAUSE_PER_READ);
+
+let counted = { version: -1, hasAgent: false };
+
+export function hasSiteAgent() {
+  if (counted.version !== fleet.version) {
+    counted = { version: fleet.version, hasAgent: [...fleet.nodes.values()].some(({ role }) => role === "site") };
+  }
+  return counted.hasAgent;
+}
+
+/** @param {Machine} machine */
+export const isBusy = ({ workflow }) => workflow?.state === "running" || workflow?.state === "waiting";
+
+/** @param {Machine} machine */
+export const hasFailed = (machine) =>
+  !isBusy(machine) && (machine.state === "failed" || machine.workflow?.state === "failed");
+
+/** @param {string} name */
+export const machineLink = (name) => h("a", { class: "link", href: `/console/machines/${name}` }, name);
+
+/** What a machine does, or how its last workflow has ended, in a few words.
+ * @param {Pick<Workflow, "type" | "state" | "step" | "boots" | "reason"> & {step_started_at?: string | null}} workflow
+ * @param {string} boot_step */
+export function standing({ type, state, step, step_started_at, boots, reason }, boot_step) {
+  const fetched = step === "boot" && boot_step ? ` after ${boot_step}` : "";
+  if (state === "succeeded") return ACTIONS[type].done;
+  if (state === "waiting") return "waits for its turn";
+  if (state !== "running") return (reason || state) + fetched;
+  const minutes = step_started_at ? Math.floor((Date.now() - Date.parse(step_started_at)) / 60_000) : 0;
+  return [
+    step + (fetched && `, fetched ${boot_step}`),
+    minutes > 0 && `${minutes} min`,
+    step === "boot" && boots > 1 && `boot ${boots} of 3`,
+  ].filter(Boolean).join(", ");
+}

@@ -1,0 +1,59 @@
+"""The console's machines, from a pasted list to a deployment, on pretend machines."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.e2e.conftest import dev_stack
+from tests.e2e.console.conftest import assert_accessible, sign_in
+from tests.e2e.console.steps import button, headline, link, show, submit
+from tests.e2e.metal.rack import require_programs
+
+pytestmark = pytest.mark.foreign
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def stack():
+    require_programs()
+    with dev_stack("--machines", "1") as running:
+        yield running
+
+
+def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown(stack, page):
+    [machine] = stack.ready["machines"]
+    sign_in(page, stack)
+    link(page, "Machines").click()
+    dialog = page.get_by_role("dialog")
+
+    button(page, "Import…").click()
+    dialog.get_by_label("List").fill(f"name\tmac\nu1.rack7\t{machine['mac']}\nu2\t5.254E+11\n")
+    expect(dialog).to_contain_text("line 3: ")
+    expect(button(dialog, "Add")).to_be_disabled()
+    submit(page, "Add", {"List": f"name\tmac\tlabel.rack\tvar.note\nu1.rack7\t{machine['mac']}\t7\t{MARKUP}\n"})
+
+    button(page, "Inspect…").click()
+    submit(page, "Inspect 1 machine")
+    racks = page.get_by_role("region", name="racks")
+    expect(racks).to_contain_text("rack 7")
+    expect(racks.get_by_role("link")).to_contain_text("inspected")
+
+    racks.get_by_role("link").click()
+    page.reload()
+    expect(page.get_by_role("main")).to_contain_text(MARKUP)
+    button(page, "Deploy…").click()
+    expect(dialog).to_contain_text("which-disk")
+    dialog.get_by_label("Disks").select_option("smallest")
+    expect(dialog).to_contain_text(f"{machine['disks'][0]['serial']} (256 MiB)")
+    expect(button(dialog, "Deploy 1 machine")).to_be_disabled()
+    assert_accessible(page)
+    submit(page, "Deploy 1 machine", {"Type u1.rack7 to confirm": "u1.rack7"})
+    expect(racks.get_by_role("link")).to_contain_text("connected")
+
+    show(page, "machines")
+    expect(headline(page)).to_have_text("1 of 1 machine is deployed")
+    assert_accessible(page)
+    button(page, "Wipe…").click()
+    expect(dialog).to_contain_text("In use")
+    expect(dialog.get_by_role("checkbox", name="u1.rack7")).not_to_be_checked()
+    expect(button(dialog, "Wipe 0 machines")).to_be_disabled()
