@@ -44,7 +44,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     button(page, "Deploy…").click()
     expect(dialog).to_contain_text("which-disk")
     dialog.get_by_label("Disks").select_option("smallest")
-    expect(dialog).to_contain_text(f"{machine['disks'][0]['serial']} (256 MiB)")
+    expect(dialog.locator(".ticks")).to_contain_text(f"{machine['disks'][0]['serial']} (256 MiB)")
     expect(button(dialog, "Deploy 1 machine")).to_be_disabled()
     assert_accessible(page)
     submit(page, "Deploy 1 machine", {"Type u1.rack7 to confirm": "u1.rack7"})

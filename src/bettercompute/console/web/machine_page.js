@@ -48,7 +48,7 @@ export function machinePage(name) {
 function workflowView(workflow, boot_step) {
   const { rollout_id, type, state, step, message, differences } = workflow;
   const isBooting = step === "boot" && (state === "running" || state === "failed");
-  const what = state === "running" || state === "waiting" ? ACTIONS[type].doing : `Last ${type}`;
+  const what = state === "running" || state === "waiting" ? ACTIONS[type].doing : `Its last run, ${type}`;
   return h(
     "div",
     { key: "workflow", class: "part" },

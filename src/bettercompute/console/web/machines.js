@@ -55,14 +55,16 @@ export const machineLink = (name) => h("a", { class: "link", href: `/console/mac
  * @param {Pick<Workflow, "type" | "state" | "step" | "boots" | "reason"> & {step_started_at?: string | null}} workflow
  * @param {string} boot_step */
 export function standing({ type, state, step, step_started_at, boots, reason }, boot_step) {
-  const fetched = step === "boot" && boot_step ? ` after ${boot_step}` : "";
+  const fetched = step === "boot" && boot_step;
   if (state === "succeeded") return ACTIONS[type].done;
   if (state === "waiting") return "waits for its turn";
-  if (state !== "running") return (reason || state) + fetched;
+  if (state !== "running") {
+    return fetched && reason === "ramdisk-not-joined" ? `stopped after ${fetched}` : reason || state;
+  }
   const minutes = step_started_at ? Math.floor((Date.now() - Date.parse(step_started_at)) / 60_000) : 0;
   return [
-    step + (fetched && `, fetched ${boot_step}`),
+    fetched ? `boot: ${fetched}` : step,
+    step === "boot" && boots > 1 && `try ${boots} of 3`,
     minutes > 0 && `${minutes} min`,
-    step === "boot" && boots > 1 && `boot ${boots} of 3`,
   ].filter(Boolean).join(", ");
 }

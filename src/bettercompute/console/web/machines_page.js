@@ -91,7 +91,7 @@ function unknownMachines() {
       `${next ? "More than " : ""}${counted(items.length, "unknown machine")} asked to boot`,
       () =>
         plainTable(items.map((/** @type {any} */ one) => ({ ...one, key: `${one.agent} ${one.mac}` })), "key", {
-          "hardware address": ({ mac }) => h("code", null, mac),
+          address: ({ mac }) => h("code", null, mac),
           UUID: ({ uuid }) => h("code", null, uuid),
           firmware: ({ firmware }) => firmware.toUpperCase(),
           site: ({ site }) => site,

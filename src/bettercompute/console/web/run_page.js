@@ -73,7 +73,7 @@ function rolloutView(rollout) {
     }),
     payloadView(command),
     reasons(run, nodes, isOfMachines ? machineLink : undefined),
-    rollout.type !== "spec" && results(run),
+    rollout.type !== "spec" && !isOfMachines && results(run),
   ];
 }
 
