@@ -36,7 +36,7 @@ __all__ = ["deploy"]
 
 log = structlog.get_logger("bcd.deploy")
 
-_PIECE_BYTES: Final = 2 * MIB
+_CIDATA_PIECE_BYTES: Final = 2 * MIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +64,7 @@ async def deploy(
     other_disks = await run_blocking(lambda: {str(disk): _volumes(disk) for disk in machine.other_disks(disks)})
     with tempfile.TemporaryDirectory(dir=context.state_dir) as scratch:
         async with open_image(machine.boot.image_url, manifest) as image:
-            head = (await image.read(MIB)).ljust(MIB, b"\0")
+            head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
             table = image_checks.bootable_table(head, manifest, uefi=machine.uefi)
             image_checks.check_sectors(table, disks)
             image_checks.check_unique(manifest, other_disks)
@@ -137,7 +137,7 @@ async def _write(context: HandlerContext, machine: Machine, plan: _Plan) -> None
 
 async def _fill(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> None:
     offset, percent = MIB, -1
-    while piece := await plan.image.read(_PIECE_BYTES):
+    while piece := await plan.image.read():
         _check_cancelled(context)
         await run_blocking(partial(writer.write, offset, piece))
         offset += len(piece)
@@ -145,9 +145,9 @@ async def _fill(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> Non
             await context.progress("writing the image", percent)
     offset = plan.layout.added_start_bytes
     with plan.cidata.open("rb") as cidata:
-        while piece := cidata.read(_PIECE_BYTES):
-            await run_blocking(partial(writer.write_checked, offset, piece))
-            offset += len(piece)
+        while data := cidata.read(_CIDATA_PIECE_BYTES):
+            await run_blocking(partial(writer.write_checked, offset, data))
+            offset += len(data)
     _check_cancelled(context)
     await run_blocking(
         lambda: writer.make_bootable(plan.layout, sector_bytes=plan.sector_bytes, end_bytes=usable_bytes(plan.disks))

@@ -46,7 +46,7 @@ class DiskWriter(contextlib.AbstractContextManager["DiskWriter"]):
                 _write_checked(file, 0, bytes(MIB))
         self.tell_kernel()
 
-    def write(self, offset: int, data: bytes) -> None:
+    def write(self, offset: int, data: memoryview) -> None:
         """Write, without waiting for the disks."""
         for disk, file in self._files:
             with _naming(disk):
@@ -85,7 +85,7 @@ def reading(disk: FoundDisk) -> Iterator[Read]:
         yield lambda offset, length: os.pread(file.fileno(), length, offset)
 
 
-def _write(file: io.FileIO, offset: int, data: bytes) -> None:
+def _write(file: io.FileIO, offset: int, data: bytes | memoryview) -> None:
     file.seek(offset)
     rest = memoryview(data)
     while rest:

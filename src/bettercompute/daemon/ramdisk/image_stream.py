@@ -9,10 +9,11 @@ import asyncio
 import contextlib
 import fcntl
 import hashlib
+import io
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
-from dataclasses import dataclass
-from typing import BinaryIO, Final
+from dataclasses import dataclass, field
+from typing import Final
 
 import httpx
 
@@ -23,6 +24,7 @@ from bettercompute.metal.partitions import MIB
 
 __all__ = ["ImageStream", "fetch_manifest", "open_image"]
 
+_PIECE_BYTES: Final = 4 * MIB
 # How long the agent may send nothing. Its host can restart in this time.
 _PATIENCE_S: Final = 600.0
 # An agent that has just started may not know its leases yet.
@@ -36,15 +38,16 @@ class ImageStream:
     """The raw image, to be read once from its start."""
 
     _manifest: ImageManifest
-    _raw: BinaryIO
+    _raw: io.BufferedReader
     _feeder: asyncio.Task[None]
     _digest: hashlib._Hash
     _read_bytes: int = 0
+    _buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(_PIECE_BYTES)))
 
-    async def read(self, length: int) -> bytes:
+    async def read(self, length: int = _PIECE_BYTES) -> memoryview:
         """Return the next bytes: fewer only at the end, and the last ones only if the whole image is right.
 
-        Raises `HandlerFailed`.
+        The next call overwrites them. Raises `HandlerFailed`.
         """
         length = min(length, self._manifest.raw_bytes - self._read_bytes)
         data = await run_blocking(lambda: self._read(length))
@@ -57,8 +60,8 @@ class ImageStream:
             raise _damaged(f"its SHA-256 is {self._digest.hexdigest()}, not {self._manifest.raw_sha256}")
         return data
 
-    def _read(self, length: int) -> bytes:
-        data = self._raw.read(length)
+    def _read(self, length: int) -> memoryview:
+        data = self._buffer[: self._raw.readinto(self._buffer[:length])]
         self._digest.update(data)
         return data
 
@@ -83,8 +86,6 @@ async def open_image(image_url: str, manifest: ImageManifest) -> AsyncIterator[I
     read_end, write_end = os.pipe()
     with os.fdopen(read_end, "rb") as raw:
         try:
-            with contextlib.suppress(OSError):  # a larger pipe is only faster
-                fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, MIB)
             zstd = await asyncio.create_subprocess_exec(
                 "zstd", "--decompress", "--stdout", "--no-sparse", stdin=asyncio.subprocess.PIPE, stdout=write_end
             )
@@ -93,6 +94,9 @@ async def open_image(image_url: str, manifest: ImageManifest) -> AsyncIterator[I
         finally:
             os.close(write_end)
         assert zstd.stdin is not None, "it was started with a pipe"
+        for pipe in (raw, zstd.stdin.get_extra_info("pipe")):
+            with contextlib.suppress(OSError):  # a larger pipe is only faster
+                fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, MIB)
         feeder = asyncio.create_task(_feed(image_url, zstd.stdin))
         try:
             yield ImageStream(manifest, raw, feeder, hashlib.sha256())
