@@ -19,7 +19,7 @@ from bettercompute.daemon.ramdisk import disk_writer, image_stream
 from bettercompute.daemon.ramdisk.leaving import noted_departure
 from bettercompute.daemon.ramdisk.machine import Machine
 from bettercompute.delivery.commands import CommandState
-from bettercompute.metal.boot_file import BootFile
+from bettercompute.metal.boot_file import BootFile, GivenAddress
 from bettercompute.metal.image_manifest import ImageManifest
 from bettercompute.metal.partitions import MIB, read_table
 from bettercompute.metal.volumes import loader_partition
@@ -208,6 +208,7 @@ async def test_the_image_and_its_first_boot_are_written_and_no_other_disk(host, 
     host.write("sys/firmware/efi/fw_platform_size", "64")
     host.write("opt/bcd-release.tar.gz", "release" * MIB)
     host.boot = replace(host.boot, websocket_url="wss://gateway:1", proxy_ca_pem="PEM")
+    host.boot = replace(host.boot, given_address=GivenAddress(address="10.0.7.9/24", router="10.0.7.1", dns=()))
     other = host.hashes()["B"]
     result = await host.succeed("A", user_data=b"\xef\xbb\xbf#cloud-config\r\n", ssh_keys=['ssh-ed25519 A "x": y'])
     assert host.disk("A").read_bytes()[MIB : len(image)] == image[MIB:]
@@ -217,7 +218,13 @@ async def test_the_image_and_its_first_boot_are_written_and_no_other_disk(host, 
     meta_data = json.loads(files["meta-data"])
     assert (meta_data["local-hostname"], meta_data["public-keys"]) == ("u12", ['ssh-ed25519 A "x": y'])
     assert files["user-data"] == b"#cloud-config\n"
-    assert json.loads(files["network-config"])["ethernets"]["boot0"]["match"] == {"macaddress": MAC}
+    assert json.loads(files["network-config"])["ethernets"]["boot0"] == {
+        "match": {"macaddress": MAC},
+        "dhcp4": True,
+        "dhcp-identifier": "mac",
+        "addresses": ["10.0.7.9/24"],
+        "routes": [{"to": "0.0.0.0/0", "via": "10.0.7.1"}],
+    }
     assert (files["bcd-release.tar.gz"], files["proxy-ca.pem"]) == (b"release" * MIB, b"PEM")
     assert tomllib.loads(files["bcd.toml"].decode()) == {
         "websocket": {"url": "wss://gateway:1", "proxy_ca_file": "/etc/bcd/proxy-ca.pem"}

@@ -16,6 +16,7 @@ from bettercompute.daemon.instances.cloud_init import document, without_editor_m
 from bettercompute.daemon.ramdisk.machine import Machine
 from bettercompute.daemon.ramdisk.settings import PROXY_CA_FILE, websocket_table
 from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.metal.boot_file import BootFile
 from bettercompute.metal.partitions import MIB
 from bettercompute.metal.volumes import CIDATA
 from bettercompute.pki import join_token
@@ -34,14 +35,11 @@ def first_boot_files(
 ) -> dict[str, bytes | Path]:
     """Return the content of CIDATA by file name. Without `with_bcd` it has nothing of ours."""
     boot = machine.boot
-    # With the hardware address as its id, the system gets the address that its ramdisk had.
-    interface = {"match": {"macaddress": boot.mac_address}, "dhcp4": True, "dhcp-identifier": "mac"}
     files: dict[str, bytes | Path] = {
         "meta-data": document(
             {"instance-id": instance_id, "local-hostname": payload.hostname, "public-keys": list(payload.ssh_keys)}
         ),
-        "network-config": payload.network_config.encode()
-        or document({"version": 2, "ethernets": {"boot0": interface}}),
+        "network-config": payload.network_config.encode() or document(_default_network(boot)),
         "user-data": without_editor_marks(user_data),
     }
     if not payload.with_bcd:
@@ -67,6 +65,19 @@ async def make_file_system(
         await run_tool(context, "mkfs.vfat", "-n", CIDATA, "-S", str(sector_bytes), "-C", to, str(size_mib * 1024))
         await run_tool(context, "mcopy", "-Q", "-i", to, *sources, "::")
     return size_mib * MIB
+
+
+def _default_network(boot: BootFile) -> dict[str, object]:
+    # With the hardware address as its id, the system gets the address that its ramdisk had.
+    interface = {"match": {"macaddress": boot.mac_address}, "dhcp4": True, "dhcp-identifier": "mac"}
+    if (given := boot.given_address) is not None:
+        # The site agent is the DHCP server, and the system must start without it. DHCP only keeps the lease renewed.
+        interface["addresses"] = [given.address]
+        if given.router:
+            interface["routes"] = [{"to": "0.0.0.0/0", "via": given.router}]
+        if given.dns:
+            interface["nameservers"] = {"addresses": list(given.dns)}
+    return {"version": 2, "ethernets": {"boot0": interface}}
 
 
 def _on_disk(path: Path, content: bytes | Path) -> Path:
