@@ -46,7 +46,6 @@ WHOLE = {
     "doctor.instances_left_over": "the same",
     "machines.without_agent": "an operator's check of all machines",
     "machines.half_written": "the same",
-    "machines.choose": "an operator's list or selection, which stops when its page is full",
     "machines.claimants": "once for a plan, and once for the machines that start together",
     "doctor.not_told": "an operator's check of all connected nodes",
     "doctor.presence": "an operator's overview, counted over all nodes",
