@@ -16,7 +16,7 @@ NETWORK = "version: 2\nethernets:\n  lan:  # B\u00fcro \u2013 left\n    match: {
 
 
 def planned(name, *, serial="", skipped="", in_use=False):
-    disks = [{"serial": serial, "wwn": "", "size_bytes": 1 << 30, "model": "Fast"}] if serial else []
+    disks = [{"id": serial, "size_bytes": 1 << 30, "model": "Fast"}] if serial else []
     return {"name": name, "disks": disks, "in_use": in_use, "skipped": skipped, "message": "give --interrupt"}
 
 
@@ -55,7 +55,8 @@ class Api:
     def rollout(self):
         state = self.rows[0]["state"]
         counts = dict.fromkeys(("waiting", "running", "succeeded", "failed", "cancelled", "skipped"), 0)
-        return dict.fromkeys(("kind", "sections", "version", "waits_for"), "") | {
+        return dict.fromkeys(("kind", "sections", "version"), "") | {
+            "waits_for": "nodes",
             "rollout_id": "r1",
             "type": "deploy",
             "state": state,

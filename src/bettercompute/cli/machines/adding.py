@@ -80,7 +80,7 @@ def add(
         variable_name(key): value for key, value in _pairs(variables, option="--var", example="ip=192.0.2.7").items()
     }
     if file is None:
-        rows = [own | {"name": str(name).strip().lower(), "mac": parse_mac(str(mac))}]
+        rows: list[dict[str, Any]] = [own | {"name": str(name).strip().lower(), "mac": parse_mac(str(mac))}]
     else:
         rows = _read_list(file, columns or ())
     machines = [

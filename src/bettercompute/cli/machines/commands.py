@@ -139,7 +139,8 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             {
                 "state": workflow["state"],
                 "step": describe_step(found),
-                "reason": ": ".join(filter(None, (workflow["reason"], workflow["message"]))),
+                "reason": workflow["reason"],
+                "message": workflow["message"],
                 "changed": "\n".join(workflow["differences"]),
                 "rollout": workflow["rollout_id"],
             },
@@ -171,7 +172,7 @@ def _counted(models: Iterable[str]) -> str:
 
 def _describe_disk(disk: dict[str, Any]) -> str:
     words = (format_size(disk["size_bytes"]), disk["transport"], disk["model"], "removable" * disk["removable"])
-    return output.one_line("  ".join(filter(None, (disk["serial"] or disk["wwn"] or "(no serial)", *words))))
+    return output.one_line("  ".join(filter(None, (disk["id"] or "(no serial)", *words))))
 
 
 def _pairs(values: Mapping[str, str]) -> str:
@@ -193,7 +194,8 @@ def cancel(machine: _Machines, api: Api = None, json: Json = False) -> None:
         if json:
             output.print_json(answer)
         else:
-            output.console.print(f"{name}: cancelled")
+            ending = answer["workflow"]["state"] == "running"
+            output.console.print(f"{name}: {'is being cancelled' if ending else 'cancelled'}")
     if exit_code:
         raise typer.Exit(exit_code)
 

@@ -103,6 +103,8 @@ def inspect(
         json=json,
     )
     _run({"action": "inspect", "stay": stay}, options)
+    if stay and not (dry_run or json):
+        output.note("`better-compute machines show NAME` has the ramdisk's node id, for `exec` and `cp`")
 
 
 def deploy(
@@ -293,7 +295,7 @@ def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str
     """Begin the rollout on the machines and disks that were shown, even if others would be chosen by now."""
     shown = {name: value for name, value in request.items() if name != "disks"}
     shown["machines"] = [machine["name"] for machine in chosen]
-    if disks := {machine["name"]: list(map(_disk_name, machine["disks"])) for machine in chosen if machine["disks"]}:
+    if disks := {machine["name"]: [disk["id"] for disk in machine["disks"]] for machine in chosen if machine["disks"]}:
         shown["disks_by_machine"] = disks
     key = system_world().ids.uuid7()
     answer = retry_unavailable(
@@ -360,10 +362,6 @@ def _describe_image(image: dict[str, Any]) -> str:
 
 def _describe_disks(machine: dict[str, Any]) -> str:
     return ", ".join(
-        f"{_disk_name(disk)} ({' '.join(filter(None, (format_size(disk['size_bytes']), disk['model'])))})"
+        f"{disk['id']} ({' '.join(filter(None, (format_size(disk['size_bytes']), disk['model'])))})"
         for disk in machine["disks"]
     )
-
-
-def _disk_name(disk: dict[str, Any]) -> str:
-    return str(disk["serial"] or disk["wwn"])
