@@ -27,6 +27,7 @@ from tests.ports import free_port
 from tests.unit.cli.test_guest_files import KEY
 
 HOW_MANY = "Type the number of nodes"
+HOW_MANY_MACHINES = "Type the number of machines"
 PLAYED = {}
 
 
@@ -108,6 +109,23 @@ def test_moves(page):
     page.run("move")
     page.run("--dry-run")
     page.run("drain", answer=("[y/N]", "y"))
+
+
+@plays("metal.md", commands=8)
+def test_metal(page):
+    page.start_stack("--machines", "2")
+    page.play(before="machines deploy")
+    page.run("machines deploy", answer=(HOW_MANY_MACHINES, "2"))
+    page.play(before="machines show")
+    assert "PRETEND001-B" in page.run("machines show")
+
+
+@plays("wiping.md", commands=2)
+def test_wiping(page):
+    stack = page.start_stack("--machines", "1")
+    stack.run("machines", "add", "--file", stack.ready["machines_file"])
+    stack.run("machines", "inspect", "--all")
+    page.run("machines wipe", answer=(HOW_MANY_MACHINES, "1"))
 
 
 @plays("capacity.md", commands=2)
