@@ -408,7 +408,7 @@ def _ordinal(number: int) -> str:
 
 def _describe_change(rollout: dict[str, Any]) -> str:
     if rollout["type"] in MACHINE_TYPES:
-        return str(rollout["type"])
+        return f"{rollout['type']} {rollout['image']}".rstrip()
     if rollout["version"]:
         return f"upgrade to {rollout['version']}"
     return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}"

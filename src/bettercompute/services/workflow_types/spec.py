@@ -55,7 +55,7 @@ class SpecWork(Work):
         spec = request.spec
         if spec is None or not spec.ListFields():
             raise refuse(Reason.BAD_REQUEST, "a spec rollout needs at least one section")
-        check_written_by_hand(spec, HOSTED_SECTIONS)
+        check_written_by_hand(spec, (*HOSTED_SECTIONS, "site"))
         nodes = await choose_by_role(transaction, request.targets, roles=set(SPEC_ROLES), work="a spec")
         node_ids = [node.node_id for node in nodes]
         caller = Operator(name=request.asked_by, login=request.login)
