@@ -20,6 +20,7 @@ from tests.e2e.installing import skip_unless_it_runs
 from tests.e2e.manual.output import ID
 from tests.e2e.manual.pages import ROOT
 from tests.e2e.manual.player import Player
+from tests.e2e.metal.rack import require_programs
 from tests.e2e.sshd import running_sshd
 from tests.e2e.test_drivers import running
 from tests.e2e.test_roles import connected
@@ -113,6 +114,7 @@ def test_moves(page):
 
 @plays("metal.md", commands=8)
 def test_metal(page):
+    require_programs()
     page.start_stack("--machines", "2")
     page.play(before="machines deploy")
     page.run("machines deploy", answer=(HOW_MANY_MACHINES, "2"))
@@ -122,6 +124,7 @@ def test_metal(page):
 
 @plays("wiping.md", commands=2)
 def test_wiping(page):
+    require_programs()
     stack = page.start_stack("--machines", "1")
     stack.run("machines", "add", "--file", stack.ready["machines_file"])
     stack.run("machines", "inspect", "--all")
