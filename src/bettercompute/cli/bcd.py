@@ -138,7 +138,7 @@ def site(options: argparse.Namespace) -> int:
 
 def ramdisk(options: argparse.Namespace) -> int:
     """Run the daemon in a machine that a site agent has booted."""
-    from bettercompute.daemon.ramdisk.process import run_ramdisk
+    from bettercompute.daemon.ramdisk_process import run_ramdisk
 
     run_ramdisk(options.root)
     return 0

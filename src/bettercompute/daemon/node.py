@@ -27,7 +27,7 @@ from bettercompute.daemon.commands.process_groups import process_space
 from bettercompute.daemon.commands.programs import Programs, ProgramStarter, stop_leftover_programs
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.device_settings import DEVICES_FOLDER
-from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, load_handlers
+from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, Ramdisk, load_handlers
 from bettercompute.daemon.identity import machine
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity
 from bettercompute.daemon.identity.tpm_key import TpmKey
@@ -92,7 +92,6 @@ if TYPE_CHECKING:
     from bettercompute.daemon.drivers.registry import DriverRegistry
     from bettercompute.daemon.instances.hosting import Hosting
     from bettercompute.daemon.instances.part import InstancesPart
-    from bettercompute.daemon.ramdisk.machine import Machine
     from bettercompute.daemon.site.part import SitePart
     from bettercompute.daemon.units.runner import UnitRunner
 
@@ -139,7 +138,7 @@ class NodeParts:
     """None: this machine, as `[devices]` says."""
     real_handlers: Sequence[Callable[[HandlerDependencies], Handler]] = ()
     """Made and used besides `handlers`."""
-    machine: Machine | None = None
+    ramdisk: Ramdisk | None = None
     """None: this daemon is no ramdisk."""
 
 
@@ -374,7 +373,7 @@ class NodeRuntime:
             drivers=lambda: {} if self._drivers is None else self._drivers.links,
             allow_spec_values=self.spec.allow,
             site=lambda: self._site,
-            machine=self._parts.machine,
+            ramdisk=self._parts.ramdisk,
             instances=lambda: self._instances,
             other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
@@ -711,8 +710,8 @@ class NodeRuntime:
         names = [*capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)), SPEC_ALLOW]
         offer = self._optional.advertised()
         names += offer.capabilities
-        if self._parts.machine is not None:
-            names.append(BOOT_PREFIX + self._parts.machine.boot.workflow_id)
+        if self._parts.ramdisk is not None:
+            names.append(BOOT_PREFIX + self._parts.ramdisk.workflow_id)
         if (releases := self._parts.releases) is not None:
             names.append(DOWNGRADE)
             if releases.started.version != __version__:

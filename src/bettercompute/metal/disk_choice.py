@@ -108,7 +108,7 @@ def _matches(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> lis
 def _choose(
     disks: Sequence[messages.Disk], wanted: Sequence[str], *, candidates: Sequence[messages.Disk]
 ) -> list[messages.Disk]:
-    count = {(SMALLEST,): 1, (MIRROR,): 2}.get(tuple(wanted))
+    count = {SMALLEST: 1, MIRROR: 2}.get(wanted[0]) if len(wanted) == 1 else None
     if count is None:
         chosen = [_named(disks, name) for name in wanted]
         if len({disk.name for disk in chosen}) < len(chosen):

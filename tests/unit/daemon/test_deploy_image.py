@@ -18,6 +18,7 @@ from bettercompute.daemon.inventory.system import DMI
 from bettercompute.daemon.ramdisk import disk_writer, image_stream
 from bettercompute.daemon.ramdisk.leaving import noted_departure
 from bettercompute.daemon.ramdisk.machine import Machine
+from bettercompute.daemon.ramdisk.work import RamdiskWork
 from bettercompute.delivery.commands import CommandState
 from bettercompute.metal.boot_file import BootFile, GivenAddress
 from bettercompute.metal.image_manifest import ImageManifest
@@ -164,7 +165,9 @@ class Host:
         machine = Machine(root=HostRoot(self.folder, HostRoot.live().calls), boot=self.boot, pretend=True)
         module = deploy_image if kind == "deploy.image" else boot_kexec
         async with handler_bench(
-            self.folder, DaemonConfig(), lambda given: module.create_handler(replace(given, machine=machine))
+            self.folder,
+            DaemonConfig(),
+            lambda given: module.create_handler(replace(given, ramdisk=RamdiskWork(machine))),
         ) as self.bench:
             self.bench.secrets["user-data"] = user_data
             return await self.bench.run(kind, payload)

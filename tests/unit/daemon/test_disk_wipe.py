@@ -11,6 +11,7 @@ from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.system import DMI
 from bettercompute.daemon.ramdisk import erase_methods, tools
 from bettercompute.daemon.ramdisk.machine import Machine
+from bettercompute.daemon.ramdisk.work import RamdiskWork
 from bettercompute.metal.boot_file import BootFile
 from bettercompute.protocol import messages
 from tests.unit.daemon.handler_bench import handler_bench
@@ -76,7 +77,9 @@ class Host:
             level=level,
         )
         async with handler_bench(
-            self.folder, DaemonConfig(), lambda given: disk_wipe.create_handler(replace(given, machine=machine))
+            self.folder,
+            DaemonConfig(),
+            lambda given: disk_wipe.create_handler(replace(given, ramdisk=RamdiskWork(machine))),
         ) as bench:
             return await bench.run("disk.wipe", payload)
 

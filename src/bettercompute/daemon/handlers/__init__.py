@@ -30,7 +30,6 @@ from bettercompute.world import World
 if TYPE_CHECKING:
     from bettercompute.daemon.access import HostUser
     from bettercompute.daemon.config import DaemonConfig
-    from bettercompute.daemon.ramdisk.machine import Machine
     from bettercompute.daemon.releases import Releases
     from bettercompute.protocol import messages
     from bettercompute.transport.calls import Connection
@@ -244,6 +243,27 @@ class InstanceHost(Protocol):
         ...
 
 
+class Ramdisk(Protocol):
+    """The machine of `bcd ramdisk`: `ramdisk.work.RamdiskWork`. Its methods raise what handlers raise."""
+
+    @property
+    def workflow_id(self) -> str:
+        """The workflow that has booted it."""
+        ...
+
+    async def wipe(self, context: HandlerContext, payload: messages.DiskWipePayload) -> messages.DiskWipeResult:
+        """Wipe disks."""
+        ...
+
+    async def deploy(self, context: HandlerContext, payload: messages.DeployImagePayload) -> messages.DeployImageResult:
+        """Write an image."""
+        ...
+
+    async def leave(self, context: HandlerContext, payload: messages.BootKexecPayload) -> messages.BootKexecResult:
+        """Prepare to leave the ramdisk."""
+        ...
+
+
 class SiteAgent(Protocol):
     """The daemon's part for machines that boot from the network: `site.part.SitePart`."""
 
@@ -285,7 +305,7 @@ class HandlerDependencies:
     """Returns None on a node without a runtime."""
     site: Callable[[], SiteAgent | None] = lambda: None
     """Returns None unless this is a site agent with `[boot]`."""
-    machine: Machine | None = None
+    ramdisk: Ramdisk | None = None
     """None: this daemon is no ramdisk."""
 
 

@@ -105,7 +105,7 @@ async def _boot_disk(machine: PretendMachine) -> bool:
             machine.start_kernel(hostname=installed.hostname, machine_id=machine_id, command_line="root=LABEL=root")
             home.mkdir(mode=0o700, parents=True, exist_ok=True)
             (home / "bcd-join").write_bytes(installed.join_string)
-            await _run_service(machine, "bettercompute.testing.rack.system", str(machine.folder), str(home))
+            await _run_service(machine, "bettercompute.cli.machines.pretend_system", str(machine.folder), str(home))
             return True
     return False
 

@@ -23,6 +23,7 @@ from bettercompute.daemon.node import CurrentConfig, NodeParts
 from bettercompute.daemon.ramdisk.leaving import Departure, leave, noted_departure
 from bettercompute.daemon.ramdisk.machine import Machine
 from bettercompute.daemon.ramdisk.settings import write_settings
+from bettercompute.daemon.ramdisk.work import RamdiskWork
 from bettercompute.daemon.state_folder import file_system_of, prepare_folder
 from bettercompute.daemon.status.systemd import SystemdNotifier
 from bettercompute.errors import BetterComputeError, Refused
@@ -58,7 +59,7 @@ def run_ramdisk(pretend_root: Path | None) -> None:
         identities=IdentityStore(config.state_dir, first_approvers=machine.boot.approvers),
         notifier=SystemdNotifier({}),
         root=lambda: machine.root,
-        machine=machine,
+        ramdisk=RamdiskWork(machine),
     )
     if parts.identities.load() is None:
         if not machine.pretend:
