@@ -89,7 +89,8 @@ class Guest:
         self.until(lambda: text in self.console(), what=f"{text!r} on the console")
 
     def _options(self):
-        yield from ("-nodefaults", "-machine", "q35,graphics=off", "-accel", "tcg", "-cpu", "Nehalem", "-m", "2G")
+        # Newer processors are slower to emulate: they hash with vector instructions, and isolate page tables.
+        yield from ("-nodefaults", "-machine", "q35,graphics=off", "-accel", "tcg", "-cpu", "qemu64", "-m", "2G")
         yield from ("-display", "none", "-uuid", self.uuid, "-smbios", f"type=1,serial={self.serial}")
         yield from ("-chardev", f"file,id=console,path={self.folder}/console.log,append=on")
         yield from ("-serial", "chardev:console", "-device", "virtio-rng-pci")

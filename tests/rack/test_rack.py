@@ -9,7 +9,13 @@ from tests.rack import networks
 from tests.rack.guest import Disk
 
 MIB = 2**20
-USER_DATA = "#cloud-config\nruncmd:\n  - echo the user was here > /root/proof\n"
+USER_DATA = """\
+#cloud-config
+write_files:
+  - {path: /etc/bcd/config.toml, content: "[access]\\nroot = true\\n"}
+runcmd:
+  - echo the user was here > /root/proof
+"""
 FIREWALL = "table ip firewall { chain forward { type filter hook forward priority 0; tcp dport 8443 drop; }; }"
 VLAN_ON_BOND = f"""\
 version: 2
@@ -44,6 +50,12 @@ def inspected(site, **hardware):
     return guest
 
 
+def debian(site):
+    """Return the options that deploy the cloud image, with user data that let the tests in as root."""
+    (site.folder / "user-data").write_text(USER_DATA)
+    return "--image", "debian", "--user-data", site.folder / "user-data"
+
+
 def from_empty_disk_to_node(site, **firmware):
     guest = site.rack_guest(disks=[Disk("SYSTEM"), Disk("DATA", size_bytes=4 << 30)], **firmware)
     guest.power_on()
@@ -57,9 +69,7 @@ def from_empty_disk_to_node(site, **firmware):
     assert {disk["serial"] for disk in machine["disks"]} == {"SYSTEM", "DATA"}
     assert not site.read("machines", "list", "--unknown")
 
-    (site.folder / "user-data").write_text(USER_DATA)
-    options = ("--image", "debian", "--disk", "smallest", "--user-data", site.folder / "user-data")
-    deploying = site.begin("deploy", guest, *options)
+    deploying = site.begin("deploy", guest, *debian(site), "--disk", "smallest")
     site.press_power(guest, deploying)
     guest.wait_for("ramdisk...")
     site.kill_agent()
@@ -92,7 +102,7 @@ def test_uefi_from_an_empty_disk_to_a_node(site):
 def test_silence_lets_a_deployed_machine_boot_its_disk(site, firmware, giver):
     with addresses_from(giver, site):
         guest = inspected(site, firmware=firmware, disks=[Disk("SYSTEM")])
-        site.carry_out("deploy", guest, "--image", "debian")
+        site.carry_out("deploy", guest, *debian(site))
         for agent in ("alive", "dead"):
             if agent == "dead":
                 site.kill_agent()
@@ -132,7 +142,7 @@ def test_mirror_boots_with_either_disk_removed(site, firmware):
         variables = ("--var", f"second_mac={guest.macs[1]}", "--var", "address=203.0.113.12")
         site.run("machines", "add", guest.name, "--mac", guest.macs[0], *variables)
         (site.folder / "network.yaml").write_text(VLAN_ON_BOND)
-        options = ("--image", "debian", "--disk", "mirror", "--network-config", site.folder / "network.yaml")
+        options = (*debian(site), "--disk", "mirror", "--network-config", site.folder / "network.yaml")
         site.carry_out("deploy", guest, *options)
 
         assert site.exec(guest.name, "findmnt --noheadings --output SOURCE /").startswith("/dev/md")
@@ -182,7 +192,7 @@ def test_wipe_removes_a_pattern_and_never_takes_a_weaker_method(site):
 def test_kexec_starts_the_image_without_the_firmware(site):
     with addresses_from("agent", site):
         guest = inspected(site, firmware="bios", disks=[Disk("SYSTEM")])
-        site.carry_out("deploy", guest, "--image", "debian", "--start", "kexec")
+        site.carry_out("deploy", guest, *debian(site), "--start", "kexec")
         assert guest.console().count("SeaBIOS (version") == 1
         assert "cloud" in site.exec(guest.name, "uname -r")
 
