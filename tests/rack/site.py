@@ -45,10 +45,11 @@ class Site:
         """Return the objects that a command prints with `--json`."""
         return [json.loads(line) for line in self.run(*arguments, "--json").stdout.splitlines()]
 
-    def exec(self, node, script):
+    def exec(self, node, script, *, check=True):
         """Return what a script prints that runs as root on a node."""
         command = (*BETTER_COMPUTE, "exec", "--root", "--no-input", node, "--", "sh", "-ec", script)
-        return subprocess.check_output(command, env=os.environ | self._environment, text=True).strip()
+        environment = os.environ | self._environment
+        return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=check).stdout.strip()
 
     def add_agent(self, *networks):
         """Join and start the site agent, with these entries of `[[boot.networks]]`."""
@@ -117,6 +118,8 @@ class Site:
         before = self._boot_id(guest)
         guest.power_on()
         guest.until(lambda: self._boot_id(guest) not in (before, None), what="the node after its restart")
+        # A node whose disk is older than its last session ends its first one.
+        guest.until(lambda: self.exec(guest.name, "echo up", check=False) == "up", what="a program on the node")
 
     def _boot_id(self, guest):
         node = self.node(guest.name)

@@ -17,6 +17,11 @@ runcmd:
   - echo the user was here > /root/proof
 """
 FIREWALL = "table ip firewall { chain forward { type filter hook forward priority 0; tcp dport 8443 drop; }; }"
+REAL_HARDWARE_IS_KNOWN = """
+modprobe --all --dry-run ahci megaraid_sas mpi3mr mpt3sas smartpqi vmd bnx2x bnxt_en i40e ice igb ixgbe mlx5_core tg3
+cd /usr/lib/firmware
+ls -L intel/ice/ddp/ice.pkg bnx2x/*.fw qed/*.bin
+"""
 VLAN_ON_BOND = f"""\
 version: 2
 ethernets:
@@ -132,6 +137,7 @@ def test_relay_carries_a_boot_and_a_stopped_one_names_its_step(site):
         assert site.exec(machine["ramdisk_node"], "id -u; cat /sys/block/vda/serial") == "0\nSYSTEM"
         assert f"via {networks.FAR_ROUTER}" in site.exec(machine["ramdisk_node"], "ip route")
         assert not site.exec(machine["ramdisk_node"], "ss --no-header --listening --tcp --udp")
+        site.exec(machine["ramdisk_node"], REAL_HARDWARE_IS_KNOWN)
 
 
 @pytest.mark.parametrize("firmware", ["uefi", "bios"], ids=["ovmf", "seabios"])
@@ -155,6 +161,14 @@ def test_mirror_boots_with_either_disk_removed(site, firmware):
             site.power_cycle(guest)
             assert "[2/1]" in site.exec(guest.name, "cat /proc/mdstat")
             assert site.exec(guest.name, "cat /sys/class/nvme/*/serial") == disk.serial
+
+        # The halves differ now. A ramdisk that assembled them would write to one.
+        guest.power_off()
+        guest.disks = disks
+        before = [guest.file_of(disk).stat().st_mtime_ns for disk in disks]
+        site.carry_out("inspect", guest, "--interrupt", "--stay")
+        assert [guest.file_of(disk).stat().st_mtime_ns for disk in disks] == before
+        assert not site.exec(site.read("machines", "show", guest.name)[0]["ramdisk_node"], "find /dev -name 'md*'")
 
 
 def test_wipe_removes_a_pattern_and_never_takes_a_weaker_method(site):
