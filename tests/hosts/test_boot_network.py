@@ -38,6 +38,7 @@ SCRIPT = f"http://{AGENT}:8680/boot/${{netX/mac:hexhyp}}/script?uuid=${{uuid}}"
 IPXE, OVMF = Path("/usr/lib/ipxe"), Path("/usr/share/ovmf/OVMF.fd")
 # A machine that always has a lease. dnsmasq answers in order, so its answer shows that an earlier request got none.
 WITNESS = "52:54:00:aa:bb:ff"
+FOREVER = b"\xff" * 4
 
 
 @dataclass
@@ -140,13 +141,27 @@ async def test_only_firmware_with_a_lease_is_answered_and_every_system_gets_an_a
         assert (unknown.mac_address, unknown.uuid, unknown.architecture) == (OTHER_MAC, UUID, 0)
 
         system = await rack.ask(OTHER_MAC, {55: b"\x01\x03\x06"})
-        assert (system.file, int.from_bytes(system.options[51])) == ("", 365 * 86_400)
+        assert (system.file, system.options[51]) == ("", FOREVER)
         assert [socket.inet_ntoa(system.options[code]) for code in (3, 6)] == [RACK, "192.0.2.53"]
         assert socket.inet_ntoa((await rack.ask(OTHER_MAC, {55: b"\x03"}, relay=RELAY)).options[3]) == RELAY
 
         site.lease(OTHER_MAC, WITNESS)
         await rack.until(MAC, answered=False)
         await rack.until(OTHER_MAC, answered=True)
+
+
+async def test_an_address_stays_taken_for_good_and_moves_with_the_file_of_addresses(host, rack, tmp_path):
+    wish = {50: socket.inet_aton("192.0.2.150")}
+    async with serving(host, tmp_path / "old", LOCAL) as site:
+        assert (await rack.ask(MAC, {53: b"\x03", **wish})).address == "192.0.2.150"
+        addresses = site.config.state_dir / "dnsmasq/addresses"
+        await until(lambda: addresses.read_text().startswith(f"0 {MAC} 192.0.2.150 "))  # 0: it does not expire
+    copy = tmp_path / "new" / addresses.relative_to(tmp_path / "old")
+    copy.parent.mkdir(parents=True)
+    shutil.copy(addresses, copy)
+    async with serving(host, tmp_path / "new", LOCAL):
+        assert (await rack.ask(OTHER_MAC, wish)).address != "192.0.2.150"
+        assert (await rack.ask(MAC, {})).address == "192.0.2.150"
 
 
 async def test_a_machine_is_told_an_address_from_the_range_as_its_own(host, rack, tmp_path):

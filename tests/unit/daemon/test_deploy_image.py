@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import tomllib
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +17,7 @@ from bettercompute.daemon.handlers import boot_kexec, deploy_image
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.system import DMI
 from bettercompute.daemon.ramdisk import disk_writer, image_stream
+from bettercompute.daemon.ramdisk.boot_entries import find_loader
 from bettercompute.daemon.ramdisk.leaving import noted_departure
 from bettercompute.daemon.ramdisk.machine import Machine
 from bettercompute.daemon.ramdisk.work import RamdiskWork
@@ -23,7 +25,7 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.metal.boot_file import BootFile, GivenAddress
 from bettercompute.metal.image_manifest import ImageManifest
 from bettercompute.metal.partitions import MIB, read_table
-from bettercompute.metal.volumes import loader_partition
+from bettercompute.metal.volumes import EFI_LOADER, loader_partition
 from bettercompute.pki import certificates, join_token
 from bettercompute.protocol import messages
 from tests.unit.daemon.handler_bench import handler_bench
@@ -223,8 +225,6 @@ async def test_the_image_and_its_first_boot_are_written_and_no_other_disk(host, 
     assert files["user-data"] == b"#cloud-config\n"
     assert json.loads(files["network-config"])["ethernets"]["boot0"] == {
         "match": {"macaddress": MAC},
-        "dhcp4": True,
-        "dhcp-identifier": "mac",
         "addresses": ["10.0.7.9/24"],
         "routes": [{"to": "0.0.0.0/0", "via": "10.0.7.1"}],
     }
@@ -237,6 +237,14 @@ async def test_the_image_and_its_first_boot_are_written_and_no_other_disk(host, 
     assert (token.attestor, token.gateway_urls) == ("provisioned", TOKEN.gateway_urls)
     assert hashlib.sha256(token.secret).digest() == result.credential_sha256
     assert token.secret != TOKEN.secret
+
+
+@pytest.mark.parametrize("given", [None, GivenAddress(address="10.0.7.9/24")])
+async def test_without_a_given_address_and_router_the_system_uses_dhcp(host, given):
+    host.boot = replace(host.boot, given_address=given)
+    await host.succeed("A")
+    [interface] = json.loads(host.cidata("A")["network-config"])["ethernets"].values()
+    assert interface == {"match": {"macaddress": MAC}, "dhcp4": True, "dhcp-identifier": "mac"}
 
 
 async def test_an_mbr_image_without_bcd_gets_only_the_files_of_cloud_init(host, image):
@@ -407,6 +415,31 @@ def test_the_loader_is_found_in_each_kind_of_fat_behind_many_files(tmp_path, bit
     tool("mmd", "-i", path, "::EFI/boot")
     tool("mcopy", "-i", path, __file__, "::EFI/boot/bootx64.efi")
     assert loader_partition(reader(start + path.read_bytes())).number == 1
+
+
+@pytest.mark.parametrize(
+    ("fallback", "line", "wanted"),
+    [
+        (True, "\ufeffshimx64.efi,AlmaLinux,,This is its entry\r\n", r"\EFI\almalinux\shimx64.efi"),
+        (True, "SHIMX64.EFI,Alma Linux,,\n", r"\EFI\almalinux\shimx64.efi"),
+        (False, "shimx64.efi,AlmaLinux,,\n", EFI_LOADER),
+        (True, "missing.efi,AlmaLinux,,\n", EFI_LOADER),
+        (True, "shimx64.efi,AlmaLinux,kernel.efi,\n", EFI_LOADER),
+        (True, "", EFI_LOADER),
+    ],
+)
+async def test_an_entry_bypasses_the_fallback_of_shim(tmp_path, image, fallback, line, wanted):
+    async def run_program(argv, **_):
+        return SimpleNamespace(timed_out=False, exit_code=0, stdout=tool(*argv))
+
+    disk, partition = tmp_path / "disk", loader_partition(reader(image))
+    disk.write_bytes(image)
+    volume = f"{disk}@@{partition.start_bytes}"
+    tool("mmd", "-i", volume, "::EFI/almalinux")
+    for name in ("almalinux/shimx64.efi", "BOOT/fbx64.efi" if fallback else "BOOT/grubx64.efi"):
+        tool("mcopy", "-i", volume, __file__, f"::EFI/{name}")
+    tool("mcopy", "-i", volume, "-", "::EFI/almalinux/BOOTX64.CSV", stdin=line.encode("utf-16-le"))
+    assert await find_loader(SimpleNamespace(run_program=run_program), disk, partition) == wanted
 
 
 async def test_only_this_boot_leaves_and_by_kexec_only_after_a_deployment(host):

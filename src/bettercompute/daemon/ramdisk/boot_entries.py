@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
 from typing import Final
 
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
 from bettercompute.daemon.ramdisk.machine import FoundDisk
 from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.metal.partitions import Partition
 from bettercompute.metal.volumes import EFI_LOADER
 
-__all__ = ["BootEntries", "set_boot_entries"]
+__all__ = ["BootEntries", "find_loader", "set_boot_entries"]
 
 _ENTRY: Final = re.compile(r"^Boot([0-9A-F]{4})[* ] (.*)", re.MULTILINE)
 _PARTITION: Final = re.compile(r"HD\((\d+),(?:GPT,([0-9a-f-]{36})|MBR,0x([0-9a-f]{1,8})),", re.IGNORECASE)
 # Some firmware hides the device behind a path of its own, and says PXE only in the label.
 _NETWORK: Final = re.compile(r"MAC\(|IPv[46]\(|BBS\(Network|PXE")
+_SHIM_FALLBACK: Final = "::/efi/boot/fbx64.efi"
+_SHIM_LIST: Final = re.compile(r"::/efi/(?!boot/)[\w.-]+/bootx64\.csv")
+# Loader, label, arguments. A loader that needs arguments is left to the fallback.
+_SHIM_LINE: Final = re.compile(r"\W*([\w.-]+),[^,\n]*,,")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,18 +69,42 @@ class BootEntries:
         return [*order[:ahead], *added, *order[ahead:]]
 
 
+async def find_loader(context: HandlerContext, disk: Path, partition: Partition) -> str:
+    """Return the program on an EFI system partition that an entry should start.
+
+    If `EFI_LOADER` is shim with its fallback, it would put an entry of its own ahead of the network. So this returns
+    the loader that the fallback would choose.
+    """
+    volume = f"{disk}@@{partition.start_bytes}"
+    with contextlib.suppress(HandlerFailed):  # `EFI_LOADER` boots the system too
+        listing = await run_tool(context, "mdir", "-i", volume, "-/", "-a", "-b", "::/EFI")
+        files = {path.lower(): path for path in listing.splitlines()}
+        for path in filter(_SHIM_LIST.fullmatch, files if _SHIM_FALLBACK in files else ()):
+            text = (await run_tool(context, "mtype", "-i", volume, path)).replace("\0", "")  # ASCII in UTF-16
+            line = _SHIM_LINE.match(text)
+            if line and (loader := files.get(f"{PurePosixPath(path).parent}/{line[1].lower()}")):
+                return loader.removeprefix("::").replace("/", "\\")
+    return EFI_LOADER
+
+
 async def set_boot_entries(
-    context: HandlerContext, disks: Sequence[FoundDisk], *, partition: int, label: str, kept_volumes: Collection[str]
+    context: HandlerContext,
+    disks: Sequence[FoundDisk],
+    *,
+    partition: Partition,
+    label: str,
+    kept_volumes: Collection[str],
 ) -> None:
     """Replace the entries of vanished and overwritten partitions by one for each disk. Raises `HandlerFailed`."""
+    loader = await find_loader(context, disks[0].path, partition)
     for entry in (await _read(context)).stale(kept_volumes):
         await run_tool(context, "efibootmgr", "--bootnum", entry, "--delete-bootnum")
     before = await _read(context)
     for number, disk in enumerate(disks, 1):
         await run_tool(
             context,
-            *("efibootmgr", "--create-only", "--disk", disk.path, f"--part={partition}", f"--loader={EFI_LOADER}"),
-            f"--label={label} disk {number}",
+            *("efibootmgr", "--create-only", "--disk", disk.path, f"--part={partition.number}"),
+            *(f"--loader={loader}", f"--label={label} disk {number}"),
         )
     added = [entry for entry in (await _read(context)).entries if entry not in before.entries]
     order = before.order_with(added)

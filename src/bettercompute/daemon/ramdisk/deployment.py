@@ -165,7 +165,7 @@ async def _set_boot_entries(
             "write-failed", f"the disk {disks[0]} does not give back the image's loader: check the disk"
         )
     try:
-        await set_boot_entries(context, disks, partition=partition.number, label=label, kept_volumes=kept_volumes)
+        await set_boot_entries(context, disks, partition=partition, label=label, kept_volumes=kept_volumes)
     except HandlerFailed as failure:
         log.warning("the firmware's boot order was not set", why=failure.message)
         await context.output(f"warning: the firmware's boot order was not set: {failure.message}\n".encode())

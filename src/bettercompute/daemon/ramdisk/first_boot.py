@@ -68,15 +68,16 @@ async def make_file_system(
 
 
 def _default_network(boot: BootFile) -> dict[str, object]:
-    # With the hardware address as its id, the system gets the address that its ramdisk had.
-    interface = {"match": {"macaddress": boot.mac_address}, "dhcp4": True, "dhcp-identifier": "mac"}
-    if (given := boot.given_address) is not None:
-        # The site agent is the DHCP server, and the system must start without it. DHCP only keeps the lease renewed.
-        interface["addresses"] = [given.address]
-        if given.router:
-            interface["routes"] = [{"to": "0.0.0.0/0", "via": given.router}]
+    interface: dict[str, object] = {"match": {"macaddress": boot.mac_address}}
+    if (given := boot.given_address) is not None and given.router:
+        # The system must start without the site agent. With DHCP beside a fixed address, NetworkManager would drop
+        # both when nobody answers.
+        interface |= {"addresses": [given.address], "routes": [{"to": "0.0.0.0/0", "via": given.router}]}
         if given.dns:
             interface["nameservers"] = {"addresses": list(given.dns)}
+    else:
+        # With the hardware address as its id, the system gets the address that its ramdisk had.
+        interface |= {"dhcp4": True, "dhcp-identifier": "mac"}
     return {"version": 2, "ethernets": {"boot0": interface}}
 
 

@@ -27,8 +27,8 @@ __all__ = ["Dnsmasq", "configuration"]
 
 log = structlog.get_logger("bcd.site")
 
-# A running system renews its address after half of this, so it does not notice an agent that is dead for months.
-_ADDRESS_LEASE: Final = "365d"
+# A deployed system keeps its address as a fixed one and never renews it, so nobody else may ever get it.
+_ADDRESS_LEASE: Final = "infinite"
 # A relay of a network that is not listed, or a range that is full. Each is a warning once, because machines ask again.
 _COMPLAINT: Final = re.compile(r"no address range available.*|no address available|no leases left")
 _COMPLAINTS_MAX: Final = 64
@@ -160,7 +160,7 @@ def _networks(settings: BootSettings) -> Iterator[str]:
     if addresses:
         yield f"dhcp-lease-max={addresses}"
         yield "dhcp-authoritative"
-        # Firmware, ramdisk and system name themselves differently, and would each hold an address for a year.
+        # Firmware, ramdisk and system name themselves differently, and would each hold an address for good.
         yield "dhcp-ignore-clid"
         # dnsmasq answers nobody while it waits for a ping, so the iPXE of a rack that starts at once would give up.
         yield "no-ping"
