@@ -59,7 +59,7 @@ class MachineEntry(Body):
     site: LowerText | None = None
     """Default: the only site that has a site agent."""
     agent: LowerText | None = None
-    """The site agent that boots it. Default: the only one of its site."""
+    """The site agent that boots it. Default: the one that it has, or else the only one that its site has now."""
     bmc: _Value | None = None
     bmc_user: _Value | None = None
     bmc_password: _Value | None = Field(default=None, repr=False)
@@ -151,7 +151,7 @@ class MachineShape(BaseModel):
     mac: str
     site: str
     agent: str
-    """The site agent that boots it. Empty: its site has none, or several."""
+    """The site agent that boots it. Empty: its site had none, or several, when it was added."""
     serial: str
     labels: dict[str, str]
     state: str
@@ -411,10 +411,9 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
     workflows = await machine_workflows.latest(queries, names=names)
     node_ids = names + [machine.ramdisk_id for machine in found]
     states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
-    site_agents = await machines.agents(queries)
     shapes = []
     for machine in found:
-        agent, latest = agents.agent_of(machine, site_agents), workflows.get(machine.name)
+        latest = workflows.get(machine.name)
         is_running = latest is not None and latest.state == "running"
         boot_failed = latest is not None and (latest.state, latest.step) == ("failed", "boot")
         shapes.append(
@@ -422,7 +421,7 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
                 name=machine.name,
                 mac=machine.mac_address,
                 site=machine.site,
-                agent=machine.agent_id if agent is None else agent.node_id,
+                agent=machine.agent_id,
                 serial=machine.serial,
                 labels=dict(machine.labels),
                 state=machine.state,

@@ -51,20 +51,10 @@ _SILENCE_MS: Final = 2 * MINUTE_MS
 """How long `start` waits for a site agent or a ramdisk that is away."""
 _DIFFERENCES_NAMED_MAX: Final = 5
 
-# A ramdisk gives these reasons before it has written a byte. Any other failure may have left a disk half written.
-_NOTHING_WRITTEN: Final = frozenset(
-    {
-        "wrong-boot",
-        "wrong-machine",
-        "wrong-disk",
-        "image-mismatch",
-        "not-bootable",
-        "too-small",
-        "sector-size",
-        "duplicate-root",
-        "erase-not-supported",
-    }
-)
+# A wipe gives these reasons before it has written a byte. Any other failure may have left a disk half written.
+_NOTHING_WIPED: Final = frozenset({"wrong-boot", "wrong-machine", "wrong-disk", "erase-not-supported"})
+# `deploy.image` gives the first for all that fails after its first write. The others do not tell how far it got.
+_MAYBE_WRITTEN: Final = frozenset({"write-failed", "timeout", "handler-fault", JOURNAL_LOST, INTERRUPTED})
 
 
 class Step(StrEnum):
@@ -193,6 +183,8 @@ class Seen:
     root_on_array: bool | None = None
     """None: the deployed system has not sent its inventory."""
     old_node_connected: bool = False
+    has_instances: bool = False
+    """The machine's node has instances or bookings, and the order would destroy them."""
     cancellation: str = ""
     void: tuple[str, str] | None = None
     """The reason and the message why the order no longer holds."""
@@ -308,6 +300,9 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
         return _fail(
             order, progress, seen, "in-use", "a node has connected from the machine: --interrupt takes it down"
         )
+    if seen.has_instances and not progress.written:
+        message = "its node has instances or bookings by now: move them away with `better-compute capacity drain NODE`"
+        return _fail(order, progress, seen, "has-instances", message)
     if _is_overdue(order, progress, seen):
         return _not_joined(
             order, progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * _BOOT_MS)}"
@@ -545,16 +540,25 @@ def _agent_forgotten(order: Order, progress: Progress, seen: Seen) -> End:
     return _fail(order, progress, seen, "agent-forgotten", f"site agent {order.agent_id} was forgotten: begin again")
 
 
+def _may_have_written(step: Step, command: Command | None) -> bool:
+    if step not in {Step.WIPE, Step.WRITE}:
+        return False
+    if command is None:
+        return True
+    if not command.sent or command.reason.startswith("rejected-"):
+        return False
+    if step is Step.WIPE:
+        return command.reason not in _NOTHING_WIPED
+    return command.state is not CommandState.FAILED or command.reason in _MAYBE_WRITTEN
+
+
 def _fail(order: Order, progress: Progress, seen: Seen, reason: str, message: str) -> End:
     """End before `start`. The machine stays where it is, and counts as failed if a disk may be half written."""
-    command = seen.command
-    writing = progress.step in {Step.WIPE, Step.WRITE} and (
-        command is None
-        or (command.sent and command.reason not in _NOTHING_WRITTEN and not command.reason.startswith("rejected-"))
-    )
-    if progress.written or writing:
+    if progress.written or _may_have_written(progress.step, seen.command):
         again = f"its disks may be half written: `better-compute machines {order.action} {order.name}` begins again"
-        return End(WorkflowState.FAILED, reason, f"{message}; {again}", (Effect.MARK_FAILED,))
+        # With a disk left over, the machine may still hold its system, and must stay as protected as it was.
+        keeps_state = order.action is WorkflowType.WIPE and not order.all_disks
+        return End(WorkflowState.FAILED, reason, f"{message}; {again}", () if keeps_state else (Effect.MARK_FAILED,))
     if progress.reboots and _runs(seen, SystemKind.OWN_RAMDISK):
         message += f"; nothing was written: `better-compute machines inspect {order.name} --interrupt` boots its disk"
     return End(WorkflowState.FAILED, reason, message)

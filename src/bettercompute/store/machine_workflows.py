@@ -97,6 +97,8 @@ class RunningMachine:
     system_id: str | None
     """Its ramdisk or its node, whichever has connected last. The session of the other may not have timed out yet."""
     system_connected: bool | None
+    system_is_new: bool | None
+    """Its session has an identity from after the workflow's start. Only the machine's agent can vouch for that."""
     boot_id: str | None
     capabilities: Sequence[str] | None
     old_node_connected: bool

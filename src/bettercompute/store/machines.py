@@ -20,6 +20,7 @@ __all__ = [
     "MachineState",
     "MachineSummary",
     "NewMachine",
+    "Occupant",
     "OpenRollout",
     "agent_reports",
     "agents",
@@ -32,6 +33,7 @@ __all__ = [
     "hosting",
     "lock",
     "named",
+    "occupants",
     "open_rollouts",
     "put",
     "rollout_with_image",
@@ -65,7 +67,7 @@ class NewMachine:
     ramdisk_id: str
     """The node that it is while it runs the ramdisk."""
     agent_id: str = ""
-    """The site agent that boots it. Empty: the only one of its site."""
+    """The site agent that boots it. Empty: its site had none, or several, when it was added."""
     serial: str = ""
     bmc: str = ""
     bmc_user: str = ""
@@ -107,6 +109,16 @@ class Claimant:
     """A node that named a hardware address as its own when it joined."""
 
     mac_address: str
+    node_id: str
+    connected: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Occupant:
+    """A node that runs on a machine, or may still be on its disks."""
+
+    name: str
+    """The machine's."""
     node_id: str
     connected: bool
     deployed: bool
@@ -220,13 +232,18 @@ async def claimants(queries: Queries, *, mac_addresses: Sequence[str]) -> list[C
     return [Claimant(**dict(row)) for row in rows]
 
 
+async def occupants(queries: Queries, *, names: Sequence[str]) -> list[Occupant]:
+    """Return the occupants of these machines, other than their ramdisks."""
+    return [Occupant(**dict(row)) for row in await queries.fetch("machines.occupants", names=list(names))]
+
+
 async def hosting(queries: Queries, *, node_ids: Sequence[str]) -> set[str]:
     """Return those of the nodes that have instances or bookings."""
     return {row["node_id"] for row in await queries.fetch("machines.hosting", node_ids=list(node_ids))}
 
 
 async def without_agent(queries: Queries, *, limit: int) -> dict[str, str]:
-    """Return the names and sites of the first machines whose site agent is missing, ambiguous or not connected."""
+    """Return the names and sites of the first machines whose site agent is missing or not connected."""
     return {row["name"]: row["site"] for row in await queries.fetch("machines.without_agent", page_size=limit)}
 
 

@@ -155,8 +155,12 @@ async def test_a_machine_in_use_is_refused_by_name_and_skipped_in_a_selection(ra
         return (await rack.ask("inspect", name)).get("detail", "")
 
     await rack.join((await rack.show("a"))["ramdisk_node"], role="ramdisk", mac_addresses=[A])
-    await rack.join("stray", state="disconnected", mac_addresses=[B])
+    await rack.join("m-of-another-port", role="ramdisk", state="disconnected", mac_addresses=[B])
     assert (await why("a"), await why("b")) == ("", "")
+    await rack.join("stray", state="disconnected", mac_addresses=[B])
+    for state in (MachineState.WIPED, MachineState.FAILED, MachineState.INSPECTED):
+        await rack.inspect("b", B, state=state)
+        assert "the disconnected node stray has its hardware address" in await why("b")
     await rack.join("stray", mac_addresses=[B])
     assert "the connected node stray has its hardware address: add --interrupt" in await why("b")
     assert [one["skipped"] for one in (await rack.ask("wipe"))["machines"]] == ["", "in-use"]
@@ -209,10 +213,19 @@ async def test_a_plan_shows_the_disks_or_says_what_stands_in_the_way(rack):
     assert (await rack.ask("inspect", "b", interrupt=True))["reason"] == "name-taken"
     await rack.join("agent", role="site", mac_addresses=[A])
     assert (await rack.ask("inspect", "a", interrupt=True))["reason"] == "own-agent"
-    await rack.join("second", role="site")
-    assert "choose one of agent, second" in (await rack.ask("inspect", "a", interrupt=True))["detail"]
     await rack.admin.delete("/v1/images/ramdisk")
     assert (await rack.ask("inspect"))["reason"] == "no-ramdisk"
+
+
+async def test_an_agent_that_joins_later_boots_no_machine_until_an_admin_says_so(rack):
+    await rack.join("second", role="site")
+    assert len((await rack.ask("inspect"))["machines"]) == 2
+    assert (await rack.add({"name": "a", "mac": A}, {"name": "c", "mac": C}))["unchanged"] == ["a"]
+    assert "choose one of agent, second" in (await rack.ask("inspect", "c"))["detail"]
+    await rack.database.query("DELETE FROM nodes WHERE node_id = 'agent'")
+    assert [(await rack.ask("inspect", name))["reason"] for name in "ac"] == ["no-agent"] * 2
+    await rack.add({"name": "a", "agent": "second"}, {"name": "c"})
+    assert len((await rack.ask("inspect", "a", "c"))["machines"]) == 2
 
 
 async def test_the_disks_of_a_plan_can_be_named_again(rack):

@@ -110,7 +110,12 @@ class MadeUpRack:
             rack.machines[f"m{number}"] = MadeUpMachine(f"m{number}", mac, [f"small-{number}", f"large-{number}"])
         rows = [
             machines.NewMachine(
-                name=each.name, site=SITE, mac_address=each.mac, ramdisk_id=each.ramdisk_id, labels={"unit": each.name}
+                name=each.name,
+                site=SITE,
+                agent_id=AGENT,
+                mac_address=each.mac,
+                ramdisk_id=each.ramdisk_id,
+                labels={"unit": each.name},
             )
             for each in rack.machines.values()
         ]

@@ -9,6 +9,7 @@ from bettercompute.protocol import messages
 from bettercompute.services import nodes as node_services
 from bettercompute.services import rollouts as services
 from bettercompute.services.machines import erasures as erasure_services
+from bettercompute.services.machines import occupants
 from bettercompute.services.machines.requests import Start, WipeLevel
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
 from bettercompute.store import api_tokens, approvers, erasures, machines, nodes, rollouts, tokens
@@ -296,6 +297,43 @@ async def test_a_machine_is_checked_again_when_its_turn_comes(rack):
     await rack.play()
     assert [(await rack.latest(name)).reason for name in rack.machines] == ["in-use", "machine-removed"]
     assert await nothing_is_left(rack)
+
+
+async def test_a_failed_machine_is_in_use_again_once_its_node_has_come_back(deployed):
+    deployed.fails["deploy.image"] = "write-failed"
+    await deployed.do("deploy", "m1", interrupt=True)
+    [machine] = await machines.summaries(deployed.database, names=["m1"])
+    assert (machine.state, await occupants.in_use(deployed.database, [machine])) == ("failed", {})
+    await deployed.restart(deployed.machines["m1"])
+    await deployed.play()
+    await deployed.disconnect("m1")
+    with pytest.raises(Refused, match="m1: it is a node"):
+        await deployed.begin("deploy", "m1")
+
+
+async def test_an_instance_that_is_placed_while_the_files_are_fetched_keeps_its_host(deployed):
+    deployed.stalls.add("boot.prepareRamdisk")
+    await deployed.do("deploy", "m1", interrupt=True)
+    await deployed.database.query(
+        "INSERT INTO allocations (allocation_id, node_id, vcpus, memory_bytes, disk_bytes) VALUES ('x', 'm1', 1, 1, 1)"
+    )
+    deployed.stalls.clear()
+    await deployed.play()
+    assert (await deployed.outcome(), deployed.machines["m1"].story) == (("deployed", "has-instances"), [])
+
+
+async def test_a_ramdisk_that_joined_before_the_workflow_is_not_its_own_whatever_it_says(rack):
+    machine = rack.machines["m1"]
+    machine.on = False
+    await rack.do("deploy", "m1")
+    await rack.database.query(
+        "WITH n AS (UPDATE nodes SET state = 'connected' WHERE node_id = $1) "
+        "UPDATE node_sessions SET connected_at = compute_now(), capabilities = $2 WHERE node_id = $1",
+        *(machine.ramdisk_id, [f"boot.{(await rack.latest()).workflow_id}"]),
+    )
+    await rack.control()
+    assert await rack.outcome() == ("inspected", "boot")
+    assert "deploy.image" not in await rack.open_commands()
 
 
 async def test_a_node_that_took_the_name_of_a_waiting_machine_is_not_restarted(rack):

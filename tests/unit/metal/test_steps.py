@@ -205,6 +205,9 @@ def test_a_cut_write_begins_again_once_and_not_without_comparing_the_hardware(re
     ("seen", "told"),
     [
         ({"command": failed("not-bootable")}, "not-bootable"),
+        ({"command": failed("image-unavailable")}, "image-unavailable"),
+        ({"command": failed("program-failed")}, "program-failed"),
+        ({"command": failed("timeout")}, "MARK_FAILED timeout"),
         ({"command": failed("rejected-approval-required")}, "rejected-approval-required"),
         ({"command": Command(state=CommandState.PENDING, sent=False), "minutes": 20}, "no-answer"),
         ({"command": failed("write-failed")}, "MARK_FAILED write-failed"),
@@ -217,6 +220,17 @@ def test_a_machine_has_failed_only_if_a_disk_may_be_half_written(seen, told):
     then = writing(REDEPLOY)
     assert then(**seen) == told
     assert ("half written" if "MARK_FAILED" in told else "inspect m1 --interrupt") in then.message
+
+
+def test_a_failed_wipe_of_some_disks_leaves_the_state_of_the_machine():
+    assert writing(WIPE)(command=failed("erase-failed")) == "MARK_FAILED erase-failed"
+    assert writing(replace(WIPE, all_disks=False))(command=failed("erase-failed")) == "erase-failed"
+
+
+@pytest.mark.parametrize("order", [REDEPLOY, WIPE])
+@pytest.mark.parametrize("system", [node(), ramdisk()])
+def test_a_host_of_instances_is_neither_restarted_nor_written(order, system):
+    assert Story(order, Step.BOOT)(agent=SERVING, system=system, findings=SAME, has_instances=True) == "has-instances"
 
 
 def test_a_cancel_leads_out_a_ramdisk_that_was_already_on_its_way():

@@ -16,8 +16,8 @@ async def check_agents(context: DoctorContext) -> Finding:
         return ok("every machine has a connected site agent")
     return warning(
         f"{_count(len(names))} without a connected site agent, which inspecting, deploying and wiping need",
-        cure="start `bcd site` at that site, where `nodes list --selector role=site` shows its agents; if it has "
-        "several, give each machine one with `machines add --agent`",
+        cure="start `bcd site` at that site, where `nodes list --selector role=site` shows its agents; if a "
+        "machine has none of them, give it one with `machines add --agent`",
         nodes=[AffectedNode(node_id=name, about=f"site {site}") for name, site in names.items()],
     )
 

@@ -22,9 +22,8 @@ class UnknownMachine:
 
 
 def agent_of(machine: NewMachine, agents: Sequence[Agent]) -> Agent | None:
-    """Return the agent that the machine names, or else the only one of its site."""
-    found = [agent for agent in agents if agent.site == machine.site and machine.agent_id in {"", agent.node_id}]
-    return found[0] if len(found) == 1 else None
+    """Return the agent that the machine names. No other takes its place, because any operator can join one."""
+    return next((agent for agent in agents if (agent.site, agent.node_id) == (machine.site, machine.agent_id)), None)
 
 
 def why_none(machine: NewMachine, agents: Sequence[Agent]) -> str:
@@ -35,7 +34,7 @@ def why_none(machine: NewMachine, agents: Sequence[Agent]) -> str:
             f"the site {machine.site} has no site agent: join a host there with a token from `better-compute token "
             f"create --role site --site {machine.site}`, and run `bcd site` on it"
         )
-    problem = f"{machine.agent_id} is no site agent of" if machine.agent_id else "there are several site agents at"
+    problem = f"{machine.agent_id} is no site agent of" if machine.agent_id else "no admin has given it a site agent of"
     return (
         f"{problem} the site {machine.site}: choose one of {of_site} with `machines add --agent`, or in a column agent"
     )

@@ -37,16 +37,12 @@ async def check_names(
 
 async def in_use(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
     """Return, by name, why those of the machines are in use that are."""
-    by_address = {machine.mac_address: machine for machine in machines}
     found = {}
-    for node in await stored_machines.claimants(queries, mac_addresses=list(by_address)):
-        machine = by_address[node.mac_address]
-        if node.node_id != machine.ramdisk_id and (node.connected or node.deployed):
-            which = "connected node" if node.connected else "deployed machine"
-            found[machine.name] = f"the {which} {node.node_id} has its hardware address"
-    # Removing a machine and adding it again must not make it free, and neither must installing it by hand.
-    unwritten = [machine.name for machine in machines if machine.state in {MachineState.NEW, MachineState.INSPECTED}]
-    found |= {node.node_id: "it is a node" for node in await nodes.existing(queries, node_ids=unwritten)}
+    # The state alone does not tell: a machine may be installed by hand, or removed and added again.
+    for node in await stored_machines.occupants(queries, names=[machine.name for machine in machines]):
+        which = "connected node" if node.connected else "deployed machine" if node.deployed else "disconnected node"
+        claim = f"the {which} {node.node_id} has its hardware address"
+        found[node.name] = "it is a node" if node.node_id == node.name else claim
     return found | {machine.name: "it is deployed" for machine in machines if machine.state is MachineState.DEPLOYED}
 
 

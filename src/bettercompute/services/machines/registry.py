@@ -169,6 +169,9 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
         "labels": {key: value for key, value in {**before.labels, **entry.labels}.items() if value is not None},
         "variables": {key: value for key, value in {**before.variables, **variables}.items() if value is not None},
     }
+    if not said["agent_id"] or (entry.agent is None and site != before.site):
+        of_site = [agent.node_id for agent in agents if agent.site == site]
+        said["agent_id"] = of_site[0] if len(of_site) == 1 else ""
     machine = NewMachine(**said)
     _check_values(machine, password=entry.bmc_password or "")
     if (

@@ -116,6 +116,8 @@ async def _take(
     terms = await Terms.of(transaction, rollout.rollout_id)
     agents = await machine_workflows.agents(transaction, agent_ids=sorted({each.workflow.agent_id for each in running}))
     reports = {agent_id: AgentReport(each.report, connected=each.connected) for agent_id, each in agents.items()}
+    node_ids = [each.workflow.target.node_id for each in running if each.progress.step is Step.BOOT]
+    hosting = await machines.hosting(transaction, node_ids=node_ids) if node_ids and terms.writing_kinds else set()
     changes: list[Change] = []
     ended: list[EndedNode] = []
     leases_changed: set[str] = set()
@@ -135,6 +137,7 @@ async def _take(
             joined=machine.joined,
             root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
             old_node_connected=machine.old_node_connected,
+            has_instances=workflow.target.node_id in hosting,
             cancellation=cancellation,
             void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
         )
@@ -217,7 +220,8 @@ def _system(machine: RunningMachine) -> System | None:
         return None
     kind = SystemKind.NODE
     if machine.system_id == machine.workflow.target.ramdisk_id:
-        own = booted_by(machine) == machine.workflow.workflow_id
+        # The capability is only the ramdisk's word, and an older key may be in other hands.
+        own = machine.system_is_new and booted_by(machine) == machine.workflow.workflow_id
         kind = SystemKind.OWN_RAMDISK if own else SystemKind.OTHER_RAMDISK
     return System(kind=kind, boot_id=machine.boot_id or "", can_reboot=REBOOT in (machine.capabilities or ()))
 

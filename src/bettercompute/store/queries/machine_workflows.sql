@@ -13,7 +13,8 @@ SELECT w.workflow_id, w.subject, w.agent_id, (w.data - 'network_config')::text A
        c.message AS command_message, c.dispatched_at IS NOT NULL AS command_sent, c.attestation,
        CASE WHEN c.kind = :prepare_kind THEN c.result END AS prepare_result,
        NOT EXISTS (SELECT FROM machines m WHERE m.name = w.subject AND m.ramdisk_id = o.ramdisk_id) AS removed,
-       newest.node_id AS system_id, newest.connected AS system_connected, newest.boot_id, newest.capabilities,
+       newest.node_id AS system_id, newest.connected AS system_connected, newest.is_new AS system_is_new,
+       newest.boot_id, newest.capabilities,
        o.has_node AND EXISTS (SELECT FROM nodes n WHERE n.node_id = o.node_id AND n.state = 'connected')
          AS old_node_connected,
        EXISTS (SELECT FROM join_tokens t JOIN nodes n ON n.node_id = t.used_node_id AND n.state = 'connected'
@@ -26,7 +27,8 @@ SELECT w.workflow_id, w.subject, w.agent_id, (w.data - 'network_config')::text A
           (w.data #> '{target,has_node}')::boolean AS has_node) o
   LEFT JOIN commands c ON c.id = w.command_id
   LEFT JOIN LATERAL (
-    SELECT n.node_id, n.state = 'connected' AS connected, s.boot_id, s.capabilities
+    SELECT n.node_id, n.state = 'connected' AS connected, s.boot_id, s.capabilities,
+           n.joined_at BETWEEN w.started_at AND s.connected_at AS is_new
       FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
      WHERE n.node_id = ANY (ARRAY[o.ramdisk_id, o.node_id]) AND s.connected_at IS NOT NULL
        AND CASE WHEN n.node_id = o.ramdisk_id THEN n.attestor = 'discovery'

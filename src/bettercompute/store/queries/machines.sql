@@ -89,10 +89,31 @@ SELECT n.node_id, t.report FROM nodes n JOIN node_status t ON t.node_id = n.node
 
 -- name: machines.claimants
 -- other: read; the nodes that named one of these hardware addresses when they joined
-SELECT lower(claimed) AS mac_address, n.node_id, n.state = 'connected' AS connected,
-       EXISTS (SELECT FROM machines m WHERE m.name = n.node_id AND m.state = 'deployed') AS deployed
+SELECT lower(claimed) AS mac_address, n.node_id, n.state = 'connected' AS connected
   FROM nodes n CROSS JOIN jsonb_array_elements_text(n.hardware_claims -> 'mac_addresses') AS claimed
  WHERE lower(claimed) = ANY (:mac_addresses::text[])
+ ORDER BY n.node_id;
+
+-- name: machines.occupants
+-- other: read; the nodes with the name or the hardware address of these machines. One that is away counts unless it
+-- is revoked, or a command has overwritten the machine's disks since its last session began
+WITH candidate AS (
+  SELECT name, name AS node_id FROM machines WHERE name = ANY (:names::text[])
+   UNION
+  SELECT m.name, n.node_id
+    FROM nodes n CROSS JOIN jsonb_array_elements_text(n.hardware_claims -> 'mac_addresses') AS claimed
+    JOIN machines m ON m.mac_address = lower(claimed) AND m.ramdisk_id <> n.node_id
+   WHERE m.name = ANY (:names::text[]))
+SELECT m.name, n.node_id, n.state = 'connected' AS connected, own.name IS NOT NULL AS deployed
+  FROM candidate JOIN machines m ON m.name = candidate.name JOIN nodes n ON n.node_id = candidate.node_id
+  JOIN node_sessions s ON s.node_id = n.node_id
+  LEFT JOIN machines own ON own.name = n.node_id AND own.state = 'deployed'
+ WHERE n.state = 'connected' OR own.name IS NOT NULL
+    OR (n.role <> 'ramdisk' AND n.revoked_at IS NULL AND NOT (m.state IN ('wiped', 'failed') AND EXISTS (
+          SELECT FROM commands c
+           WHERE c.node_id = m.ramdisk_id AND c.kind IN ('disk.wipe', 'deploy.image')
+             AND c.dispatched_at > greatest(n.joined_at, s.connected_at)
+             AND (c.state = 5 OR c.reason IN ('write-failed', 'erase-failed', 'journal-lost')))))
  ORDER BY n.node_id;
 
 -- name: machines.hosting
@@ -102,8 +123,8 @@ SELECT DISTINCT node_id FROM allocations WHERE node_id = ANY (:node_ids::text[])
 -- name: machines.without_agent
 -- other: read
 SELECT m.name, m.site FROM machines m
- WHERE NOT (SELECT count(*) = 1 AND bool_and(n.state = 'connected') FROM nodes n
-             WHERE n.role = 'site' AND n.revoked_at IS NULL AND n.site = m.site AND m.agent_id IN ('', n.node_id))
+ WHERE NOT EXISTS (SELECT FROM nodes n WHERE n.node_id = m.agent_id AND n.role = 'site' AND n.site = m.site
+                                         AND n.revoked_at IS NULL AND n.state = 'connected')
  ORDER BY m.name LIMIT :page_size;
 
 -- name: machines.half_written
