@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import tarfile
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -35,10 +36,20 @@ def write_demo(path: Path) -> None:
     try:
         with raw.open("wb") as disk:
             disk.truncate(DEMO_BYTES)
-        programs.run("sgdisk", f"--new=1:{_ROOT_START_SECTOR}:+{_ROOT_KIB}K", "--typecode=1:8304", raw)
+        _write_table(raw)
         programs.run("mkfs.vfat", "-n", "DEMO-ROOT", f"--offset={_ROOT_START_SECTOR}", raw, str(_ROOT_KIB))
-        with raw.open("r+b") as disk:
-            disk.write(_BOOT_CODE)
         programs.run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", raw, path)
     finally:
         raw.unlink(missing_ok=True)
+
+
+def _write_table(raw: Path) -> None:
+    # sgdisk only makes a backup of the table. If it wrote the disk, it would flush every file system of this host.
+    with tempfile.NamedTemporaryFile() as backup:
+        root = (f"--new=1:{_ROOT_START_SECTOR}:+{_ROOT_KIB}K", "--typecode=1:8304")
+        programs.run("sgdisk", "--pretend", *root, f"--backup={backup.name}", raw)
+        mbr, header, last_header, entries = (backup.read(size) for size in (512, 512, 512, -1))
+    with raw.open("r+b") as disk:
+        disk.write(_BOOT_CODE + mbr[len(_BOOT_CODE) :] + header + entries)
+        disk.seek(DEMO_BYTES - len(entries + last_header))
+        disk.write(entries + last_header)
