@@ -9,13 +9,14 @@ import httpx
 import pytest
 
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, dev_stack, until
+from tests.e2e.metal.rack import missing_programs, require_programs
 
 NODE = "node-1"
 
 
 @pytest.fixture(scope="module")
 def stack():
-    with dev_stack("--nodes", "1", "--runtime", "files") as running:
+    with dev_stack("--nodes", "1", "--runtime", "files", "--machines", "0" if missing_programs() else "1") as running:
         until(lambda: running.client.get(f"/v1/nodes/{NODE}")["state"] == "connected", what="the node")
         yield running
 
@@ -74,6 +75,14 @@ def test_an_instance_is_created_and_deleted(stack):
     made = stack.run("instances", "create", "a", "--image", "demo", "--wait", "2m")
     assert made.stdout.startswith(f"a: running on {NODE}")
     assert stack.run("instances", "delete", "a", "--wait", "2m").stdout == "a: deleted\n"
+
+
+def test_a_machine_is_deployed(stack):
+    require_programs()
+    stack.run("machines", "add", "--file", stack.ready["machines_file"])
+    stack.run("machines", "inspect", "--all")
+    stack.run("machines", "deploy", "--all", "--image", "demo", "--disk", "smallest", "--yes")
+    assert stack.client.get("/v1/nodes/machine-1")["state"] == "connected"
 
 
 def test_a_viewer_reads_and_changes_nothing(stack):

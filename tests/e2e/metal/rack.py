@@ -45,11 +45,17 @@ HOLDING_ZSTD = """#!/bin/sh
 """
 
 
-def require_programs():
+def missing_programs():
     try:
         programs.check_programs()
     except Refused as refusal:
-        pytest.skip(refusal.message)
+        return refusal.message
+    return ""
+
+
+def require_programs():
+    if why := missing_programs():
+        pytest.skip(why)
 
 
 def lines_of(done):

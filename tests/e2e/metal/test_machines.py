@@ -168,7 +168,7 @@ def test_a_ramdisk_that_stays_runs_programs_and_takes_no_wipe_or_lease_from_an_o
         refused = rack.stack.run(*arguments, check=False)
         assert refused.returncode == 2
         assert "machines" in refused.stderr
-    assert not list(rack.stack.client.pages("/v1/commands", node=ramdisk, kind="disk.wipe"))
+    assert not list(rack.stack.client.pages("/v1/commands", node_id=ramdisk, kind="disk.wipe"))
     assert not rack.has_lease(inspected)
 
 
