@@ -9,13 +9,14 @@ from typing import Any, Final, assert_never
 from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
-from bettercompute.metal.steps import Effect
+from bettercompute.metal.leases import LEASED_STEPS
+from bettercompute.metal.steps import Effect, End, GoTo
 from bettercompute.pki import attestation, certificates
 from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import HOUR_MS, IMAGE_KIND, MINUTE_MS, PREPARE_KIND, WIPE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.rollouts.workflows import SENT_WITHIN_MS
+from bettercompute.rollouts.workflows import SENT_WITHIN_MS, WorkflowState
 from bettercompute.services import nodes
 from bettercompute.services.attestors import provisioned
 from bettercompute.services.commands import planned
@@ -30,7 +31,7 @@ from bettercompute.store.machine_workflows import RunningMachine
 from bettercompute.store.machines import Machine, MachineState
 from bettercompute.store.rollouts import StoredRollout
 
-__all__ = ["Effects", "booted_by"]
+__all__ = ["Effects", "Outcome", "booted_by"]
 
 _BOOT_CAPABILITY: Final = "boot."
 # A ramdisk that restarts before it has taken its command is back within this time.
@@ -44,6 +45,17 @@ def booted_by(machine: RunningMachine) -> str:
     """Return the workflow that has booted the machine's ramdisk."""
     names = (name for name in machine.capabilities or () if name.startswith(_BOOT_CAPABILITY))
     return next(names, "").removeprefix(_BOOT_CAPABILITY)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """What is to be stored with a step."""
+
+    decision: GoTo | End
+    """A failure takes the place of a decision whose command or token cannot be made."""
+    command_id: str | None
+    data: dict[str, Any]
+    remark: str
 
 
 @dataclass(slots=True)
@@ -65,14 +77,18 @@ class Effects:
     def __post_init__(self) -> None:
         self.command_id = self.running.command_id
 
-    async def apply(self, effects: Sequence[Effect]) -> None:
-        """Carry out effects in their order. Raises `Refused` if a command or a token cannot be made."""
-        for effect in effects:
-            await self._apply(effect)
-
-    async def cancel_open_commands(self) -> None:
-        """Cancel all that an ending workflow could still send."""
-        await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
+    async def carry_out(self, decision: GoTo | End) -> Outcome:
+        """Carry out the effects in their order. An ending workflow cancels all that it could still send."""
+        try:
+            for effect in decision.effects:
+                await self._apply(effect)
+        except Refused as refused:  # for example, the ramdisk was forgotten. The other machines go on.
+            if isinstance(decision, GoTo) and decision.progress.written and self.running.progress.step in LEASED_STEPS:
+                await self._apply(Effect.MARK_FAILED)
+            decision = End(WorkflowState.FAILED, "refused", refused.message)
+        if isinstance(decision, End):
+            await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
+        return Outcome(decision=decision, command_id=self.command_id, data=self.data, remark=self.remark)
 
     async def _apply(self, effect: Effect) -> None:
         workflow, progress = self.running.workflow, self.running.progress

@@ -12,10 +12,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from bettercompute.delivery.commands import CommandState
-from bettercompute.errors import Refused
 from bettercompute.metal import hardware, leases, steps
 from bettercompute.metal.leases import LEASED_STEPS, AgentReport
-from bettercompute.metal.steps import Decision, Effect, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
+from bettercompute.metal.steps import Decision, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import REBOOT
@@ -154,10 +153,10 @@ async def _take(
                     )
                 )
             continue
-        effects = Effects(context, transaction, rollout, terms, machine, found)
-        decision = await _carry_out(effects, machine, decision)
+        outcome = await Effects(context, transaction, rollout, terms, machine, found).carry_out(decision)
+        decision = outcome.decision
         if isinstance(decision, End):
-            message = decision.message or effects.remark
+            message = decision.message or outcome.remark
             ended.append(
                 EndedNode(
                     workflow_id=workflow.workflow_id, state=decision.state, reason=decision.reason, message=message
@@ -165,8 +164,8 @@ async def _take(
             )
         else:
             deadline_ms = steps.deadline_ms(order, decision.progress)
-            data = machine_workflows.progress_data(decision.progress, deadline_ms=deadline_ms) | effects.data
-            changes.append(Change(workflow_id=workflow.workflow_id, data=data, command_id=effects.command_id))
+            data = machine_workflows.progress_data(decision.progress, deadline_ms=deadline_ms) | outcome.data
+            changes.append(Change(workflow_id=workflow.workflow_id, data=data, command_id=outcome.command_id))
         if _changes_lease(machine, decision):
             leases_changed.add(workflow.agent_id)
     await machine_workflows.update(transaction, rollout, changes)
@@ -176,21 +175,6 @@ async def _take(
     if changes or ended:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
     return StepsTaken(changed=bool(changes or ended), due=due)
-
-
-async def _carry_out(effects: Effects, machine: RunningMachine, decision: GoTo | End) -> GoTo | End:
-    """Return the decision after its effects, or the failure that takes its place if a command cannot be made."""
-    try:
-        await effects.apply(decision.effects)
-    except Refused as refused:  # for example, the ramdisk was forgotten. The other machines go on.
-        half_written = (
-            isinstance(decision, GoTo) and decision.progress.written and machine.progress.step in LEASED_STEPS
-        )
-        decision = End(WorkflowState.FAILED, "refused", refused.message, (Effect.MARK_FAILED,) if half_written else ())
-        await effects.apply(decision.effects)
-    if isinstance(decision, End):
-        await effects.cancel_open_commands()
-    return decision
 
 
 def _changes_lease(machine: RunningMachine, decision: Decision) -> bool:
