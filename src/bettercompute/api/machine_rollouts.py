@@ -84,6 +84,8 @@ class PlannedShape(BaseModel):
     skipped: str
     """The reason why it is left alone. Empty: it is not."""
     message: str
+    warning: str
+    """A consequence that the request does not show."""
 
 
 class PlannedImage(BaseModel):
@@ -191,6 +193,7 @@ async def _answer(
                 in_use=one.in_use,
                 skipped=one.skipped,
                 message=one.message,
+                warning=one.warning,
             )
             for one in planned
         ],

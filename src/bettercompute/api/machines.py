@@ -94,6 +94,8 @@ class AddAnswer(BaseModel):
     added: list[str]
     updated: list[str]
     unchanged: list[str]
+    needs_inspection: list[str]
+    """Updated ones that lose their inspection, because it did not see their new hardware address or serial."""
 
 
 class ListedShape(BaseModel):

@@ -125,6 +125,13 @@ class RolloutController:
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
 
     async def _act(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+        if rollout.state == RolloutState.PAUSED and rollout.type in ON_MACHINES:
+            # With no machine left there is nothing to resume, and ending deletes the user data.
+            progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+            if not progress.waiting and not progress.running:
+                state = RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED
+                await self._finish(transaction, rollout, state)
+                return False
         if rollout.state != RolloutState.RUNNING:
             await self._end_stopped(transaction, rollout)
             return False
@@ -241,16 +248,18 @@ class RolloutController:
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)
             case FinishRollout(state):
-                reason = message = ""
-                work = WORK[rollout.type]
-                if state == RolloutState.SUCCEEDED and (missed := await work.shortfall(transaction, rollout)):
-                    state, (reason, message) = RolloutState.FAILED, missed
-                await self._set_state(transaction, rollout, state, ended=True, reason=reason, message=message)
-                await services.publish_end(
-                    self._context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, state=state.value
-                )
-                log.info("rollout ended", rollout_id=rollout.rollout_id, state=state.value)
+                await self._finish(transaction, rollout, state)
         return False
+
+    async def _finish(self, transaction: Transaction, rollout: StoredRollout, state: RolloutState) -> None:
+        reason = message = ""
+        if state == RolloutState.SUCCEEDED and (missed := await WORK[rollout.type].shortfall(transaction, rollout)):
+            state, (reason, message) = RolloutState.FAILED, missed
+        await self._set_state(transaction, rollout, state, ended=True, reason=reason, message=message)
+        await services.publish_end(
+            self._context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, state=state.value
+        )
+        log.info("rollout ended", rollout_id=rollout.rollout_id, state=state.value)
 
     async def _start_nodes(self, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]) -> bool:
         """Start work on these nodes. Return whether another step can follow at once."""

@@ -23,12 +23,15 @@ __all__ = ["Fault", "ListedMachine", "MachineList", "parse_mac", "read", "variab
 _FIELDS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
 _REQUIRED: Final = ("name", "mac")
 _UNIQUE: Final = ("name", "mac", "bmc")
+_COMMON_TITLES: Final = {"hostname": "name", "macaddress": "mac", "serialnumber": "serial", "servicetag": "serial"}
 _SEPARATORS: Final = ",;\t"
 # A title and remarks may stand above the header.
 _HEADER_LINE_MAX: Final = 50
 _COLUMNS_MAX: Final = 500
 
 _KEYED: Final = re.compile(r"(label|var) ?\. ?(.*)")
+_MAC_TITLE: Final = re.compile("mac|nic|ethernet|add?ress", re.IGNORECASE)
+_TITLE: Final = re.compile(r"(?!.*\d\d)[\w ./()#-]{1,40}")
 _VARIABLE: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 # What copying from a web page leaves in a cell: zero-width spaces, direction marks and byte order marks.
 _INVISIBLE: Final = re.compile("[\u200b\u200e\u200f\u2060\ufeff]")
@@ -129,7 +132,9 @@ def read(text: str, *, columns: Mapping[str, str]) -> MachineList:
     header = _find_header(lines, columns)
     if header is None:
         cure = "add a header like `name,mac`, or rename its columns, as in --column 'NIC1 MAC=mac'"
-        return MachineList(faults=[Fault(0, f"it has no header with the columns name and mac: {cure}")])
+        titles = ", ".join(map(shown, _likely_titles(lines[:_HEADER_LINE_MAX])))
+        seen = f", only {titles}" if titles else ""
+        return MachineList(faults=[Fault(0, f"it has no header with the columns name and mac{seen}: {cure}")])
     ignored = [title for title, name in zip(header.titles, header.fields, strict=True) if title and not name]
     if faults := [Fault(header.line, message) for message in _header_faults(header, columns)]:
         return MachineList(faults=faults, ignored_columns=ignored)
@@ -156,12 +161,38 @@ def _find_header(lines: Sequence[str], columns: Mapping[str, str]) -> _Header | 
             # A column that was renamed to a field takes the place of the column with that title.
             own = ["" if name in renamed.values() else name for name in map(_field_of, titles)]
             fields = [renamed.get(_squeezed(title), name) for title, name in zip(titles, own, strict=True)]
+            # A common title counts only if no other column could be meant.
+            common = ["" if key in renamed else _COMMON_TITLES.get(key, "") for key in map(_squeezed, titles)]
+            for name in set(common) - {"", *fields}:
+                if common.count(name) == 1:
+                    fields[common.index(name)] = name
             header = _Header(index + reader.line_num, separator, titles, fields)
             if not header.missing:
                 return header
             if incomplete is None and len(header.missing) < len(_REQUIRED):
                 incomplete = header
     return incomplete
+
+
+def _likely_titles(lines: Sequence[str]) -> list[str]:
+    """Return the top of the table that has a column of hardware addresses, unless it may be a machine's row."""
+    for separator in _SEPARATORS:
+        rows = [[_cleaned(cell).strip('"') for cell in line.split(separator)[:_COLUMNS_MAX]] for line in lines]
+        rows = [row for row in rows if sum(map(bool, row)) > 1]
+        for row in rows:
+            if (column := next((index for index, cell in enumerate(row) if _is_mac(cell)), None)) is not None:
+                top = next(other for other in rows if len(other) > column and other[column])
+                titles = list(filter(None, top))
+                return titles if _MAC_TITLE.search(top[column]) and all(map(_TITLE.fullmatch, titles)) else []
+    return []
+
+
+def _is_mac(text: str) -> bool:
+    try:
+        parse_mac(text)
+    except Refused:
+        return False
+    return True
 
 
 def _header_faults(header: _Header, columns: Mapping[str, str]) -> Iterator[str]:

@@ -3,6 +3,8 @@
 Plain replacement would not do: YAML 1.1 reads 52:54:00:12:34:56 as a number, `no` as false and 010 as 8, and a comma or
 a colon in a value would change the structure. So the text is split into YAML's scalars, and each that has a variable
 is written in quotes. A whole number stays bare, because VLAN ids and MTUs must be numbers, and it reads back the same.
+
+The same split finds YAML that is plainly broken, also in user data.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from bettercompute.metal.machine_list import variable_name
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
 
-__all__ = ["CHARACTERS_MAX", "Template", "parse"]
+__all__ = ["CHARACTERS_MAX", "Template", "check_cloud_config", "parse"]
 
 CHARACTERS_MAX: Final = 16_384
 """Before and after it is filled in."""
@@ -28,6 +30,9 @@ _NAME: Final = r"\$\{([A-Za-z_][A-Za-z0-9_-]{0,62})\}"
 _VARIABLE: Final = re.compile(_NAME)
 _MALFORMED: Final = re.compile(rf"(?!{_NAME})\$\{{[^\s}}]*\}}?")
 _WHOLE_NUMBER: Final = re.compile("0|[1-9][0-9]{0,9}")
+_CLOUD_CONFIG: Final = re.compile(r"\s*#cloud-config\s", re.IGNORECASE)
+_TAB_INDENTATION: Final = re.compile(r"\n *\t[ \t]*\Z")
+_NETWORK: Final = "the network configuration"
 
 # One line of a scalar without quotes. It ends at a comment, and at a colon that ends a key.
 _PLAIN: Final = r"(?:[^\s:]|:(?=\S)|[ \t]+(?=[^\s#:]|:\S))+"
@@ -48,7 +53,7 @@ class _Style(Enum):
 _PATTERNS: Final = (
     # Space, comments, the markers of documents, and the indicators of lists and mappings.
     (_Style.LAYOUT, re.compile(r"\s+|#.*|(?:^---|^\.\.\.|[-?:])(?!\S)|[\[\]{},]", re.MULTILINE)),
-    (_Style.UNQUOTABLE, re.compile(rf"[&*!](?:{_NAME}|[^\s\[\]{{}},])*")),
+    (_Style.UNQUOTABLE, re.compile(rf"!<[^\s>]*>|[&*!](?:{_NAME}|[^\s\[\]{{}},])*")),
     (_Style.DOUBLE_QUOTED, re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)),
     (_Style.SINGLE_QUOTED, re.compile(r"'(?:[^']|'')*'")),
 )
@@ -72,10 +77,11 @@ def parse(text: str) -> Template:
     if len(text) > CHARACTERS_MAX:
         raise _refuse(f"has {len(text):,} characters, and the limit is {CHARACTERS_MAX:,}: leave its comments out")
     text = re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff"))
+    _check_syntax(text, what=_NETWORK)
     pieces: list[tuple[_Style, str]] = []
     variables: set[str] = set()
     line = 1
-    for style, piece in _split(text):
+    for style, piece in _split(text, what=_NETWORK):
         if style is _Style.LAYOUT or "${" not in piece:
             before = pieces.pop()[1] if pieces and pieces[-1][0] is _Style.LAYOUT else ""
             pieces.append((_Style.LAYOUT, before + piece))
@@ -93,12 +99,43 @@ def parse(text: str) -> Template:
     return Template(tuple(pieces), frozenset(variables))
 
 
-def _split(text: str) -> Iterator[tuple[_Style, str]]:
+def check_cloud_config(user_data: bytes) -> None:
+    """Refuse a `#cloud-config` whose YAML is plainly broken. Other user data passes, and no refusal quotes any."""
+    text = user_data.decode("utf-8-sig", "replace")
+    if _CLOUD_CONFIG.match(text):
+        _check_syntax(text, what="the user data")
+
+
+def _check_syntax(text: str, *, what: str) -> None:
+    """Refuse quotes and brackets that do not match, and tabs as indentation."""
+    # YAML 1.1 has more line breaks than Python's patterns, and to it a no-break space is a letter.
+    text = re.sub(r"[^\S \t\n]", "x", re.sub("\r\n?|[\x85\u2028\u2029]", "\n", text))
+    opened: list[tuple[str, int]] = []
+    line, follows_tab = 1, False
+    for style, piece in _split(text, what=what):
+        if follows_tab and not opened and not piece.startswith("#"):
+            raise _refuse(f"is indented with a tab in line {line}, which YAML forbids: use spaces", what=what)
+        if piece in {"[", "{"}:
+            opened.append((piece, line))
+        elif piece in {"]", "}"}:
+            if not opened:
+                raise _refuse(f"has a {piece} in line {line} that closes nothing: remove it", what=what)
+            if opened[-1][0] + piece not in {"[]", "{}"}:
+                break
+            opened.pop()
+        follows_tab = style is _Style.LAYOUT and _TAB_INDENTATION.search(piece) is not None
+        line += piece.count("\n")
+    if opened:
+        bracket, line = opened[-1]
+        raise _refuse(f"has a {bracket} in line {line} that nothing closes: close it, or quote the text", what=what)
+
+
+def _split(text: str, *, what: str) -> Iterator[tuple[_Style, str]]:
     position = depth = 0
     # A scalar goes on in the lines that are indented further than the key or the dash to which it belongs.
     parent_column, key_column = -1, None
     while position < len(text):
-        style, end = _next_piece(text, position, in_brackets=depth > 0, parent_column=parent_column)
+        style, end = _next_piece(text, position, in_brackets=depth > 0, parent_column=parent_column, what=what)
         piece, column = text[position:end], position - text.rfind("\n", 0, position) - 1
         if style is not _Style.LAYOUT:
             key_column = column if key_column is None else key_column
@@ -111,14 +148,14 @@ def _split(text: str) -> Iterator[tuple[_Style, str]]:
         position = end
 
 
-def _next_piece(text: str, start: int, *, in_brackets: bool, parent_column: int) -> tuple[_Style, int]:
+def _next_piece(text: str, start: int, *, in_brackets: bool, parent_column: int, what: str) -> tuple[_Style, int]:
     """Return the style and the end of the piece that begins at `start`."""
     for style, pattern in _PATTERNS:
         if found := pattern.match(text, start):
             return style, found.end()
     if text[start] in "\"'":
         line = text.count("\n", 0, start) + 1
-        raise _refuse(f"has a {text[start]} in line {line} that nothing closes: add the second one")
+        raise _refuse(f"has a {text[start]} in line {line} that nothing closes: add the second one", what=what)
     # JSON writes a colon directly after a key in quotes.
     if in_brackets and text[start] == ":" and text[start - 1] in "\"'":
         return _Style.LAYOUT, start + 1
@@ -150,5 +187,5 @@ def _filled(style: _Style, text: str, values: Mapping[str, str]) -> str:
     return json.dumps(filled, ensure_ascii=False) if is_bare else filled
 
 
-def _refuse(problem: str) -> Refused:
-    return refuse(Reason.BAD_REQUEST, f"the network configuration {problem}")
+def _refuse(problem: str, *, what: str = _NETWORK) -> Refused:
+    return refuse(Reason.BAD_REQUEST, f"{what} {problem}")

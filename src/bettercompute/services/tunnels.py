@@ -119,7 +119,9 @@ class TunnelService:
             await asyncio.gather(self._supervisor, return_exceptions=True)
 
     async def check_node(self, node_id: str) -> None:
-        """Refuse an unknown node, and one that an operator has locked or revoked."""
+        """Refuse an unknown node, one that an operator has locked or revoked, and a machine that is in its ramdisk."""
+        if ramdisk_id := await tunnels.ramdisk_instead(self._context.database, node_id=node_id):
+            raise refuse_tunnel(TunnelReason.NOT_CONNECTED, f"machine {node_id} is in its ramdisk: use {ramdisk_id}")
         await self._accessible_node(node_id)
 
     async def serve(self, node_id: str, request: TunnelRequest, *, caller: Caller, client: TunnelClient) -> None:

@@ -93,6 +93,8 @@ class Machine(MachineSummary):
 
     hardware: messages.NodeInventory | None
     """None: it was not inspected since it got its hardware address."""
+    image_disks: Sequence[Mapping[str, Any]] = ()
+    """The fields of each `DiskTarget` that its image was written to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,9 +148,17 @@ async def named(queries: Queries, *, names: Sequence[str]) -> list[Machine]:
     return [_machine(row) for row in await queries.fetch("machines.named", names=list(names))]
 
 
-async def set_state(transaction: Transaction, *, name: str, state: MachineState, image: str = "") -> None:
-    """Store a machine's state, and the name of its image if it is deployed."""
-    await transaction.execute("machines.set_state", name=name, state=state.value, image=image)
+async def set_state(
+    transaction: Transaction,
+    *,
+    name: str,
+    state: MachineState,
+    image: str = "",
+    image_disks: Sequence[Mapping[str, Any]] = (),
+) -> None:
+    """Store a machine's state, and the name and the disks of its image if it is deployed."""
+    disks = json.dumps(list(image_disks))
+    await transaction.execute("machines.set_state", name=name, state=state.value, image=image, image_disks=disks)
 
 
 async def set_hardware(transaction: Transaction, *, name: str, hardware: messages.NodeInventory) -> None:
@@ -254,7 +264,7 @@ async def half_written(queries: Queries, *, limit: int) -> list[str]:
 
 def _machine(row: Row) -> Machine:
     hardware = None if row["hardware"] is None else messages.NodeInventory.FromString(row["hardware"])
-    return Machine(**_decoded(row) | {"hardware": hardware})
+    return Machine(**_decoded(row) | {"hardware": hardware, "image_disks": json.loads(row["image_disks"])})
 
 
 def _decoded(row: Row) -> dict[str, Any]:

@@ -188,3 +188,9 @@ def _tunnel(row: Row) -> Tunnel:
     if row["ended_at_ms"] is None and row["now_ms"] - row["alive_at_ms"] >= LOST_AFTER_MS:
         plain |= {"ended_at_ms": row["alive_at_ms"], "reason": TunnelReason.LOST.value, "message": _LOST}
     return Tunnel(**plain, request=json_columns.decode(row["request"]))
+
+
+async def ramdisk_instead(queries: Queries, *, node_id: str) -> str | None:
+    """Return the id of the ramdisk that the machine with this name runs now, if it does."""
+    row = await queries.fetch_one("tunnels.ramdisk_instead", node_id=node_id)
+    return None if row is None else str(row["ramdisk_id"])

@@ -88,7 +88,7 @@ async def test_adding_again_changes_only_what_is_said_and_no_password_shows(rack
     assert ([row["has_password"] for row in read.json()["machines"]], read.json()["ignored_columns"]) == (
         [True, False], ["Note"]
     )  # fmt: skip
-    answer = {"added": [], "updated": ["a"], "unchanged": ["b"]}
+    answer = {"added": [], "updated": ["a"], "unchanged": ["b"], "needs_inspection": []}
     assert (await rack.admin.post("/v1/machines", json=listed | {"dry_run": True})).json() == answer
     assert await password() is None
     assert (await rack.admin.post("/v1/machines", json=listed)).json() == answer
@@ -138,7 +138,8 @@ async def test_an_inspection_ends_with_the_hardware_that_it_saw(rack):
     await rack.add({"name": "a", "mac": C, "site": "oslo"})  # another port of the same machine
     moved = await rack.show("a")
     assert (moved["disks"], moved["ramdisk_node"] == before["ramdisk_node"]) == (before["disks"], False)
-    await rack.add({"name": "a", "mac": B, "site": "default"}, {"name": "b", "mac": C})
+    swapped = await rack.add({"name": "a", "mac": B, "site": "default"}, {"name": "b", "mac": C})
+    assert swapped["needs_inspection"] == ["a", "b"]
     assert [(await rack.show(name))["state"] for name in "ab"] == ["new", "new"]
     assert (await rack.ask("wipe"))["reason"] == "not-inspected"
 

@@ -17,7 +17,8 @@ NETWORK = "version: 2\nethernets:\n  lan:  # B\u00fcro \u2013 left\n    match: {
 
 def planned(name, *, serial="", skipped="", in_use=False):
     disks = [{"id": serial, "size_bytes": 1 << 30, "model": "Fast"}] if serial else []
-    return {"name": name, "disks": disks, "in_use": in_use, "skipped": skipped, "message": "give --interrupt"}
+    said = {"message": "give --interrupt", "warning": ""}
+    return {"name": name, "disks": disks, "in_use": in_use, "skipped": skipped} | said
 
 
 def row(state="running", **fields):
@@ -30,13 +31,14 @@ class Api:
 
     def __init__(self, *machines, rows=(), approvals=0):
         self.machines, self.rows, self.approvals = list(machines), list(rows) or [row()], approvals
-        self.done = []
+        self.done, self.needs_inspection = [], []
 
     def post(self, path, body, **_):
         if not body.get("dry_run"):
             self.done.append(body)
         if path == "/v1/machines":
-            return {"added": [machine["name"] for machine in body["machines"]], "updated": [], "unchanged": []}
+            added = [machine["name"] for machine in body["machines"]]
+            return {"added": added, "updated": [], "unchanged": [], "needs_inspection": self.needs_inspection}
         image = {"name": "demo", "sha256": "ab" * 32, "created_by": "admin"} if "image" in body else None
         return {
             "rollout": self.rollout(),
@@ -55,7 +57,7 @@ class Api:
     def rollout(self):
         state = self.rows[0]["state"]
         counts = dict.fromkeys(("waiting", "running", "succeeded", "failed", "cancelled", "skipped"), 0)
-        return dict.fromkeys(("kind", "sections", "version"), "") | {
+        return dict.fromkeys(("kind", "sections", "version", "image"), "") | {
             "waits_for": "nodes",
             "rollout_id": "r1",
             "type": "deploy",
@@ -94,6 +96,7 @@ def test_a_list_is_sent_without_its_other_columns_and_options_fill_its_empty_cel
     [
         (b"", "it is empty"),
         (b"\x7fELF\x02\x01\x01\x00\x00\x00", "not a text file"),
+        ("name,mac,bmc_password\nu1,525400000001,hunter2\u00fc".encode("cp1252"), "line 2: bmc_password may have"),
         (b"PK\x03\x04\x14\x00", "save the sheet as CSV"),
         (LIST.replace(":02", ":01").encode(), "line 3: line 2 has the same mac"),
         (LIST.replace("52:54:00:00:00:02", "5.254E+11").encode(), "line 3: mac is not a hardware address"),
@@ -210,3 +213,23 @@ def test_a_network_configuration_that_cloud_init_would_drop_is_refused(machines,
     done = machines(None, *DEPLOY, "--network-config", "-", typed=text)
     assert done.exit_code == 2
     assert says in done.stderr
+
+
+def test_a_list_in_windows_1252_is_read(machines):
+    api, text = Api(), "Lieferung M\u00fcnchen\r\nname;mac;bmc_password\r\nu1;525400000001;plain\r\n"
+    assert machines(api, "add", "--file", "-", typed=text.encode("cp1252")).exit_code == 0
+    assert api.done[0]["machines"][0]["bmc_password"] == "plain"
+
+
+def test_a_dropped_inspection_and_the_warnings_of_a_plan_are_shown(machines):
+    api = Api(planned("u1", serial="S1") | {"warning": "it has the system"})
+    api.needs_inspection = ["u1"]
+    assert "warning: u1: the inspection did not see" in machines(api, "add", "u1", "--mac", "525400000009").stderr
+    for option in ("--dry-run", "--detach"):
+        assert "warning: u1: it has the system" in machines(api, "wipe", "u1", "--disk", "S1", option).stderr
+
+
+def test_the_list_shows_a_workflow_that_waits(machines):
+    machine = dict.fromkeys(("mac", "site", "image", "node_state", "in_ramdisk", "step", "boot_step"), "")
+    machine |= {"name": "u1", "state": "new", "labels": {}, "workflow": {"type": "inspect", "state": "waiting"}}
+    assert "waits to inspect" in machines(Api(rows=[machine]), "list").stdout

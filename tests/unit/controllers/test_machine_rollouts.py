@@ -9,10 +9,11 @@ from bettercompute.protocol import messages
 from bettercompute.services import nodes as node_services
 from bettercompute.services import rollouts as services
 from bettercompute.services.machines import erasures as erasure_services
-from bettercompute.services.machines import occupants
-from bettercompute.services.machines.requests import Start, WipeLevel
+from bettercompute.services.machines import occupants, planning
+from bettercompute.services.machines.requests import Action, MachineRequest, Start, WipeLevel
+from bettercompute.services.tunnels import TunnelService
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
-from bettercompute.store import api_tokens, approvers, erasures, machines, nodes, rollouts, tokens
+from bettercompute.store import api_tokens, approvers, doctor, erasures, machines, nodes, rollouts, tokens
 from tests.unit.controllers.made_up_rack import AGENT, MadeUpRack
 
 
@@ -396,3 +397,66 @@ async def test_two_rollouts_share_an_agent(rack):
     await cancel_machine(rack.context, name="m1", asked_by="ben")
     await rack.play()
     assert list(rack.leases) == [rack.machines["m2"].mac]
+
+
+async def test_a_paused_rollout_ends_with_its_last_machine(rack):
+    rack.stalls.add("deploy.image")
+    rollout_id = await rack.do("deploy", "m1", user_data=b"#cloud-config\n")
+    await services.pause(rack.context, rollout_id=rollout_id, asked_by="ben")
+    rack.stalls.clear()
+    await rack.play()
+    assert await state_of(rack, rollout_id) == "succeeded"
+    assert await nothing_is_left(rack)
+
+
+@pytest.mark.parametrize("paused", [False, True])
+async def test_approvers_are_not_asked_for_a_rollout_without_machines(rack, paused):
+    await rack.database.query(
+        "INSERT INTO approver_sets (epoch, approver_keys, threshold, tiers, unbatched_per_hour, state, proposed_by) "
+        "VALUES (1, $1, 1, '{1,2}', 0, 'current', 'anna')",
+        [bytes(91)],
+    )
+    rollout_id = await rack.do("deploy", "m1")
+    if paused:
+        await services.pause(rack.context, rollout_id=rollout_id, asked_by="ben")
+        await rack.play()
+        assert await state_of(rack, rollout_id) == "paused"
+    await cancel_machine(rack.context, name="m1", asked_by="ben")
+    await rack.play()
+    assert await state_of(rack, rollout_id) == "failed"
+    assert (await approvers.batch(rack.database, batch_id=rollout_id)).state == approvers.REFUSED
+
+
+async def test_a_plan_warns_of_wiping_the_system_and_refuses_broken_user_data(deployed):
+    async def warning(action, disk, **asked):
+        request = MachineRequest(action=action, names=["m1"], disks=[disk], interrupt=True, **asked)
+        async with deployed.database.transaction() as transaction:
+            return (await planning.plan(deployed.context, transaction, request))[0].warning
+
+    assert "demo was deployed onto small-1" in await warning(Action.WIPE, "small-1")
+    assert await warning(Action.WIPE, "large-1") == await warning(Action.DEPLOY, "small-1", image="demo") == ""
+    with pytest.raises(Refused, match="nothing closes"):
+        await warning(Action.DEPLOY, "small-1", image="demo", user_data=b"#cloud-config\nruncmd: [")
+
+
+async def test_a_tunnel_to_a_machine_in_its_ramdisk_names_the_ramdisk(deployed):
+    tunnels, ramdisk_id = TunnelService(deployed.context, relay=None), deployed.machines["m1"].ramdisk_id
+    await deployed.database.query("UPDATE nodes SET state = 'connected'")  # the ramdisk's session has not timed out
+    await tunnels.check_node("m1")
+    await deployed.disconnect(ramdisk_id)
+    await deployed.do("inspect", "m1", interrupt=True, stay=True)
+    with pytest.raises(Refused, match=f"m1 is in its ramdisk: use {ramdisk_id}"):
+        await tunnels.check_node("m1")
+
+
+async def test_the_doctor_counts_neither_planned_restarts_nor_forgotten_nodes(deployed):
+    async def unsettled():
+        found = await doctor.flapping(deployed.database, within_ms=600_000, ends_min=1, event_type="lost")
+        return [node.node_id for node in found]
+
+    await deployed.database.query(
+        "INSERT INTO outbox (id, type, node_id, payload) VALUES ('1', 'lost', 'm1', '{}'), ('2', 'lost', 'gone', '{}')"
+    )
+    assert await unsettled() == []
+    await deployed.database.query("UPDATE workflows SET ended_at = ended_at - interval '2 minutes'")
+    assert await unsettled() == ["m1"]

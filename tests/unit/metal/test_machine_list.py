@@ -60,6 +60,7 @@ SAVED = {
     "text formula": CLEAN.replace("S1", '="S1"'),
     "upper-case names": CLEAN.replace("rack7", "Rack7"),
     "titles": f'Name,MAC,Serial,BMC,BMC-User,"BMC\nPassword",Label.GPU Type,Var.Bond-IP\n{FIRST}\n{SECOND}',
+    "common titles": CLEAN.replace("name,mac,serial", "Hostname,MAC Address,Service Tag"),
     "two lists joined": f"{HEADER}\n{FIRST}\n\ufeff{HEADER}\n{SECOND}\n",
 }
 
@@ -136,7 +137,8 @@ def test_every_bad_line_is_named_as_an_editor_counts_it():
         (" \n", {}, "it is empty"),
         ("name,mac\n\n", {}, "no machine below this header"),
         ("web-1,525400000001\n", {}, "no header with the columns name and mac"),
-        ("Name;MAC address\n", {}, "--column 'TITLE=mac'"),
+        ("Name;MAC address;MAC-Address\n", {}, "--column 'TITLE=mac'"),
+        ("Rack 7;\nHost;NIC1 MAC\nweb-1;525400000001\n", {}, "name and mac, only 'Host', 'NIC1 MAC': add"),
         ("name,mac,MAC\n", {}, "'mac' more than once"),
         ("name,mac,var.name\n", {}, "cannot be a variable"),
         ("name,mac,label.site\n", {}, "built-in field"),
@@ -155,6 +157,8 @@ def test_a_list_without_a_usable_header_says_why(text, columns, says):
         "name,mac,site,label.a,bmc_password\nhunter2!,hunter2!,hunter2!,hunter2!,hunter2\x07\n",
         "name,mac,bmc_password\na,525400000001,a,hunter2\n",
         "a,525400000001,hunter2\n",
+        "a,,hunter2\nb,525400000001,hunter2\n",
+        "Host,Port,Key\na,no MAC yet,hunter2\nb,525400000001,hunter2\n",
         "Rack name,hunter2\nname\n",
         CLEAN,
     ],
@@ -182,3 +186,8 @@ def test_a_damaged_list_gives_rows_or_faults(position, damage):
     found = read(CLEAN[:position] + damage + CLEAN[position:], columns={})
     assert found.rows or found.faults
     assert all(parse_mac(row.mac) == row.mac for row in found.rows)
+
+
+def test_a_common_title_gives_way_to_the_plain_one_and_two_are_not_chosen_from():
+    found = read("Hostname,Name,MAC,Serial Number,Service Tag\nx,a,525400000001,1,S1\n", columns={})
+    assert found.rows == [ListedMachine(line=2, name="a", mac="52:54:00:00:00:01")]

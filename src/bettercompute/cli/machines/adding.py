@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import re
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Annotated, Any, Final
@@ -20,6 +22,8 @@ __all__ = ["add"]
 
 # How .xlsx and .ods files begin, and .xls files.
 _WORKBOOKS: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+# Control characters, and the bytes that Windows-1252 does not have.
+_NOT_WINDOWS_TEXT: Final = re.compile(rb"[\x00-\x08\x0e-\x1f\x81\x8d\x8f\x90\x9d]")
 
 
 def add(
@@ -98,6 +102,11 @@ def add(
     for outcome in ("added", "updated", "unchanged"):
         if answer[outcome]:
             output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
+    if names := answer["needs_inspection"]:
+        output.note(
+            f"warning: {fold(names)}: the inspection did not see this MAC address or serial, so it "
+            f"{'would be' if dry_run else 'was'} dropped: check both, and run `better-compute machines inspect`"
+        )
     if answer["added"] and not dry_run:
         output.note(f"next: better-compute machines inspect '{fold(answer['added']).replace(', ', ',')}'")
 
@@ -116,17 +125,35 @@ def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
         data = read_bytes(file)
         if data.startswith(_WORKBOOKS):
             raise typer.BadParameter(f"--file {file}: it is a workbook or an archive: save the sheet as CSV UTF-8")
-        found = machine_list.read(files.decode(data), columns=renamed)
+        text, is_guessed = _decode_list(data)
+        found = machine_list.read(text, columns=renamed)
     except ValueError as error:
         raise typer.BadParameter(f"--file {file}: {error}") from None
     if found.ignored_columns:
         output.note(f"columns that are not read: {', '.join(map(shown, found.ignored_columns))}")
-    for fault in found.faults:
+    faults, lines = list(found.faults), text.split("\n")
+    for row in found.rows if is_guessed else ():
+        # A no-break space is stripped from a cell, but in another encoding its byte is a letter.
+        if row.bmc_password and (not row.bmc_password.isascii() or "\xa0" in lines[row.line - 1]):
+            cure = "the list's encoding is not known: save it as CSV UTF-8"
+            faults.append(machine_list.Fault(row.line, f"bmc_password may have letters outside ASCII, and {cure}"))
+    for fault in faults:
         output.print_error(f"{file}: {fault}")
-    if found.faults:
+    if faults:
         output.note("nothing was added")
         raise typer.Exit(output.EXIT_USAGE)
     return [asdict(row) | {"line": None} for row in found.rows]
+
+
+def _decode_list(data: bytes) -> tuple[str, bool]:
+    """Return a list's text, and whether it was taken for Windows-1252, which Excel's plain "CSV" is in the West."""
+    try:
+        return files.decode(data), False
+    except ValueError:
+        if data.startswith(codecs.BOM_UTF8) or _NOT_WINDOWS_TEXT.search(data):
+            raise
+    output.note("the list is not UTF-8, so it is read as Windows-1252")
+    return files.decode(data.decode("cp1252").encode()), True
 
 
 def _password(file: str | None) -> str | None:

@@ -82,7 +82,7 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered:
                 machine["state"],
                 machine["image"],
                 "ramdisk" if machine["in_ramdisk"] else machine["node_state"],
-                machine["step"],
+                _step(machine),
                 machine["boot_step"],
                 (machine["workflow"] or {}).get("reason"),
                 _pairs(machine["labels"]),
@@ -93,6 +93,11 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered:
         wide=wide,
         empty="no machine matches" if filtered else "no machines: `better-compute machines add --file LIST` adds them",
     )
+
+
+def _step(machine: dict[str, Any]) -> str:
+    workflow = machine["workflow"]
+    return f"waits to {workflow['type']}" if workflow and workflow["state"] == "waiting" else str(machine["step"])
 
 
 def _print_unknown(machines: Iterable[dict[str, Any]], *, wide: bool) -> None:

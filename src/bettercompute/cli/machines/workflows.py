@@ -324,6 +324,13 @@ def _note_plan(machines: Sequence[dict[str, Any]]) -> None:
             output.note(output.one_line(f"{machine['name']}: {_describe_disks(machine)}"))
     for why, names in skipped.items():
         output.note(output.one_line(f"{node_names.fold(names)}: {why}"))
+    _note_warnings(machines)
+
+
+def _note_warnings(machines: Sequence[dict[str, Any]]) -> None:
+    for machine in machines:
+        if machine["warning"]:
+            output.note(output.one_line(f"warning: {machine['name']}: {machine['warning']}"))
 
 
 def _print_dry_run(plan: dict[str, Any], *, action: str, json: bool) -> None:
@@ -344,6 +351,7 @@ def _print_dry_run(plan: dict[str, Any], *, action: str, json: bool) -> None:
         wide=True,
         empty="no machines",
     )
+    _note_warnings(plan["machines"])
     if plan["image"]:
         output.note(_describe_image(plan["image"]))
     count = output.pluralize(sum(not machine["skipped"] for machine in plan["machines"]), "machine")

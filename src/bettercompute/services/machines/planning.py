@@ -76,7 +76,13 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     return [
         replace(one, skipped=IN_USE, message=f"{one.message}: add --interrupt to include it")
         if (name := one.machine.name) in skipped
-        else replace(one, agent_id=agent_ids[name], disks=disks.get(name, ()), network_config=configs[name])
+        else replace(
+            one,
+            agent_id=agent_ids[name],
+            disks=disks.get(name, ()),
+            network_config=configs[name],
+            warning=_wipe_warning(request, one.machine, disks.get(name, ())),
+        )
         for one in planned
     ]
 
@@ -99,6 +105,7 @@ def _check_options(request: MachineRequest) -> None:
         raise refuse(Reason.BAD_REQUEST, "a deployment needs an image: `better-compute images list` shows them")
     entries.parse_ssh_keys(request.ssh_keys)
     entries.check_user_data(request.user_data)
+    network_config.check_cloud_config(request.user_data)
 
 
 async def _choose(transaction: Transaction, request: MachineRequest) -> list[Machine]:
@@ -223,6 +230,17 @@ def _disks(request: MachineRequest, machines: Sequence[Machine]) -> dict[str, Se
     for reason, of_machines in problems.items():
         refuse_each(reason, of_machines)
     return chosen
+
+
+def _wipe_warning(request: MachineRequest, machine: Machine, disks: Sequence[messages.Disk]) -> str:
+    if request.action is not Action.WIPE or not (request.disks or request.disks_by_machine.get(machine.name)):
+        return ""
+    written = {(disk["serial"], disk["wwn"]) for disk in machine.image_disks}
+    names = ", ".join(disk.serial or disk.wwn for disk in disks if (disk.serial, disk.wwn) in written)
+    return names and (
+        f"{machine.image} was deployed onto {names}, and may not boot again; the machine stays `deployed` unless all "
+        "its disks are wiped"
+    )
 
 
 def _check_fit(image: Image, disks: dict[str, Sequence[messages.Disk]]) -> None:

@@ -65,6 +65,7 @@ class Added:
     added: Sequence[str]
     updated: Sequence[str]
     unchanged: Sequence[str]
+    needs_inspection: Sequence[str]
 
 
 async def add(
@@ -124,6 +125,7 @@ async def add(
         added=sorted(names - stored.keys()),
         updated=sorted(names & stored.keys()),
         unchanged=sorted(stored.keys() - names),
+        needs_inspection=sorted(exchanged),
     )
 
 

@@ -81,3 +81,4 @@ class PlannedMachine:
     """The reason why a machine of a selection is left alone. Empty: it is not."""
     message: str = ""
     """Why it is skipped or in use."""
+    warning: str = ""

@@ -15,6 +15,7 @@ from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_K
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES, SUPERSEDED, WorkflowState, WorkflowType
 from bettercompute.services.commands import planned
+from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.machines import occupants, planning
 from bettercompute.services.machines.requests import (
@@ -162,7 +163,8 @@ class MachineWork(Work):
         ]
 
     async def clean_up(self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> None:
-        """Delete the user data, and cancel the signed commands of machines that never had their turn."""
+        """Delete the user data, the request for approval, and the commands of machines that never had their turn."""
+        await withdraw_approval(transaction, batch_id=rollout.rollout_id, cancelled_by=ACTOR, why="no machine is left")
         await machine_secrets.delete(transaction, name=_user_data_name(rollout.rollout_id))
         unsent = await approvers.pending_of(transaction, batch_id=rollout.rollout_id)
         await cancel_commands(context, transaction, unsent, asked_by=ACTOR, why="its rollout has ended")

@@ -152,7 +152,9 @@ class Effects:
 
     async def _set_state(self, state: MachineState, *, image: str = "") -> None:
         if not self.running.removed:  # another machine may have its name by now
-            await machines.set_state(self.transaction, name=self.running.workflow.name, state=state, image=image)
+            workflow = self.running.workflow
+            disks = workflow.target.disks if image else ()
+            await machines.set_state(self.transaction, name=workflow.name, state=state, image=image, image_disks=disks)
 
     async def _accept_hardware(self) -> None:
         assert self.found is not None, "the step has compared it"

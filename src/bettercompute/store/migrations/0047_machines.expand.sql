@@ -19,6 +19,8 @@ CREATE TABLE machines (
   state         text COLLATE "C" NOT NULL DEFAULT 'new',
   -- The name of the image that was written last. Empty unless it is deployed.
   image         text COLLATE "C" NOT NULL DEFAULT '',
+  -- The disks that the image was written to, each with `serial`, `wwn` and `size_bytes`.
+  image_disks   jsonb NOT NULL DEFAULT '[]',
   -- A serialized NodeInventory, as the last inspection found it. NULL: it was never inspected.
   hardware      bytea,
   inspected_at  timestamptz,

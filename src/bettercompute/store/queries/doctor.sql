@@ -51,12 +51,16 @@ SELECT node_id, quarantine_reason AS reason FROM nodes WHERE quarantined_at IS N
  ORDER BY node_id LIMIT :named_max;
 
 -- name: doctor.unsettled
--- other: read; nodes whose sessions end often, from the newest events of this type
+-- other: read; nodes whose sessions end often, from the newest events of this type. A machine's workflow restarts
+-- it on purpose, and the old session may time out after the workflow has ended
 SELECT node_id, count(*) AS ends
-  FROM (SELECT node_id, type FROM outbox WHERE created_at > compute_now() - ms(:within_ms)
+  FROM (SELECT node_id, type, created_at FROM outbox WHERE created_at > compute_now() - ms(:within_ms)
          ORDER BY created_at DESC LIMIT :looked_at_max) newest
  WHERE type = :event_type
-   AND (SELECT n.role FROM nodes n WHERE n.node_id = newest.node_id) IS DISTINCT FROM 'ramdisk'
+   AND (SELECT n.role FROM nodes n WHERE n.node_id = newest.node_id) <> 'ramdisk'
+   AND (SELECT true FROM workflows w
+         WHERE w.agent_id IS NOT NULL AND w.subject = newest.node_id AND w.started_at <= newest.created_at
+           AND (w.state = 'running' OR w.ended_at > newest.created_at - interval '1 minute') LIMIT 1) IS NULL
  GROUP BY node_id HAVING count(*) >= :ends_min
  ORDER BY count(*) DESC, node_id LIMIT :named_max;
 

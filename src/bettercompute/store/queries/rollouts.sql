@@ -22,11 +22,14 @@ SELECT input.workflow_id, :type, input.subject, :rollout_id, input.canary, input
 SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'running';
 
 -- name: rollouts.open_ids
--- other: read by the controller; includes paused and halted ones only while nodes are running, or at their deadline
+-- other: read by the controller; includes paused and halted ones only while nodes are running, or at their deadline,
+-- or if a paused one has no machine left
 SELECT r.rollout_id FROM rollouts r
  WHERE r.ended_at IS NULL
    AND (r.state IN ('running', 'cancelled') OR r.changed_at < compute_now() - ms(:paused_max_ms)
-        OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'running'))
+        OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'running')
+        OR r.state = 'paused' AND r.type IN ('inspect', 'deploy', 'wipe')
+           AND NOT EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'waiting'))
  ORDER BY r.rollout_id;
 
 -- name: rollouts.lock

@@ -85,3 +85,12 @@ SELECT tunnel_id, node_id, opened_by, why, op, root, request::text AS request, t
  WHERE ended_at IS NULL AND alive_at > compute_now() - ms(:lost_after_ms)
    AND tunnel_id < :before AND (:node_id::text IS NULL OR node_id = :node_id)
  ORDER BY tunnel_id DESC LIMIT :page_size;
+
+-- name: tunnels.ramdisk_instead
+-- other: read; the session of a machine's node may not have timed out yet, so the one that connected last counts
+SELECT m.ramdisk_id
+  FROM machines m
+  JOIN nodes n ON n.node_id = m.ramdisk_id AND n.state = 'connected'
+  JOIN node_sessions s ON s.node_id = n.node_id
+ WHERE m.name = :node_id
+   AND NOT EXISTS (SELECT FROM node_sessions own WHERE own.node_id = m.name AND own.connected_at >= s.connected_at);
