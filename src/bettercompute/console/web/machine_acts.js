@@ -14,7 +14,7 @@ import { shellLine } from "./run_request.js";
 import { counted, number, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
-/** @typedef {{name: string, in_use: boolean, disks: {id: string, size_bytes: number, model: string}[]}} Planned */
+/** @typedef {{name: string, in_use: boolean, warning: string, disks: {id: string, size_bytes: number, model: string}[]}} Planned */
 
 const PATH = "/v1/rollouts/machines";
 const MACHINES_MAX = 1_000;
@@ -171,6 +171,7 @@ class WorkflowForm {
           if (!this.ticked.delete(name)) this.ticked.add(name);
           draw();
         };
+        const warning = planned.get(name)?.warning;
         const disks = planned.get(name)?.disks.map(({ id, size_bytes }) => `${id} (${size(size_bytes)})`) ?? [];
         return h(
           "div",
@@ -181,7 +182,7 @@ class WorkflowForm {
             h("input", { type: "checkbox", checked: this.ticked.has(name), oninput }),
             name,
           ),
-          h("span", null, disks.join(", ")),
+          h("span", null, disks.join(", "), warning && h("p", { class: "alarm" }, withCode(warning))),
         );
       }),
     );

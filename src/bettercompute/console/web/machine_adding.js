@@ -52,7 +52,7 @@ export function importDialog() {
 }
 
 /** @param {any} list */
-function listView({ faults, ignored_columns, added, updated, unchanged }) {
+function listView({ faults, ignored_columns, added, updated, unchanged, needs_inspection }) {
   if (faults.length) {
     return [
       h("b", null, `Nothing is added while the list has ${counted(faults.length, "fault")}`),
@@ -69,6 +69,8 @@ function listView({ faults, ignored_columns, added, updated, unchanged }) {
     Object.entries({ new: added, changed: updated, unchanged }).map(([word, names]) =>
       names.length > 0 && h("p", null, h("b", null, `${number(names.length)} ${word}: `), listed(names))
     ),
+    needs_inspection.length > 0 &&
+    h("p", { class: "alarm" }, `Another address or serial drops the inspection of ${listed(needs_inspection)}.`),
     ignored_columns.length > 0 && quiet(`These columns are not stored: ${ignored_columns.join(", ")}`),
   ];
 }
