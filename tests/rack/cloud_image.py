@@ -1,7 +1,7 @@
 """Builds a Debian cloud image that has cloud-init and mdadm, and no bcd.
 
-It is laid out as Debian's own: a GPT with the root as partition 1 at the end, GRUB for BIOS and for UEFI, and file
-systems named by PARTUUID. It is assembled from files, so no device of this machine is written.
+It is laid out as Debian's own: a GPT with the root as partition 1 at the end, GRUB for BIOS, shim and GRUB for UEFI,
+and file systems named by PARTUUID. It is assembled from files, so no device of this machine is written.
 """
 
 import shutil
@@ -13,9 +13,10 @@ from tests.hosts import debian
 PACKAGES = (
     *("linux-image-cloud-amd64", "systemd-sysv", "udev", "dbus", "iproute2", "mdadm", "fdisk", "e2fsprogs"),
     *("cloud-init", "cloud-guest-utils", "netplan.io", "openssh-server", "sudo", "grub-pc-bin", "grub-efi-amd64-bin"),
+    "shim-unsigned",
 )
 MIB, SECTOR = 2**20, 512
-GRUB_START, ESP_START, ROOT_START, ROOT_END = MIB, 2 * MIB, 34 * MIB, 900 * MIB
+GRUB_START, ESP_START, ROOT_START, ROOT_END = MIB, 2 * MIB, 34 * MIB, 720 * MIB
 ROOT_UUID = "7ac4b2d0-51e3-4c0f-9d55-0c1f6e2a8b01"
 ROOT_PARTUUID = "7ac4b2d0-51e3-4c0f-9d55-0c1f6e2a8b02"
 ESP_PARTUUID = "7ac4b2d0-51e3-4c0f-9d55-0c1f6e2a8b03"
@@ -108,8 +109,17 @@ def _install_grub_for_bios(root, disk):
 
 def _install_grub_for_uefi(root, disk):
     files, partition = disk.parent / "EFI", f"{disk}@@{ESP_START}"
-    (files / "BOOT").mkdir(parents=True)
-    shutil.copy(_grub(root, "x86_64-efi"), files / "BOOT/BOOTX64.EFI")
+    shim = root / "usr/lib/shim"
+    for name, source in {
+        # Where the firmware has no entry, shim starts this fallback, which adds one and puts it first.
+        "BOOT/BOOTX64.EFI": shim / "shimx64.efi",
+        "BOOT/fbx64.efi": shim / "fbx64.efi",
+        "debian/BOOTX64.CSV": shim / "BOOTX64.CSV",
+        "debian/shimx64.efi": shim / "shimx64.efi",
+        "debian/grubx64.efi": _grub(root, "x86_64-efi"),
+    }.items():
+        (files / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, files / name)
     _run("mformat", "-i", partition, "-T", (ROOT_START - ESP_START) // SECTOR, "-h", 64, "-s", 32, "::")
     _run("mcopy", "-s", "-i", partition, files, "::")
 

@@ -101,6 +101,9 @@ def test_uefi_from_an_empty_disk_to_a_node(site):
     with addresses_from("server", site):
         guest = from_empty_disk_to_node(site, firmware="uefi", network_first=False)
         assert f'"{guest.name} disk 1"' in guest.console(), "the firmware did not boot by the ramdisk's entry"
+        assert "\\EFI\\debian\\shimx64.efi" in guest.console(), (
+            "the entry leads to the fallback, which reorders entries"
+        )
 
 
 @pytest.mark.parametrize(("firmware", "giver"), [("uefi", "agent"), ("bios", "server")], ids=["ovmf", "seabios"])
