@@ -167,7 +167,7 @@ def test_mirror_boots_with_either_disk_removed(site, firmware):
 
         # The halves differ now. A ramdisk that assembled them would write to one.
         guest.power_off()
-        guest.disks = disks
+        guest.disks, guest.network_first = disks, True
         before = [guest.file_of(disk).stat().st_mtime_ns for disk in disks]
         site.carry_out("inspect", guest, "--interrupt", "--stay")
         assert [guest.file_of(disk).stat().st_mtime_ns for disk in disks] == before
