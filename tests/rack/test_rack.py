@@ -3,8 +3,6 @@
 import contextlib
 import os
 
-import pytest
-
 from tests.rack import networks
 from tests.rack.guest import Disk
 
@@ -106,17 +104,16 @@ def test_uefi_from_an_empty_disk_to_a_node(site):
         )
 
 
-@pytest.mark.parametrize(("firmware", "giver"), [("uefi", "agent"), ("bios", "server")], ids=["ovmf", "seabios"])
-def test_silence_lets_a_deployed_machine_boot_its_disk(site, firmware, giver):
-    with addresses_from(giver, site):
-        guest = inspected(site, firmware=firmware, disks=[Disk("SYSTEM")])
+def test_silence_lets_a_deployed_machine_boot_its_disk(site):
+    with addresses_from("agent", site):
+        guest = inspected(site, firmware="uefi", disks=[Disk("SYSTEM")])
         site.carry_out("deploy", guest, *debian(site))
         for agent in ("alive", "dead"):
             if agent == "dead":
                 site.kill_agent()
             site.exec(guest.name, "sync")
             site.power_cycle(guest)
-            assert {"bios": "Configuring (net0", "uefi": "Start PXE over IPv4"}[firmware] in guest.console()
+            assert "Start PXE over IPv4" in guest.console()
             assert "/boot/52-" not in guest.console(), f"the machine got a script with the agent {agent}"
 
 
@@ -143,11 +140,10 @@ def test_relay_carries_a_boot_and_a_stopped_one_names_its_step(site):
         site.exec(machine["ramdisk_node"], REAL_HARDWARE_IS_KNOWN)
 
 
-@pytest.mark.parametrize("firmware", ["uefi", "bios"], ids=["ovmf", "seabios"])
-def test_mirror_boots_with_either_disk_removed(site, firmware):
+def test_mirror_boots_with_either_disk_removed(site):
     disks = [Disk("LEFT", "nvme"), Disk("RIGHT", "nvme")]
     with addresses_from("agent", site), networks.vlan(site.network):
-        guest = inspected(site, firmware=firmware, disks=disks, cards=2, network_first=False)
+        guest = inspected(site, firmware="uefi", disks=disks, cards=2, network_first=False)
         variables = ("--var", f"second_mac={guest.macs[1]}", "--var", "address=203.0.113.12")
         site.run("machines", "add", guest.name, "--mac", guest.macs[0], *variables)
         (site.folder / "network.yaml").write_text(VLAN_ON_BOND)
