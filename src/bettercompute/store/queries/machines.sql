@@ -92,7 +92,7 @@ SELECT n.node_id, t.report FROM nodes n JOIN node_status t ON t.node_id = n.node
 SELECT lower(claimed) AS mac_address, n.node_id, n.state = 'connected' AS connected
   FROM nodes n CROSS JOIN jsonb_array_elements_text(n.hardware_claims -> 'mac_addresses') AS claimed
  WHERE lower(claimed) = ANY (:mac_addresses::text[])
- ORDER BY n.node_id;
+ ORDER BY mac_address, n.node_id;
 
 -- name: machines.occupants
 -- other: read; the nodes with the name or the hardware address of these machines. One that is away counts unless it
