@@ -32,6 +32,11 @@ PREPARE_KIND = "boot.prepareRamdisk"
 WIPE_KIND = "disk.wipe"
 IMAGE_KIND = "deploy.image"
 LEAVE_KIND = "boot.kexec"
+CLEAN_UP_KIND = "boot.cleanUp"
+BMC_STATUS_KIND = "bmc.status"
+BMC_POWER_KIND = "bmc.power"
+BMC_ROTATE_KIND = "bmc.rotate"
+BMC_CONSOLE_KIND = "bmc.console"
 
 SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
@@ -341,6 +346,86 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 result=messages.BootKexecResult,
                 timeout_ms=5 * MINUTE_MS,
                 internal=True,
+            ),
+            CommandKind(
+                name=CLEAN_UP_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=False,
+                roles=frozenset({SITE}),
+                payload=messages.site.BootCleanUpPayload,
+                result=messages.site.BootCleanUpResult,
+                timeout_ms=MINUTE_MS,
+                internal=True,
+            ),
+            CommandKind(
+                name=BMC_STATUS_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=False,
+                roles=frozenset({SITE}),
+                payload=messages.site.BmcStatusPayload,
+                result=messages.site.BmcStatusResult,
+                timeout_ms=MINUTE_MS,
+                internal=True,
+            ),
+            CommandKind(
+                name=BMC_POWER_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=False,
+                self_terminating=False,
+                attested=False,
+                destructive=True,
+                roles=frozenset({SITE}),
+                payload=messages.site.BmcPowerPayload,
+                result=messages.site.BmcPowerResult,
+                timeout_ms=5 * MINUTE_MS,
+                destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_NODE, messages.DESTRUCTIVE_TIER_FLEET}),
+                internal=True,
+            ),
+            CommandKind(
+                name=BMC_ROTATE_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=False,
+                self_terminating=False,
+                attested=True,
+                destructive=True,
+                roles=frozenset({SITE}),
+                payload=messages.site.BmcRotatePayload,
+                result=messages.site.BmcRotateResult,
+                timeout_ms=5 * MINUTE_MS,
+                destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_FLEET}),
+                internal=True,
+            ),
+            CommandKind(
+                name=BMC_CONSOLE_KIND,
+                lane=messages.LANE_SCRIPT,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=False,
+                roles=frozenset({SITE}),
+                payload=messages.site.BmcConsolePayload,
+                result=messages.site.BmcConsoleResult,
+                timeout_ms=10 * MINUTE_MS,
+                internal=True,
+            ),
+            CommandKind(
+                name="site.httpProxy",
+                lane=messages.LANE_CONTROL,
+                retry_safe=False,
+                self_terminating=False,
+                attested=False,
+                destructive=True,
+                roles=frozenset({SITE}),
+                payload=messages.site.SiteHttpProxyPayload,
+                result=messages.site.SiteHttpProxyResult,
+                timeout_ms=MINUTE_MS,
+                destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_FLEET}),
             ),
         )
     }

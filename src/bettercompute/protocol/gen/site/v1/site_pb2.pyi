@@ -6,11 +6,13 @@ What site agents need beside the session: their section of NodeSpec and the disc
 A draft: may change in any way until site agents are released.
 """
 
+from bettercompute.protocol.gen.agent.v1 import commands_pb2 as _commands_pb2
 from bettercompute.protocol.gen.common.v1 import common_pb2 as _common_pb2
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -21,6 +23,38 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _PowerAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PowerActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PowerAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    POWER_ACTION_UNSPECIFIED: _PowerAction.ValueType  # 0
+    """Not set, which is refused."""
+    POWER_ACTION_ON: _PowerAction.ValueType  # 1
+    """Switch on."""
+    POWER_ACTION_OFF: _PowerAction.ValueType  # 2
+    """Cut the power."""
+    POWER_ACTION_SOFT_OFF: _PowerAction.ValueType  # 3
+    """Press the power button, so that the system shuts down."""
+    POWER_ACTION_CYCLE: _PowerAction.ValueType  # 4
+    """Cut the power if it is on, and switch on."""
+
+class PowerAction(_PowerAction, metaclass=_PowerActionEnumTypeWrapper):
+    """What `bmc.power` does."""
+
+POWER_ACTION_UNSPECIFIED: PowerAction.ValueType  # 0
+"""Not set, which is refused."""
+POWER_ACTION_ON: PowerAction.ValueType  # 1
+"""Switch on."""
+POWER_ACTION_OFF: PowerAction.ValueType  # 2
+"""Cut the power."""
+POWER_ACTION_SOFT_OFF: PowerAction.ValueType  # 3
+"""Press the power button, so that the system shuts down."""
+POWER_ACTION_CYCLE: PowerAction.ValueType  # 4
+"""Cut the power if it is on, and switch on."""
+Global___PowerAction: _TypeAlias = PowerAction  # noqa: Y015
 
 @_typing.final
 class SiteSpec(_message.Message):
@@ -313,3 +347,447 @@ class DiscoveryAssertion(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiscoveryAssertion: _TypeAlias = DiscoveryAssertion  # noqa: Y015
+
+@_typing.final
+class BmcTarget(_message.Message):
+    """A machine's BMC, and how to be sure of it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PASSWORD_REF_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_SHA256_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
+    NEXT_PASSWORD_REF_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """`redfish+https://HOST[:PORT]` or `ipmi://HOST[:PORT]`."""
+    user: _builtins.str
+    """The account."""
+    password_ref: _builtins.str
+    """The reference of its password."""
+    certificate_sha256: _builtins.bytes
+    """SHA-256 of the BMC's certificate, as DER; empty: any is taken, and the result names it."""
+    next_password_ref: _builtins.str
+    """The reference of the password that a rotation may have set; empty: none is open."""
+    @_builtins.property
+    def machine(self) -> _commands_pb2.MachineGuard:
+        """All that is known of the machine. The BMC must name some of it."""
+
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        user: _builtins.str = ...,
+        password_ref: _builtins.str = ...,
+        certificate_sha256: _builtins.bytes = ...,
+        machine: _commands_pb2.MachineGuard | None = ...,
+        next_password_ref: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_sha256", b"certificate_sha256", "machine", b"machine", "next_password_ref", b"next_password_ref", "password_ref", b"password_ref", "url", b"url", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcTarget: _TypeAlias = BmcTarget  # noqa: Y015
+
+@_typing.final
+class BmcContact(_message.Message):
+    """What a command has learned of a BMC. A failed command has it too, as far as it came."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATE_SHA256_FIELD_NUMBER: _builtins.int
+    PASSWORD_REFERENCE_FIELD_NUMBER: _builtins.int
+    POWER_FIELD_NUMBER: _builtins.int
+    RECOGNIZED_BY_FIELD_NUMBER: _builtins.int
+    SECURE_BOOT_FIELD_NUMBER: _builtins.int
+    certificate_sha256: _builtins.bytes
+    """SHA-256 of the certificate that it showed; empty: IPMI."""
+    password_reference: _builtins.str
+    """The reference of the password that logged in; empty: none did."""
+    power: _builtins.str
+    """`on` or `off`, as it was read last; empty: not read."""
+    recognized_by: _builtins.str
+    """What it named of the machine: `uuid`, `serial` or `mac`; empty: there was nothing to compare."""
+    secure_boot: _builtins.bool
+    """Whether it reports Secure Boot as on."""
+    def __init__(
+        self,
+        *,
+        certificate_sha256: _builtins.bytes = ...,
+        password_reference: _builtins.str = ...,
+        power: _builtins.str = ...,
+        recognized_by: _builtins.str = ...,
+        secure_boot: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_sha256", b"certificate_sha256", "password_reference", b"password_reference", "power", b"power", "recognized_by", b"recognized_by", "secure_boot", b"secure_boot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcContact: _TypeAlias = BmcContact  # noqa: Y015
+
+@_typing.final
+class BmcStatusPayload(_message.Message):
+    """Payload of `bmc.status`: read whether the machine is on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BMC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def bmc(self) -> Global___BmcTarget:
+        """The BMC."""
+
+    def __init__(
+        self,
+        *,
+        bmc: Global___BmcTarget | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcStatusPayload: _TypeAlias = BmcStatusPayload  # noqa: Y015
+
+@_typing.final
+class BmcStatusResult(_message.Message):
+    """Result of `bmc.status`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTACT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def contact(self) -> Global___BmcContact:
+        """What was learned."""
+
+    def __init__(
+        self,
+        *,
+        contact: Global___BmcContact | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcStatusResult: _TypeAlias = BmcStatusResult  # noqa: Y015
+
+@_typing.final
+class BmcPowerPayload(_message.Message):
+    """Payload of `bmc.power`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BMC_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    NETWORK_BOOT_FIELD_NUMBER: _builtins.int
+    BIOS_FIELD_NUMBER: _builtins.int
+    action: Global___PowerAction.ValueType
+    """What to do."""
+    network_boot: _builtins.bool
+    """With POWER_ACTION_CYCLE: boot from the network once."""
+    bios: _builtins.bool
+    """True if the machine was inspected under BIOS. IPMI's override must say which firmware is meant."""
+    @_builtins.property
+    def bmc(self) -> Global___BmcTarget:
+        """The BMC."""
+
+    def __init__(
+        self,
+        *,
+        bmc: Global___BmcTarget | None = ...,
+        action: Global___PowerAction.ValueType = ...,
+        network_boot: _builtins.bool = ...,
+        bios: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "bios", b"bios", "bmc", b"bmc", "network_boot", b"network_boot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcPowerPayload: _TypeAlias = BmcPowerPayload  # noqa: Y015
+
+@_typing.final
+class BmcPowerResult(_message.Message):
+    """Result of `bmc.power`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTACT_FIELD_NUMBER: _builtins.int
+    POWER_BEFORE_FIELD_NUMBER: _builtins.int
+    power_before: _builtins.str
+    """`on` or `off`, before the command."""
+    @_builtins.property
+    def contact(self) -> Global___BmcContact:
+        """What was learned."""
+
+    def __init__(
+        self,
+        *,
+        contact: Global___BmcContact | None = ...,
+        power_before: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact", "power_before", b"power_before"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcPowerResult: _TypeAlias = BmcPowerResult  # noqa: Y015
+
+@_typing.final
+class BootCleanUpPayload(_message.Message):
+    """Payload of `boot.cleanUp`: take the boot override back."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BMC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def bmc(self) -> Global___BmcTarget:
+        """The BMC."""
+
+    def __init__(
+        self,
+        *,
+        bmc: Global___BmcTarget | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BootCleanUpPayload: _TypeAlias = BootCleanUpPayload  # noqa: Y015
+
+@_typing.final
+class BootCleanUpResult(_message.Message):
+    """Result of `boot.cleanUp`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTACT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def contact(self) -> Global___BmcContact:
+        """What was learned."""
+
+    def __init__(
+        self,
+        *,
+        contact: Global___BmcContact | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BootCleanUpResult: _TypeAlias = BootCleanUpResult  # noqa: Y015
+
+@_typing.final
+class BmcRotatePayload(_message.Message):
+    """Payload of `bmc.rotate`: give the account the password of `next_password_ref`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BMC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def bmc(self) -> Global___BmcTarget:
+        """The BMC."""
+
+    def __init__(
+        self,
+        *,
+        bmc: Global___BmcTarget | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcRotatePayload: _TypeAlias = BmcRotatePayload  # noqa: Y015
+
+@_typing.final
+class BmcRotateResult(_message.Message):
+    """Result of `bmc.rotate`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTACT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def contact(self) -> Global___BmcContact:
+        """What was learned, by logging in afterwards."""
+
+    def __init__(
+        self,
+        *,
+        contact: Global___BmcContact | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcRotateResult: _TypeAlias = BmcRotateResult  # noqa: Y015
+
+@_typing.final
+class BmcConsolePayload(_message.Message):
+    """Payload of `bmc.console`: show the serial console as live output, until the command is cancelled or nearly timed out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BMC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def bmc(self) -> Global___BmcTarget:
+        """The BMC."""
+
+    def __init__(
+        self,
+        *,
+        bmc: Global___BmcTarget | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcConsolePayload: _TypeAlias = BmcConsolePayload  # noqa: Y015
+
+@_typing.final
+class BmcConsoleResult(_message.Message):
+    """Result of `bmc.console`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTACT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def contact(self) -> Global___BmcContact:
+        """What was learned."""
+
+    def __init__(
+        self,
+        *,
+        contact: Global___BmcContact | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contact", b"contact"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BmcConsoleResult: _TypeAlias = BmcConsoleResult  # noqa: Y015
+
+@_typing.final
+class SiteHttpProxyPayload(_message.Message):
+    """Payload of `site.httpProxy`: send one request to a switch or a PDU that the agent's `[http_proxy] allow` lists."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_SHA256_FIELD_NUMBER: _builtins.int
+    method: _builtins.str
+    """For example `POST`; empty: `GET`."""
+    url: _builtins.str
+    """The address, with `http` or `https`."""
+    body: _builtins.str
+    """Its body."""
+    certificate_sha256: _builtins.str
+    """SHA-256 of the device's certificate in hexadecimal, if it has signed it itself; empty: the host's CAs must know it."""
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___HttpHeader]:
+        """Its headers."""
+
+    def __init__(
+        self,
+        *,
+        method: _builtins.str = ...,
+        url: _builtins.str = ...,
+        headers: _abc.Iterable[Global___HttpHeader] | None = ...,
+        body: _builtins.str = ...,
+        certificate_sha256: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "certificate_sha256", b"certificate_sha256", "headers", b"headers", "method", b"method", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SiteHttpProxyPayload: _TypeAlias = SiteHttpProxyPayload  # noqa: Y015
+
+@_typing.final
+class HttpHeader(_message.Message):
+    """One header of a request or an answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    VALUE_REF_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    value: _builtins.str
+    """Its value; not a secret."""
+    value_ref: _builtins.str
+    """The reference of a secret that is its value; empty: `value` is."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        value_ref: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value", "value_ref", b"value_ref"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HttpHeader: _TypeAlias = HttpHeader  # noqa: Y015
+
+@_typing.final
+class SiteHttpProxyResult(_message.Message):
+    """Result of `site.httpProxy`. A command that failed with `http-status` has it too."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
+    status: _builtins.int
+    """The answer's status. A redirect is not followed."""
+    body: _builtins.str
+    """The first 256 KiB of its body, as text."""
+    truncated: _builtins.bool
+    """True if there was more."""
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___HttpHeader]:
+        """The answer's headers."""
+
+    def __init__(
+        self,
+        *,
+        status: _builtins.int = ...,
+        headers: _abc.Iterable[Global___HttpHeader] | None = ...,
+        body: _builtins.str = ...,
+        truncated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "headers", b"headers", "status", b"status", "truncated", b"truncated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SiteHttpProxyResult: _TypeAlias = SiteHttpProxyResult  # noqa: Y015

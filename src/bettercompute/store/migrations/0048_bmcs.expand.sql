@@ -1,0 +1,13 @@
+-- What is known of each machine's BMC, and the customers who rent machines.
+ALTER TABLE machines
+  -- SHA-256 of the certificate that the BMC showed first. Empty: none is pinned.
+  ADD COLUMN bmc_certificate_sha256 bytea NOT NULL DEFAULT '',
+  -- A reference to the password that a rotation may have set. Empty: none is open.
+  ADD COLUMN bmc_next_password_ref text COLLATE "C" NOT NULL DEFAULT '',
+  -- `on` or `off`, as the BMC said at power_at. Empty: it was never asked.
+  ADD COLUMN power text COLLATE "C" NOT NULL DEFAULT '',
+  ADD COLUMN power_at timestamptz,
+  -- The customer whose data its disks may hold. It stays until all of them are wiped.
+  ADD COLUMN tenant text COLLATE "C" NOT NULL DEFAULT '';
+
+ALTER TABLE erasures ADD COLUMN tenant text COLLATE "C" NOT NULL DEFAULT '';
