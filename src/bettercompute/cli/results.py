@@ -146,6 +146,12 @@ def _dcgm(result: Result) -> str:
     return "; ".join(counts)
 
 
+def _http(result: Result) -> str:
+    body = str(result.get("body", ""))
+    cut = "... (--json has the rest)" if len(body) > OUTPUT_CHARACTERS_MAX else ""
+    return f"status {result.get('status', '?')}" + (f": {body[:OUTPUT_CHARACTERS_MAX]}{cut}" if body else "")
+
+
 def _script(result: Result) -> str:
     """Return the exit code, and the last line of what the program wrote."""
     written = base64.b64decode((result.get("stdout") or result.get("stderr") or {}).get("data", ""))
@@ -169,6 +175,7 @@ _FORMATTERS: Final[Mapping[str, Callable[[Result], str]]] = {
     "daemon.downgrade": _upgrade,
     "diag.nvml": _gpus,
     "diag.dcgm": _dcgm,
+    "site.httpProxy": _http,
     "script.run": _script,
     "script.root": _script,
     "driver.invoke": _driver,

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from bettercompute.daemon.access import LOCAL_TCP, OPS, AccessSettings, parse_tcp_rule
 from bettercompute.daemon.boot_settings import HTTP_PORT, BootNetwork, BootSettings, parse_networks
 from bettercompute.daemon.device_settings import DevicesSettings
+from bettercompute.daemon.http_proxy_settings import HttpProxySettings, is_entry
 from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, FILES, LIBVIRT_KVM, NO_RUNTIME, InstancesSettings
 from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
 from bettercompute.daemon.inventory.facts import DEFAULT_PROGRAM_TIMEOUT_MS, MAX_PROGRAM_TIMEOUT_MS, FactSettings
@@ -122,6 +123,7 @@ class DaemonConfig:
     instances: InstancesSettings = field(default_factory=InstancesSettings)
     devices: DevicesSettings = field(default_factory=DevicesSettings)
     boot: BootSettings = field(default_factory=BootSettings)
+    http_proxy: HttpProxySettings = field(default_factory=HttpProxySettings)
 
 
 def load(path: Path) -> DaemonConfig:
@@ -236,6 +238,12 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             listen=reader.ipv4_address("boot.listen", example=f"10.0.7.1:{HTTP_PORT}"),
             cache_dir=reader.path("boot.cache_dir"),
             networks=reader.boot_networks("boot.networks"),
+        ),
+        http_proxy=HttpProxySettings(
+            allow=reader.texts(
+                "http_proxy.allow", 'a list of hosts and networks, as in ["sw1:443", "10.0.9.0/24"]', is_entry
+            ),
+            ca_file=reader.path("http_proxy.ca_file"),
         ),
     )
     reader.refuse_unknown()

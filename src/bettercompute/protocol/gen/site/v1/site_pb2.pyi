@@ -696,15 +696,12 @@ class SiteHttpProxyPayload(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_SHA256_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """For example `POST`; empty: `GET`."""
     url: _builtins.str
     """The address, with `http` or `https`."""
     body: _builtins.str
     """Its body."""
-    certificate_sha256: _builtins.str
-    """SHA-256 of the device's certificate in hexadecimal, if it has signed it itself; empty: the host's CAs must know it."""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___HttpHeader]:
         """Its headers."""
@@ -716,11 +713,10 @@ class SiteHttpProxyPayload(_message.Message):
         url: _builtins.str = ...,
         headers: _abc.Iterable[Global___HttpHeader] | None = ...,
         body: _builtins.str = ...,
-        certificate_sha256: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "certificate_sha256", b"certificate_sha256", "headers", b"headers", "method", b"method", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "headers", b"headers", "method", b"method", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

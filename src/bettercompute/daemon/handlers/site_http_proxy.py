@@ -1,0 +1,114 @@
+"""`site.httpProxy`: send one request to a switch or a PDU that only the site agent can reach.
+
+The host's configuration lists what may be reached. No redirect is followed, so a secret header goes nowhere else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+from bettercompute.daemon.handlers import Handler, HandlerCancelled, HandlerContext, HandlerFailed
+from bettercompute.daemon.handlers._upload import URL_MAX_CHARS, Target, checked_headers, request
+from bettercompute.daemon.tasks import run_with_background
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS, encode_result
+from bettercompute.text.quoting import shown
+from bettercompute.text.secret_mask import SecretMask
+
+__all__ = ["HANDLER"]
+
+_METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE")
+_PORTS: Final = {"http": 80, "https": 443}
+_BODY_BYTES_MAX: Final = 256 << 10
+_FIRST_ERROR_STATUS: Final = 400
+_CURE: Final = "put its certificate or its authority into `ca_file` under [http_proxy]"
+# Viewers read results, and these headers would give them a session on the device.
+_WITHHELD: Final = frozenset({"set-cookie", "x-auth-token"})
+
+
+class _HttpProxy:
+    kind = "site.httpProxy"
+
+    async def run(self, context: HandlerContext) -> bytes:
+        async def until_cancelled() -> None:
+            await context.cancelled.wait()
+            raise HandlerCancelled
+
+        result = await run_with_background(_exchange(context), until_cancelled())
+        encoded = encode_result(KINDS[self.kind], result)
+        if result.status >= _FIRST_ERROR_STATUS:
+            raise HandlerFailed("http-status", f"the device answered with status {result.status}", result=encoded)
+        return encoded
+
+
+async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResult:
+    payload, settings = context.payload, context.config.value.http_proxy
+    assert isinstance(payload, messages.site.SiteHttpProxyPayload), "the kind table names the payload"
+    method = payload.method.upper() or "GET"
+    if method not in _METHODS:
+        raise HandlerFailed("bad-request", f"the method is {shown(payload.method)}: use one of {', '.join(_METHODS)}")
+    scheme, host, port = _origin(payload.url)
+    if not settings.allows(host, port):
+        raise HandlerFailed(
+            "host-not-allowed", f"{host}, port {port}, is not in `allow` under [http_proxy] on this agent"
+        )
+    secrets = {each.value_ref: await context.secret(each.value_ref) for each in payload.headers if each.value_ref}
+    given = [
+        (each.name, secrets[each.value_ref].decode("latin-1").strip() if each.value_ref else each.value)
+        for each in payload.headers
+    ]
+    try:
+        # A compressed answer could grow beyond the limit, and hide a secret from the mask.
+        headers = {**checked_headers(given), "accept-encoding": "identity"}
+    except HandlerFailed as failure:
+        raise HandlerFailed("bad-request", failure.message.replace("upload_", "").replace("upload ", "")) from None
+    url = urlsplit(payload.url)
+    path = (url.path or "/") + (f"?{url.query}" if url.query else "")
+    target = Target(
+        scheme=scheme, host=host, port=port, authority=url.netloc, path=path, addresses=(host,), headers=headers
+    )
+    body = b""
+    try:
+        async with request(
+            method, target, payload.body.encode() or None, ca_file=settings.ca_file, cure=_CURE, transfer="request to"
+        ) as answer:
+            mask = SecretMask(secrets.values())
+            async for piece in answer.aiter_raw():
+                body += mask.feed(piece)
+                if len(body) > _BODY_BYTES_MAX:
+                    break
+            else:
+                body += mask.finish()
+    except HandlerFailed as failure:
+        raise HandlerFailed("request-failed", _masked(failure.message.encode(), [*secrets.values()])) from None
+    return messages.site.SiteHttpProxyResult(
+        status=answer.status_code,
+        headers=[
+            messages.site.HttpHeader(name=name, value=_masked(value.encode(), [*secrets.values()]))
+            for name, value in answer.headers.multi_items()
+            if name not in _WITHHELD
+        ],
+        body=body[:_BODY_BYTES_MAX].decode(errors="replace"),
+        truncated=len(body) > _BODY_BYTES_MAX,
+    )
+
+
+def _origin(text: str) -> tuple[str, str, int]:
+    try:
+        url = urlsplit(text)
+        is_plain = len(text) <= URL_MAX_CHARS and text.isascii() and text.isprintable() and " " not in text
+        if is_plain and url.scheme in _PORTS and url.hostname and "@" not in url.netloc:
+            return url.scheme, url.hostname, url.port or _PORTS[url.scheme]
+    except ValueError:
+        pass
+    raise HandlerFailed("bad-request", "`url` must be like https://HOST/PATH, in ASCII and without a login")
+
+
+def _masked(text: bytes, secrets: Sequence[bytes]) -> str:
+    mask = SecretMask(secrets)
+    return (mask.feed(text) + mask.finish()).decode(errors="replace")
+
+
+HANDLER: Handler = _HttpProxy()
