@@ -30,7 +30,9 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     dialog.get_by_label("List").fill(f"name\tmac\nu1.rack7\t{machine['mac']}\nu2\t5.254E+11\n")
     expect(dialog).to_contain_text("line 3: ")
     expect(button(dialog, "Add")).to_be_disabled()
-    submit(page, "Add", {"List": f"name\tmac\tlabel.rack\tvar.note\nu1.rack7\t{machine['mac']}\t7\t{MARKUP}\n"})
+    row = machine | {"name": "u1.rack7", "label.rack": "7", "var.note": MARKUP}
+    row = {title: value for title, value in row.items() if isinstance(value, str)}
+    submit(page, "Add", {"List": "\n".join(map("\t".join, (row.keys(), row.values())))})
 
     button(page, "Inspect…").click()
     submit(page, "Inspect 1 machine")
@@ -41,6 +43,12 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     racks.get_by_role("link").click()
     page.reload()
     expect(page.get_by_role("main")).to_contain_text(MARKUP)
+    button(page, "Power…").click()
+    dialog.get_by_label("What to do").select_option("off")
+    submit(page, "Send", {"Type u1.rack7 to confirm": "u1.rack7"})
+    expect(dialog).to_contain_text("The machine is off.")
+    button(dialog, "Close").click()
+
     button(page, "Deploy…").click()
     expect(dialog).to_contain_text("which-disk")
     dialog.get_by_label("Disks").select_option("smallest")
@@ -48,7 +56,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     expect(button(dialog, "Deploy 1 machine")).to_be_disabled()
     assert_accessible(page)
     submit(page, "Deploy 1 machine", {"Type u1.rack7 to confirm": "u1.rack7"})
-    expect(racks.get_by_role("link")).to_contain_text("connected")
+    expect(racks.get_by_role("link")).to_contain_text("deployed")
 
     show(page, "machines")
     expect(headline(page)).to_have_text("1 of 1 machine is deployed")

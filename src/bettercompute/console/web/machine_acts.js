@@ -36,7 +36,7 @@ export function workflowButtons(machines) {
 
 class WorkflowForm {
   /** @type {Record<string, any>} */
-  values = { disk: "", serials: "", level: "clear", wipe: "", at_once: "10", typed: "" };
+  values = { disk: "", serials: "", level: "clear", wipe: "", at_once: "10", tenant: "", typed: "" };
   /** @type {Preview<{machines: Planned[], image: {sha256: string} | null, approvals_required: number}>} */
   #plan = new Preview(() => this.#question(), async (body) => {
     const plan = await ask(PATH, { method: "POST", body: { ...body, interrupt: true, dry_run: true } });
@@ -56,7 +56,9 @@ class WorkflowForm {
     this.count = machines.length;
     this.names = machines.map(({ name }) => name).sort(compareNames).slice(0, MACHINES_MAX);
     this.inUse = new Set(
-      machines.filter((one) => one.state === "deployed" || one.node_state === "connected").map(({ name }) => name),
+      machines.filter((one) => one.tenant || one.state === "deployed" || one.node_state === "connected").map((
+        { name },
+      ) => name),
     );
     this.ticked = new Set(this.names.filter((name) => !this.inUse.has(name)));
   }
@@ -102,6 +104,7 @@ class WorkflowForm {
       ...seedOf(values),
       disks,
       image: values.image,
+      ...values.tenant.trim() && { tenant: values.tenant.trim(), with_bcd: Boolean(values.with_bcd) },
       wipe: values.wipe || null,
       network_config: values.network_config ?? "",
       start: values.kexec ? "kexec" : "firmware",
@@ -125,11 +128,12 @@ class WorkflowForm {
     const { action, machines, disks = [], ssh_keys = [], stay, start, ...body } = this.#question();
     const line = shellLine([
       ...["better-compute", "machines", action, ...machines],
-      ...["image", "wipe", "level", "max_concurrency"].flatMap((name) =>
+      ...["image", "tenant", "wipe", "level", "max_concurrency"].flatMap((name) =>
         body[name] ? [`--${name.replace("_", "-")}`, body[name]] : []
       ),
       ...disks.flatMap((/** @type {string} */ disk) => ["--disk", disk]),
       ...ssh_keys.flatMap((/** @type {string} */ key) => ["--ssh-key", key]),
+      ...body.with_bcd ? ["--with-bcd"] : [],
       ...stay ? ["--stay"] : [],
       ...start === "kexec" ? ["--start", start] : [],
       ...this.#interrupts ? ["--interrupt"] : [],
@@ -207,6 +211,8 @@ class WorkflowForm {
     return [
       fields(this.#imageChoice(), disks, atOnce),
       serials,
+      field("Tenant", values, "tenant", { placeholder: "a customer; or none, for a node of your own" }),
+      values.tenant.trim() !== "" && checkbox("With bcd, which gets no secrets there", values, "with_bcd"),
       keysField(values, "ssh-ed25519 AAAA…, one on each line"),
       fold(
         "User data, network and wiping",

@@ -6,6 +6,7 @@ import { h } from "./dom.js";
 import { go, offer } from "./frame.js";
 import { facts, mark, missing, nodeLink, pages, quiet, section, table, time, top, withCode } from "./lists.js";
 import { workflowButtons } from "./machine_acts.js";
+import { powerDialog, powerView } from "./machine_power.js";
 import { ACTIONS, ADMIN, isBusy, OPERATOR, standing } from "./machines.js";
 import { shellLine } from "./run_request.js";
 import { counted, labelled, size } from "./words.js";
@@ -32,6 +33,7 @@ export function machinePage(name) {
   return [
     top(
       [mark(state), h("b", null, name), ` ${state}`, image && ` with ${image}`, in_ramdisk && ", in the ramdisk"],
+      machine.bmc && offer("Power…", OPERATOR, () => powerDialog(machine)),
       workflowButtons([machine]),
       isBusy(machine)
         ? ["", "prepare", "boot"].includes(machine.step) && offer("Cancel…", OPERATOR, () => cancelDialog(name))
@@ -95,6 +97,8 @@ function overview(one) {
       node: one.node_state && [nodeLink(one.name), `, ${one.node_state}`],
       ramdisk: one.in_ramdisk && nodeLink(one.ramdisk_node),
       BMC: one.bmc && one.bmc + (one.bmc_user && ` as ${one.bmc_user}`),
+      power: powerView(one),
+      tenant: one.tenant,
       labels: labelled(one.labels),
       variables: labelled(one.variables),
       added: [time(one.created_at), ` by ${one.created_by}`],
@@ -137,6 +141,7 @@ const erasures = (path) =>
           level: ({ level }) => level,
           disks: ({ disks }) =>
             disks.map((/** @type {any} */ one) => h("div", null, `${one.serial || one.wwn} by ${one.method}`)),
+          tenant: ({ tenant }) => tenant,
           "asked by": ({ asked_by }) => asked_by,
           signature: ({ verified }) => verified ? "verified" : h("span", { class: "alarm" }, "does not verify"),
         }),

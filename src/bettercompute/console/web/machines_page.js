@@ -7,6 +7,7 @@ import { findBox, mark, marked, missing, opened, quiet, table as plainTable, tim
 import { LongTable } from "./long_table.js";
 import { workflowButtons } from "./machine_acts.js";
 import { addDialog, importDialog } from "./machine_adding.js";
+import { powerView } from "./machine_power.js";
 import { ACTIONS, ADMIN, compareNames, hasFailed, isBusy, machines, standing } from "./machines.js";
 import { rackFill } from "./rack_fill.js";
 import { meets, parse } from "./selector.js";
@@ -43,7 +44,9 @@ function find(text) {
     return meets(asNode, { requirements, words: [] }) &&
       words.every((word) =>
         meets(asNode, { requirements: [], words: [word] }) ||
-        [one.mac, one.serial.toLowerCase(), one.state, one.image].some((fact) => fact.includes(word))
+        [one.mac, one.serial.toLowerCase(), one.state, one.image, one.tenant?.toLowerCase() ?? ""].some((fact) =>
+          fact.includes(word)
+        )
       );
   });
 }
@@ -111,6 +114,8 @@ const COLUMNS = {
     [mark(one.workflow.state), `${one.workflow.type}: ${standing(one.workflow, one.boot_step)}`],
   node: ({ name, node_state, in_ramdisk }) =>
     in_ramdisk ? "in the ramdisk" : node_state && h("a", { href: `/console/nodes/${name}` }, marked(node_state)),
+  tenant: ({ tenant }) => tenant,
+  power: powerView,
   image: ({ image }) => image,
   "hardware address": ({ mac }) => h("code", null, mac),
   site: ({ site }) => site,
@@ -122,7 +127,7 @@ const table = new LongTable({
   items: machines.items,
   usual: (a, b) => Number(hasFailed(b)) - Number(hasFailed(a)) || compareNames(a.name, b.name),
   sortText: (one, column) =>
-    ({ node: one.node_state ?? "", "hardware address": one.mac })[column] ?? /** @type {any} */ (one)[column],
+    ({ node: one.node_state ?? "", "hardware address": one.mac })[column] ?? /** @type {any} */ (one)[column] ?? "",
 });
 
 /** @param {Machine[]} found @param {string} text what they were found by */
