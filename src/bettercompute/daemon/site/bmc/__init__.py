@@ -1,0 +1,1 @@
+"""The site agent's clients of BMCs, and the rules that hold for both protocols."""

@@ -1,0 +1,83 @@
+"""What the agent needs of a BMC, whichever protocol it speaks. One object serves one command, one call at a time.
+
+A client only translates. Waiting for a power state, reading a setting back and choosing the password are done above
+it, in `control.py`. Every method raises `HandlerFailed`, and gives up on a silent BMC within `SILENCE_S`.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, Protocol
+
+from bettercompute.metal.bmc_identity import BmcIdentity
+
+__all__ = ["AUTH", "BAD_ANSWER", "BUSY", "REFUSED", "SILENCE_S", "UNREACHABLE", "Bmc", "Switch"]
+
+SILENCE_S: Final = 15.0
+
+AUTH: Final = "bmc-auth"
+"""The login was refused. A client never repeats it, because three wrong ones may lock the account."""
+UNREACHABLE: Final = "bmc-unreachable"
+BAD_ANSWER: Final = "bmc-bad-answer"
+REFUSED: Final = "bmc-refused"
+"""The BMC has understood, and will not do it."""
+BUSY: Final = "bmc-busy"
+"""The BMC will not do it now, as during the machine's self-test. The caller tries again for a while."""
+
+
+class Switch(enum.Enum):
+    """What a BMC can do to the power."""
+
+    ON = "on"
+    OFF = "off"
+    SOFT_OFF = "soft-off"
+
+
+class Bmc(Protocol):
+    """One account of one BMC."""
+
+    @property
+    def certificate_sha256(self) -> bytes:
+        """The digest of the certificate that it has shown; empty before that, and with IPMI."""
+        ...
+
+    @property
+    def secure_boot(self) -> bool:
+        """Whether it has reported Secure Boot as on. A client may find out only in `set_network_boot`."""
+        ...
+
+    async def log_in(self, password: bytes) -> None:
+        """Try a password exactly once, and use it from now on. This is the first call, and may come again."""
+        ...
+
+    async def identity(self) -> BmcIdentity:
+        """Return what it says of its machine, without hardware addresses if those take more requests."""
+        ...
+
+    async def mac_addresses(self) -> tuple[str, ...]:
+        """Return the hardware addresses of its machine. It is asked only if UUID and serial do not match."""
+        ...
+
+    async def is_on(self) -> bool:
+        """Read the power state. A machine that is still powering off is on."""
+        ...
+
+    async def switch(self, to: Switch) -> None:
+        """Ask for a change of power, and return without waiting for it."""
+        ...
+
+    async def set_network_boot(self, *, bios: bool) -> None:
+        """Ask that the next boot, and only that, is from the network."""
+        ...
+
+    async def boots_from_network(self) -> bool:
+        """Read whether an override for the network is set."""
+        ...
+
+    async def clear_boot_override(self) -> None:
+        """Ask that the next boot follows the boot order."""
+        ...
+
+    async def set_password(self, password: bytes) -> None:
+        """Change the account's password. The caller logs in again afterwards."""
+        ...

@@ -1,0 +1,56 @@
+"""The address of a BMC. Each has one spelling, so that two machines cannot have the same BMC unnoticed."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from ipaddress import IPv6Address
+from typing import Final
+
+from bettercompute.protocol.addresses import PORT_MAX, authority_of, is_host, plain_host
+from bettercompute.text.quoting import shown
+
+__all__ = ["IPMI", "REDFISH", "BmcAddress", "parse"]
+
+REDFISH: Final = "redfish+https"
+IPMI: Final = "ipmi"
+_PORTS: Final = {REDFISH: 443, IPMI: 623}
+# Suppliers' lists give the address of the BMC's web page.
+_PROTOCOLS: Final = {"": REDFISH, "https": REDFISH, "redfish": REDFISH, REDFISH: REDFISH, IPMI: IPMI}
+_ADDRESS: Final = re.compile(
+    r"(?:(?P<scheme>[a-z+]+)://)?"
+    r"(?:\[(?P<ipv6>[0-9a-f.]*:[0-9a-f:.]+)\]|(?P<host>[a-z0-9._-]+))(?::(?P<port>[0-9]{1,5}))?"
+    r"(?:/redfish/v1)?/?"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class BmcAddress:
+    """Where a BMC listens. An IPv6 address has no brackets."""
+
+    protocol: str
+    host: str
+    port: int
+
+    @property
+    def url(self) -> str:
+        """The one spelling, which leaves the protocol's usual port out."""
+        return f"{self.protocol}://{authority_of(self.host, self.port).removesuffix(f':{_PORTS[self.protocol]}')}"
+
+
+def parse(text: str) -> BmcAddress:
+    """Read an address; a bare host means Redfish. Raises ValueError with a sentence for the user."""
+    plain = text.strip().lower() if text.isascii() else ""
+    parts = _ADDRESS.fullmatch(f"[{plain}]" if ":" in plain and is_host(plain) else plain)
+    if parts and (protocol := _PROTOCOLS.get(parts["scheme"] or "")) and is_host(parts["ipv6"] or parts["host"]):
+        port = int(parts["port"] or _PORTS[protocol])
+        if 1 <= port <= PORT_MAX:
+            return BmcAddress(protocol, _ip(parts["ipv6"]) if parts["ipv6"] else plain_host(parts["host"]), port)
+    # What stands before an @ may be a password.
+    named = "an address with a login" if "@" in text else shown(text)
+    raise ValueError(f"{named} is no address of a BMC: write HOST, {REDFISH}://HOST[:PORT] or {IPMI}://HOST[:PORT]")
+
+
+def _ip(text: str) -> str:
+    address = IPv6Address(text)
+    return str(address.ipv4_mapped or address)

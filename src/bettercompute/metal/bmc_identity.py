@@ -1,0 +1,83 @@
+"""Whether a BMC is a machine's, judged by what it says of its host. A mistyped address must switch nothing off."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+from uuid import UUID
+
+from bettercompute.protocol import messages
+from bettercompute.text.quoting import shown
+
+__all__ = ["BmcIdentity", "WrongMachine", "recognize"]
+
+# Firmware that nobody has filled in gives the same values to every machine, so they identify none.
+_AMI_UUID: Final = UUID("03000200-0400-0500-0006-000700080009")
+_PLACEHOLDER_UUIDS: Final = frozenset({bytes(16), b"\xff" * 16, _AMI_UUID.bytes, _AMI_UUID.bytes_le})
+_PLACEHOLDER_SERIAL: Final = re.compile(
+    r"(.)\1*|0?123456789?0?|0123456789abcdef|na|none|null|empty|unknown|invalid|default(string)?|tobefilled.*"
+    r"|not(specified|available|applicable|provided|set)|(system|chassis|product)?serial(number)?|sku(number)?"
+)
+
+
+class WrongMachine(Exception):
+    """The BMC is another machine's. The text says how the two differ."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BmcIdentity:
+    """What a BMC says of its host, in any spelling. Empty values and placeholders may be among them."""
+
+    uuids: tuple[str, ...] = ()
+    serials: tuple[str, ...] = ()
+    aliases: tuple[str, ...] = ()
+    """Values that may be the serial or something else, such as `SKU`. One that differs proves nothing."""
+    mac_addresses: tuple[str, ...] = ()
+
+
+def recognize(machine: messages.MachineGuard, said: BmcIdentity) -> str:
+    """Return `uuid`, `serial` or `mac`, or "" if there is nothing to compare. Raises `WrongMachine`.
+
+    A hardware address counts even if the serial differs, because a supplier's list may have another of the machine's
+    serials. BMCs omit some network cards, so a missing address proves nothing.
+    """
+    uuids, their_uuids = _uuids([machine.uuid]), _uuids(said.uuids)
+    serials, their_serials = _serials([machine.serial]), _serials(said.serials)
+    if uuids & their_uuids:
+        return "uuid"
+    if serials & (their_serials | _serials(said.aliases)):
+        return "serial"
+    if _mac_addresses(machine.mac_addresses) & _mac_addresses(said.mac_addresses):
+        return "mac"
+    if serials and their_serials:
+        theirs = next(serial for serial in said.serials if _serials([serial]))
+        raise WrongMachine(f"its machine has the serial {shown(theirs)}, and this one has {shown(machine.serial)}")
+    if uuids and their_uuids:
+        theirs = next(uuid for uuid in said.uuids if _uuids([uuid]))
+        raise WrongMachine(f"its machine has the UUID {shown(theirs)}, and this one has {shown(machine.uuid)}")
+    return ""
+
+
+def _uuids(texts: Iterable[str]) -> set[bytes]:
+    """Return each in every byte order: firmware swaps the first three fields, and IPMI reverses the whole."""
+    orders: set[bytes] = set()
+    for text in texts:
+        try:
+            uuid = UUID(text.strip())
+        except ValueError:
+            continue
+        spellings = {uuid.bytes, uuid.bytes_le, uuid.bytes[::-1], uuid.bytes_le[::-1]}
+        if spellings.isdisjoint(_PLACEHOLDER_UUIDS):
+            orders |= spellings
+    return orders
+
+
+def _serials(texts: Iterable[str]) -> set[str]:
+    plain = {text.strip().lower(): re.sub(r"[\W_]", "", text.lower()) for text in texts}
+    return {serial for serial, letters in plain.items() if letters and not _PLACEHOLDER_SERIAL.fullmatch(letters)}
+
+
+def _mac_addresses(texts: Iterable[str]) -> set[str]:
+    return {re.sub(r"[\s:.-]", "", text.lower()) for text in texts} - {"", "0" * 12, "f" * 12}
