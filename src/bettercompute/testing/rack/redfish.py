@@ -1,0 +1,249 @@
+"""What a pretend BMC answers. It plays a tree, of its own or recorded from a real BMC, and obeys writes to it."""
+
+from __future__ import annotations
+
+import copy
+import json
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Any, Final
+
+from bettercompute.testing.rack.redfish_trees import ROOT, Tree
+
+__all__ = ["CUT_OFF", "HTML", "HUGE", "Answer", "Quirks", "Redfish", "Request", "redirect"]
+
+_RESET: Final = "#ComputerSystem.Reset"
+_ENABLED: Final = "BootSourceOverrideEnabled"
+_TARGET: Final = "BootSourceOverrideTarget"
+_ETAG: Final = "@odata.etag"
+# The states that each reset type goes through.
+_POWER_STEPS: Final = {
+    "On": (True,),
+    "ForceOn": (True,),
+    "ForceOff": (False,),
+    "GracefulShutdown": (False,),
+    "ForceRestart": (False, True),
+    "PowerCycle": (False, True),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """A request as it arrived."""
+
+    method: str
+    path: str
+    body: dict[str, Any] = field(default_factory=dict, repr=False)
+    # User and password of Basic authentication.
+    login: tuple[str, str] | None = field(default=None, repr=False)
+    if_match: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """An answer, whose body is sent `repeat` times over."""
+
+    status: int = HTTPStatus.OK
+    body: bytes = b""
+    headers: Mapping[str, str] = field(default_factory=lambda: {"Content-Type": "application/json"})
+    repeat: int = 1
+
+
+HTML: Final = Answer(body=b"<html><body>Please log in</body></html>", headers={"Content-Type": "text/html"})
+CUT_OFF: Final = Answer(body=b'{"Members": [{"@odata.id": "/redf')
+HUGE: Final = Answer(body=b" " * 10_000, repeat=10_000)
+
+
+def redirect(url: str) -> Answer:
+    """Return an answer that sends the client to `url`."""
+    return Answer(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": url})
+
+
+@dataclass(slots=True, kw_only=True)
+class Quirks:
+    """The ways in which real BMCs misbehave. Each may be changed at any time."""
+
+    # A PATCH without the ETag is 428, and one with another is 412. A body that has none gets it as a header.
+    demands_etag: bool = False
+    # No ETag but `*` matches.
+    refuses_own_etag: bool = False
+    # Switching to the state that the machine is in is 409.
+    conflicts: bool = False
+    # Writes are 503 for so long after the first, or so many times.
+    busy_s: float = 0.0
+    busy_writes: int = 0
+    # Writing the override is 400 while the machine is on, as in its self-test.
+    override_needs_off: bool = False
+    # The override, or a new password, is answered with success and forgotten.
+    drops_override: bool = False
+    drops_password: bool = False
+    # `Once` outlasts the boot.
+    keeps_override: bool = False
+    # After a reset, so many readings still show the state before it.
+    stale_readings: int = 0
+    # The system ignores its power button.
+    ignores_button: bool = False
+    # What these paths answer instead, whatever the method.
+    answers: dict[str, Answer] = field(default_factory=dict)
+
+
+class Redfish:
+    """A Redfish service with one account, and a machine that is no more than its power state."""
+
+    def __init__(
+        self, tree: Tree, *, user: str = "admin", password: str, on: bool = True, quirks: Quirks | None = None
+    ) -> None:
+        self.tree = copy.deepcopy(tree)
+        self.user, self.password, self.on = user, password, on
+        self.quirks = quirks or Quirks()
+        self.requests: list[Request] = []
+        self.refused_logins = 0
+        # `network` or `disk`, for each time that the machine was switched on.
+        self.boots: list[str] = []
+        self.system_path = next(path for path, body in tree.items() if _RESET in body.get("Actions", {}))
+        settings = tree[self.system_path].get("@Redfish.Settings", {}).get("SettingsObject", {}).get("@odata.id")
+        # The only object that takes the override.
+        self.override_path: str = settings if _TARGET in tree.get(settings, {}).get("Boot", {}) else self.system_path
+        self._refused_in_a_row = 0
+        self._first_write_s: float | None = None
+        self._stale: list[bool] = []
+
+    @property
+    def writes(self) -> list[Request]:
+        """The requests that were meant to change something, also those that were refused."""
+        return [request for request in self.requests if request.method != "GET"]
+
+    @property
+    def override(self) -> str:
+        """The target of the next boot; empty: there is no override."""
+        boot = self.tree[self.override_path]["Boot"]
+        return "" if boot[_ENABLED] == "Disabled" or boot[_TARGET] == "None" else str(boot[_TARGET])
+
+    def take_override(self) -> bool:
+        """Return whether this boot is from the network, and use the override up."""
+        network, boot = self.override == "Pxe", self.tree[self.override_path]["Boot"]
+        if boot[_ENABLED] == "Once" and not self.quirks.keeps_override:
+            boot[_ENABLED] = "Disabled"
+        return network
+
+    def is_on(self) -> bool:
+        """Return whether the machine has power."""
+        return self.on
+
+    def switch_on(self) -> None:
+        """Switch on the machine, which is off."""
+        self.on = True
+        self.boots.append("network" if self.take_override() else "disk")
+
+    def switch_off(self, *, gracefully: bool) -> None:
+        """Cut the power, or press the button."""
+        self.on = gracefully and self.quirks.ignores_button
+
+    def set_password(self, password: str) -> None:
+        """Give the account a new password."""
+        self.password = password
+
+    def answer(self, request: Request) -> Answer:
+        """Record a request, obey it and answer it."""
+        self.requests.append(request)
+        path = request.path.rstrip("/")
+        if path in self.quirks.answers:
+            return self.quirks.answers[path]
+        if path != ROOT and not self._log_in(request):
+            return _error(HTTPStatus.UNAUTHORIZED)
+        if request.method != "GET" and self._is_busy():
+            return _error(HTTPStatus.SERVICE_UNAVAILABLE)
+        if request.method == "POST" and path == self._reset_action()["target"]:
+            return self._reset(request.body.get("ResetType"))
+        if path not in self.tree:
+            return _error(HTTPStatus.NOT_FOUND)
+        if request.method == "PATCH":
+            return self._patch(path, request)
+        return self._get(path) if request.method == "GET" else _error(HTTPStatus.METHOD_NOT_ALLOWED)
+
+    def _log_in(self, request: Request) -> bool:
+        threshold = self.tree.get(f"{ROOT}/AccountService", {}).get("AccountLockoutThreshold")
+        locked = threshold and self._refused_in_a_row >= threshold
+        if request.login == (self.user, self.password) and not locked:
+            self._refused_in_a_row = 0
+            return True
+        if request.login:
+            self.refused_logins += 1
+            self._refused_in_a_row += 1
+        return False
+
+    def _is_busy(self) -> bool:
+        if self.quirks.busy_writes:
+            self.quirks.busy_writes -= 1
+            return True
+        if not self.quirks.busy_s:
+            return False
+        self._first_write_s = self._first_write_s or time.monotonic()
+        return time.monotonic() < self._first_write_s + self.quirks.busy_s
+
+    def _get(self, path: str) -> Answer:
+        body, headers = self.tree[path], {"Content-Type": "application/json"}
+        # A test may have put something else in the tree.
+        if path == self.system_path and body.get("PowerState") in {"On", "Off"}:
+            body = body | {"PowerState": "On" if (self._stale.pop() if self._stale else self.is_on()) else "Off"}
+        if self.quirks.demands_etag and _ETAG not in body:
+            headers["ETag"] = self._etag(path)
+        return Answer(body=json.dumps(body).encode(), headers=headers)
+
+    def _etag(self, path: str) -> str:
+        return str(self.tree[path].get(_ETAG, f'"{len(path)}"'))
+
+    def _reset_action(self) -> dict[str, Any]:
+        return dict(self.tree[self.system_path]["Actions"][_RESET])
+
+    def _reset(self, reset_type: object) -> Answer:
+        action = self._reset_action()
+        allowed = action.get("ResetType@Redfish.AllowableValues", list(_POWER_STEPS))
+        if info := self.tree.get(action.get("@Redfish.ActionInfo", "")):
+            allowed = info["Parameters"][0]["AllowableValues"]
+        steps = _POWER_STEPS.get(str(reset_type))
+        if not steps or reset_type not in allowed:
+            return _error(HTTPStatus.BAD_REQUEST)
+        if self.quirks.conflicts and steps == (self.is_on(),):
+            return _error(HTTPStatus.CONFLICT)
+        self._stale = [self.is_on()] * self.quirks.stale_readings
+        for on in steps:
+            if on and not self.is_on():
+                self.switch_on()
+            elif not on and self.is_on():
+                self.switch_off(gracefully=reset_type == "GracefulShutdown")
+        return Answer(status=HTTPStatus.NO_CONTENT)
+
+    def _patch(self, path: str, request: Request) -> Answer:
+        if self.quirks.demands_etag or self.quirks.refuses_own_etag:
+            if request.if_match is None:
+                return _error(HTTPStatus.PRECONDITION_REQUIRED)
+            if request.if_match != "*" and (self.quirks.refuses_own_etag or request.if_match != self._etag(path)):
+                return _error(HTTPStatus.PRECONDITION_FAILED)
+        if path == self.override_path and set(request.body) == {"Boot"}:
+            return self._write_override(request.body["Boot"])
+        if self.tree[path].get("UserName") == self.user and set(request.body) == {"Password"}:
+            return self._write_password(str(request.body["Password"]))
+        return _error(HTTPStatus.BAD_REQUEST)
+
+    def _write_override(self, boot: dict[str, str]) -> Answer:
+        # The mode is read-only.
+        if set(boot) - {_ENABLED, _TARGET} or (self.quirks.override_needs_off and self.is_on()):
+            return _error(HTTPStatus.BAD_REQUEST)
+        if not self.quirks.drops_override:
+            self.tree[self.override_path]["Boot"] |= boot
+        return Answer(body=b"{}")
+
+    def _write_password(self, password: str) -> Answer:
+        if len(password) > self.tree[f"{ROOT}/AccountService"].get("MaxPasswordLength", len(password)):
+            return _error(HTTPStatus.BAD_REQUEST)
+        if not self.quirks.drops_password:
+            self.set_password(password)
+        return Answer(status=HTTPStatus.NO_CONTENT)
+
+
+def _error(status: HTTPStatus) -> Answer:
+    error = {"code": "Base.1.0.GeneralError", "message": status.phrase}
+    return Answer(status=status, body=json.dumps({"error": error}).encode())
