@@ -39,6 +39,7 @@ __all__ = [
     "rollout_with_image",
     "set_hardware",
     "set_state",
+    "set_tenant",
     "summaries",
     "with_addresses",
     "without_agent",
@@ -85,6 +86,15 @@ class MachineSummary(NewMachine):
     inspected_at_ms: int | None
     created_at_ms: int
     created_by: str
+    bmc_certificate_sha256: bytes = b""
+    """Empty: none is pinned."""
+    bmc_next_password_ref: str = ""
+    """The password that a rotation may have set. Empty: none is open."""
+    power: str = ""
+    """`on` or `off`, as its BMC said at `power_at_ms`. Empty: it was never asked."""
+    power_at_ms: int | None = None
+    tenant: str = ""
+    """The customer whose data its disks may hold."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,6 +169,11 @@ async def set_state(
     """Store a machine's state, and the name and the disks of its image if it is deployed."""
     disks = json.dumps(list(image_disks))
     await transaction.execute("machines.set_state", name=name, state=state.value, image=image, image_disks=disks)
+
+
+async def set_tenant(transaction: Transaction, *, name: str, tenant: str) -> None:
+    """Store whose data a machine's disks may hold. Empty: no customer's."""
+    await transaction.execute("machines.set_tenant", name=name, tenant=tenant)
 
 
 async def set_hardware(transaction: Transaction, *, name: str, hardware: messages.NodeInventory) -> None:

@@ -11,3 +11,12 @@ ALTER TABLE machines
   ADD COLUMN tenant text COLLATE "C" NOT NULL DEFAULT '';
 
 ALTER TABLE erasures ADD COLUMN tenant text COLLATE "C" NOT NULL DEFAULT '';
+
+-- The commands for BMCs that people have asked for, until their results are noted.
+CREATE TABLE bmc_commands (
+  command_id          text COLLATE "C" PRIMARY KEY,
+  machine             text COLLATE "C" NOT NULL,
+  -- The certificate that it meets replaces the pinned one.
+  accepts_certificate boolean NOT NULL
+);
+CREATE INDEX bmc_commands_of_machine ON bmc_commands (machine);

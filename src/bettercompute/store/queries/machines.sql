@@ -4,12 +4,17 @@
 -- other: read
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
        variables::text AS variables, state, image, hardware, to_ms(inspected_at) AS inspected_at_ms,
-       to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks
+       to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks,
+       bmc_certificate_sha256, bmc_next_password_ref, power, to_ms(power_at) AS power_at_ms, tenant
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
 -- other: by the machine's one running workflow
 UPDATE machines SET state = :state, image = :image, image_disks = :image_disks::text::jsonb WHERE name = :name;
+
+-- name: machines.set_tenant
+-- other: by the machine's one running workflow
+UPDATE machines SET tenant = :tenant WHERE name = :name;
 
 -- name: machines.set_hardware
 -- other: by the machine's one running workflow
@@ -23,7 +28,8 @@ SELECT pg_advisory_xact_lock(hashtextextended('machines', 1));
 -- other: read; without the hardware, which is large
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
        variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
-       to_ms(created_at) AS created_at_ms, created_by
+       to_ms(created_at) AS created_at_ms, created_by,
+       bmc_certificate_sha256, bmc_next_password_ref, power, to_ms(power_at) AS power_at_ms, tenant
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.choose

@@ -1,0 +1,90 @@
+"""What commands have learned of the BMCs of machines, and the commands whose results are still to be noted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = [
+    "Watched",
+    "addresses",
+    "drop_rotations",
+    "forget",
+    "password_among",
+    "pin",
+    "set_passwords",
+    "set_power",
+    "unwatch",
+    "watch",
+    "watched",
+    "with_ended_commands",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Watched:
+    """A command that somebody has asked for outside a workflow, and whose result is not noted yet."""
+
+    command_id: str
+    machine: str
+    accepts_certificate: bool
+
+
+async def pin(transaction: Transaction, *, name: str, bmc: str, sha256: bytes, replace: bool) -> None:
+    """Pin a certificate, if the machine still has this BMC. A pinned one stays unless `replace` is set."""
+    await transaction.execute("bmcs.pin", name=name, bmc=bmc, sha256=sha256, replace=replace)
+
+
+async def set_power(transaction: Transaction, *, name: str, bmc: str, power: str, command_id: str) -> None:
+    """Store what an ended command has read, if the machine still has this BMC and nothing newer is stored."""
+    await transaction.execute("bmcs.set_power", name=name, bmc=bmc, power=power, command_id=command_id)
+
+
+async def forget(transaction: Transaction, *, names: Sequence[str]) -> None:
+    """Drop the pinned certificates and the power of these machines."""
+    await transaction.execute("bmcs.forget", names=list(names))
+
+
+async def set_passwords(transaction: Transaction, *, name: str, password_ref: str, next_password_ref: str) -> None:
+    """Store the references of a machine's password, and of the one that a rotation may have set."""
+    await transaction.execute(
+        "bmcs.set_passwords", name=name, password_ref=password_ref, next_password_ref=next_password_ref
+    )
+
+
+async def drop_rotations(transaction: Transaction, *, names: Sequence[str]) -> None:
+    """Forget the passwords that rotations may have set on these machines."""
+    await transaction.execute("bmcs.drop_rotations", names=list(names))
+
+
+async def addresses(queries: Queries, *, sites: Sequence[str]) -> dict[str, tuple[str, str]]:
+    """Return, by name, the site and the BMC's address of each machine of these sites that has one."""
+    return {row["name"]: (row["site"], row["bmc"]) for row in await queries.fetch("bmcs.addresses", sites=list(sites))}
+
+
+async def password_among(queries: Queries, *, references: Sequence[str]) -> str | None:
+    """Return one of these references that is the password of a BMC, if any is."""
+    row = await queries.fetch_one("bmcs.passwords_among", refs=list(references))
+    return None if row is None else str(row["bmc_password_ref"])
+
+
+async def watch(transaction: Transaction, command: Watched) -> None:
+    """Remember a command until its result is noted."""
+    await transaction.execute("bmcs.watch", **asdict(command))
+
+
+async def unwatch(transaction: Transaction, *, command_ids: Sequence[str]) -> None:
+    """Forget these commands."""
+    await transaction.execute("bmcs.unwatch", command_ids=list(command_ids))
+
+
+async def watched(queries: Queries, *, names: Sequence[str]) -> list[Watched]:
+    """Return the remembered commands of these machines, the oldest first."""
+    return [Watched(**dict(row)) for row in await queries.fetch("bmcs.watched", names=list(names))]
+
+
+async def with_ended_commands(queries: Queries, *, page_size: int) -> list[str]:
+    """Return the machine of each of the first remembered commands that have ended."""
+    return [row["machine"] for row in await queries.fetch("bmcs.ended", page_size=page_size)]

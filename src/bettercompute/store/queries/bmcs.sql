@@ -1,0 +1,51 @@
+-- What commands have learned of the BMCs of machines, and the commands whose results are still to be noted.
+
+-- name: bmcs.pin
+-- other: one statement; only while the address is the one that showed the certificate
+UPDATE machines SET bmc_certificate_sha256 = :sha256
+ WHERE name = :name AND bmc = :bmc AND (:replace::boolean OR bmc_certificate_sha256 = '');
+
+-- name: bmcs.set_power
+-- other: one statement; results may be noted out of order, and a gateway may date one ahead
+UPDATE machines SET power = :power, power_at = least(c.finished_at, compute_now())
+  FROM commands c
+ WHERE name = :name AND bmc = :bmc AND c.id = :command_id AND (power_at IS NULL OR power_at <= c.finished_at);
+
+-- name: bmcs.forget
+-- other: under machines.lock
+UPDATE machines SET bmc_certificate_sha256 = '', power = '', power_at = NULL WHERE name = ANY (:names::text[]);
+
+-- name: bmcs.set_passwords
+-- other: under machines.lock
+UPDATE machines SET bmc_password_ref = :password_ref, bmc_next_password_ref = :next_password_ref WHERE name = :name;
+
+-- name: bmcs.drop_rotations
+-- other: under machines.lock
+UPDATE machines SET bmc_next_password_ref = '' WHERE name = ANY (:names::text[]) AND bmc_next_password_ref <> '';
+
+-- name: bmcs.addresses
+-- other: read
+SELECT name, site, bmc FROM machines WHERE site = ANY (:sites::text[]) AND bmc <> '';
+
+-- name: bmcs.passwords_among
+-- other: read
+SELECT bmc_password_ref FROM machines WHERE bmc_password_ref = ANY (:refs::text[]) LIMIT 1;
+
+-- name: bmcs.watch
+-- other: under machines.lock
+INSERT INTO bmc_commands (command_id, machine, accepts_certificate) VALUES (:command_id, :machine, :accepts_certificate);
+
+-- name: bmcs.unwatch
+-- other: under machines.lock
+DELETE FROM bmc_commands WHERE command_id = ANY (:command_ids::text[]);
+
+-- name: bmcs.watched
+-- other: read
+SELECT command_id, machine, accepts_certificate FROM bmc_commands
+ WHERE machine = ANY (:names::text[]) ORDER BY command_id;
+
+-- name: bmcs.ended
+-- other: read; a command that retention has deleted counts as ended
+SELECT b.machine FROM bmc_commands b
+ WHERE NOT EXISTS (SELECT FROM commands c WHERE c.id = b.command_id AND c.finished_at IS NULL)
+ ORDER BY b.command_id LIMIT :page_size;
