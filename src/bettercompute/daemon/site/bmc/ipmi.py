@@ -1,0 +1,274 @@
+"""A BMC that speaks IPMI 2.0, by way of `ipmitool`.
+
+Requests are raw where possible: the standard fixes their bytes, while ipmitool's options and texts differ between its
+versions. Passwords reach ipmitool through pipes, never as arguments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from typing import Final
+
+from bettercompute.daemon.commands.programs import ProgramOutput
+from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
+from bettercompute.daemon.site.bmc.port import AUTH, BAD_ANSWER, BUSY, REFUSED, SILENCE_S, UNREACHABLE, Switch
+from bettercompute.daemon.site.host import search_path
+from bettercompute.metal.bmc_address import BmcAddress
+from bettercompute.metal.bmc_identity import BmcIdentity
+from bettercompute.text.quoting import shown
+
+__all__ = ["IpmiBmc"]
+
+# Network function and command: IPMI 2.0, appendix G.
+_GET_CHASSIS_STATUS: Final = b"\x00\x01"
+_CHASSIS_CONTROL: Final = b"\x00\x02"
+_SET_BOOT_OPTION: Final = b"\x00\x08"
+_GET_BOOT_OPTION: Final = b"\x00\x09"
+_GET_DEVICE_ID: Final = b"\x06\x01"
+_GET_SYSTEM_GUID: Final = b"\x06\x37"
+_SET_USER_PASSWORD: Final = b"\x06\x47"
+
+_CONTROLS: Final = {Switch.OFF: 0, Switch.ON: 1, Switch.SOFT_OFF: 5}
+
+# Boot options and their bits: table 28-14.
+_FLAGS_EXPIRY, _NEVER_BY_TIMEOUT = 3, 0x08
+_FLAGS, _VALID, _EFI, _DEVICE, _NETWORK = 5, 0x80, 0x20, 0x3C, 0x04
+
+_USER_BYTES_MAX: Final = 16
+_PASSWORD_BYTES_SHORT, _PASSWORD_BYTES_MAX = 16, 20
+# ipmitool reads a password only up to the first of these characters.
+_PASSWORD: Final = re.compile(rb"[^\0\t\r\n]{1,%d}" % _PASSWORD_BYTES_MAX)
+
+# Both encrypt. New BMCs may have only the first, and old ones only the second. Left to choose, ipmitool waits for
+# seconds in each run if the BMC does not list its suites.
+_CIPHER_SUITE, _OLDER_CIPHER_SUITE = 17, 3
+
+_OUTPUT_BYTES_MAX: Final = 64 * 1024
+
+# ipmitool's lines of error, and the reason for each. The first that matches counts.
+_FAILURES: Final = (
+    (BUSY, re.compile(r".*(insufficient resources|rsp=0x(c0|c3|d1|d2|d5)\)).*")),
+    (AUTH, re.compile(r".*RAKP \d (HMAC is invalid|message (indicates an error|has invalid)).*")),
+    (REFUSED, re.compile(r".*(rsp=0x|Error in open session response|Set Session Privilege Level to|SOL payload).*")),
+    (UNREACHABLE, re.compile(r".*(Address lookup for|Unable to establish|Unable to send RAW|No response).*")),
+)
+
+# ipmitool ends its console when its input ends, and then frees it for the next viewer. A signal would leave it taken.
+_CONSOLE_SCRIPT: Final = 'trap "" TERM; exec "$@" </dev/fd/{keys} >/dev/fd/{screen}'
+# Nobody can type here, so its advice would mislead.
+_CONSOLE_BANNER: Final = re.compile(rb"\A\[SOL Session operational[^\n]*\n")
+# The console ends this long before its command would time out.
+_CONSOLE_MARGIN_S: Final = 20.0
+
+
+class IpmiBmc:
+    """Implements `port.Bmc`. Each request is a run of ipmitool, with a session of its own."""
+
+    certificate_sha256: Final = b""
+    secure_boot: Final = False
+
+    def __init__(self, context: HandlerContext, address: BmcAddress, *, user: str) -> None:
+        self._context = context
+        self._address = address
+        self._user = user
+        self._password = b""
+        self._cipher_suite = _CIPHER_SUITE
+        self._console_until = asyncio.get_running_loop().time() + context.timeout_ms / 1000 - _CONSOLE_MARGIN_S
+
+    async def log_in(self, password: bytes) -> None:
+        """Try a password once. A BMC refuses a cipher suite before it hears of the account, so that is no attempt."""
+        if len(self._user.encode()) > _USER_BYTES_MAX or not _PASSWORD.fullmatch(password):
+            raise HandlerFailed(
+                AUTH,
+                f"IPMI takes a user of up to {_USER_BYTES_MAX} bytes and a password of 1 to {_PASSWORD_BYTES_MAX} "
+                "without tabs or line breaks: give the machine such an account with `machines add`",
+            )
+        self._password = password
+        outcome = await self._run(*_raw(_GET_DEVICE_ID))
+        if outcome.exit_code and b"in open session response" in outcome.stderr:
+            self._cipher_suite = _OLDER_CIPHER_SUITE
+            outcome = await self._run(*_raw(_GET_DEVICE_ID))
+        self._printed(outcome)
+
+    async def identity(self) -> BmcIdentity:
+        """Return the system's GUID and the serials of its inventory (FRU). A BMC may lack either."""
+        uuids: tuple[str, ...] = ()
+        with _unless_refused():
+            uuids = ((await self._request(_GET_SYSTEM_GUID, answer_bytes=16)).hex(),)
+        # ipmitool fails if any area of the inventory is missing or damaged, and still prints the others.
+        inventory = (await self._run("fru", "print", "0")).stdout.decode(errors="replace")
+        # The chassis' serial is left out, because several machines may share a chassis.
+        product, board = (
+            tuple(re.findall(rf"^ {area} Serial +: (.*)$", inventory, re.MULTILINE)) for area in ("Product", "Board")
+        )
+        return BmcIdentity(uuids=uuids, serials=product, aliases=board)
+
+    async def mac_addresses(self) -> tuple[str, ...]:
+        """Return none: IPMI knows only the BMC's own."""
+        return ()
+
+    async def is_on(self) -> bool:
+        """Read the power state."""
+        return bool((await self._request(_GET_CHASSIS_STATUS, answer_bytes=3))[0] & 1)
+
+    async def switch(self, to: Switch) -> None:
+        """Ask for a change of power."""
+        await self._request(_CHASSIS_CONTROL, _CONTROLS[to])
+
+    async def set_network_boot(self, *, bios: bool) -> None:
+        """Set the override, as `chassis bootdev pxe` does, with `options=efiboot` unless `bios`."""
+        # Otherwise the BMC forgets it if the power does not come within a minute.
+        with _unless_refused():
+            await self._request(_SET_BOOT_OPTION, _FLAGS_EXPIRY, _NEVER_BY_TIMEOUT)
+        await self._request(_SET_BOOT_OPTION, _FLAGS, _VALID if bios else _VALID | _EFI, _NETWORK, 0, 0, 0)
+
+    async def boots_from_network(self) -> bool:
+        """Read the override's device. Not every BMC reports the bit that says whether it is valid."""
+        return (await self._request(_GET_BOOT_OPTION, _FLAGS, 0, 0, answer_bytes=4))[3] & _DEVICE == _NETWORK
+
+    async def clear_boot_override(self) -> None:
+        """Ask that the next boot follows the boot order."""
+        await self._request(_SET_BOOT_OPTION, _FLAGS, 0, 0, 0, 0, 0)
+
+    async def set_password(self, password: bytes) -> None:
+        """Change the account's password."""
+        accounts = self._printed(await self._run("-c", "user", "list", admin=True))
+        account = re.search(rf"^([0-9]{{1,2}}),{re.escape(self._user)},", accounts, re.MULTILINE)
+        if account is None:
+            raise HandlerFailed(REFUSED, f"{self._address.url} does not list {shown(self._user)} among its accounts")
+        size, long = (
+            (_PASSWORD_BYTES_MAX, 0x80) if len(password) > _PASSWORD_BYTES_SHORT else (_PASSWORD_BYTES_SHORT, 0)
+        )
+        request = _SET_USER_PASSWORD + bytes([int(account[1]) | long, 2]) + password.ljust(size, b"\0")
+        with _pipe_with(" ".join(_raw(request)).encode() + b"\n") as script:
+            self._printed(await self._run("exec", f"/dev/fd/{script}", admin=True, inherited=(script,)))
+
+    async def console(self) -> None:
+        """Send the serial console as live output, until the command is cancelled or has nearly timed out."""
+        # A BMC has one console, and keeps it for a viewer that has vanished. This fails if it is free.
+        await self._run("sol", "deactivate", admin=True)
+        keys, keyboard = os.pipe()
+        display, screen = os.pipe()
+        showing = asyncio.create_task(self._show(ProgramOutput(display)))
+        ending = asyncio.create_task(self._wait_for_end())
+        ending.add_done_callback(lambda _: os.close(keyboard))
+        try:
+            outcome = await self._run(
+                *("sol", "activate"),
+                admin=True,
+                wrapper=("sh", "-c", _CONSOLE_SCRIPT.format(keys=keys, screen=screen), "sh"),
+                inherited=(keys, screen),
+                timeout_s=self._context.timeout_ms / 1000,
+            )
+            ended_by_us = ending.done()
+        finally:
+            ending.cancel()
+            os.close(keys)
+            os.close(screen)
+            await showing
+        if ended_by_us:
+            return
+        if outcome.exit_code == 0 or b"closed by BMC" in outcome.stderr:
+            raise HandlerFailed("console-closed", f"{self._address.url} has closed its console: it has one viewer")
+        raise self._failure(outcome)
+
+    async def _wait_for_end(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self._console_until):
+                await self._context.cancelled.wait()
+
+    async def _show(self, display: ProgramOutput) -> None:
+        with contextlib.closing(display):
+            while data := await display.read():
+                await self._context.output(_CONSOLE_BANNER.sub(b"", data))
+
+    async def _request(self, command: bytes, *data: int, answer_bytes: int = 0) -> bytes:
+        """Return the answer's data, which has at least `answer_bytes`."""
+        printed = self._printed(await self._run(*_raw(command + bytes(data))))
+        with contextlib.suppress(ValueError):
+            if len(answer := bytes.fromhex(printed)) >= answer_bytes:
+                return answer
+        raise HandlerFailed(
+            BAD_ANSWER, f"{self._address.url} has answered the request {command.hex(' ')} with {shown(printed.strip())}"
+        )
+
+    async def _run(
+        self,
+        *arguments: str,
+        admin: bool = False,
+        wrapper: tuple[str, ...] = (),
+        inherited: tuple[int, ...] = (),
+        timeout_s: float = SILENCE_S,
+    ) -> ProgramOutcome:
+        program = shutil.which("ipmitool", path=search_path())
+        if program is None:
+            raise HandlerFailed("no-ipmitool", "the site agent needs ipmitool: on Debian, `apt install ipmitool`")
+        with _pipe_with(self._password) as password:
+            return await self._context.run_program(
+                (
+                    *wrapper,
+                    program,
+                    *("-I", "lanplus", "-H", self._address.host, "-p", str(self._address.port)),
+                    *("-C", str(self._cipher_suite), "-U", self._user, "-f", f"/dev/fd/{password}"),
+                    # A supplier may hand out only an operator's account, which is enough for power and booting.
+                    *("-L", "ADMINISTRATOR" if admin else "OPERATOR"),
+                    # With these it gives up after 10 s. Only with -v does it tell a wrong password from silence.
+                    *("-N", "2", "-R", "2", "-v"),
+                    *arguments,
+                ),
+                environment={"PATH": search_path(), "LC_ALL": "C"},
+                timeout_ms=round(timeout_s * 1000),
+                limit_bytes=_OUTPUT_BYTES_MAX,
+                keep_last=True,
+                inherited=(password, *inherited),
+            )
+
+    def _printed(self, outcome: ProgramOutcome) -> str:
+        if outcome.exit_code:
+            raise self._failure(outcome)
+        return outcome.stdout.decode(errors="replace")
+
+    def _failure(self, outcome: ProgramOutcome) -> HandlerFailed:
+        """Quote only known lines: with -v, others show the bytes of a request, which may be a password."""
+        url, said = self._address.url, outcome.stderr.decode(errors="replace")
+        matches = ((reason, match[0].strip("> \r")) for reason, line in _FAILURES if (match := line.search(said)))
+        reason, line = next(matches, (UNREACHABLE if outcome.timed_out else BAD_ANSWER, ""))
+        sentences = {
+            AUTH: f"{url} has refused the login of {shown(self._user)}: correct user and password with `machines add`",
+            UNREACHABLE: f"{url} does not answer: check the address, and that IPMI over LAN is switched on there",
+            BUSY: f"{url} is busy",
+            REFUSED: f"{url} has refused a request of {shown(self._user)}",
+            BAD_ANSWER: f"ipmitool has ended with the status {outcome.exit_code} while it spoke to {url}",
+        }
+        return HandlerFailed(reason, sentences[reason] + (f" (ipmitool: {line})" if line else ""))
+
+
+def _raw(request: bytes) -> tuple[str, ...]:
+    return ("raw", *(f"{byte:#04x}" for byte in request))
+
+
+@contextlib.contextmanager
+def _pipe_with(data: bytes) -> Iterator[int]:
+    """Yield a file descriptor from which a few bytes can be read once."""
+    reading, writing = os.pipe()
+    try:
+        with os.fdopen(writing, "wb") as file:
+            file.write(data)
+        yield reading
+    finally:
+        os.close(reading)
+
+
+@contextlib.contextmanager
+def _unless_refused() -> Iterator[None]:
+    """Go on if the BMC does not know an optional request."""
+    try:
+        yield
+    except HandlerFailed as failure:
+        if failure.reason != REFUSED:
+            raise
