@@ -1,7 +1,8 @@
 """The life of a pretend machine: it boots from the network if it gets a script, else from a disk, else tries again.
 
 What it boots is one process, whose id is in the file `pid` of its folder. Killing that process is a power cut: the
-machine loses its memory and starts over. It stays off while its folder has a file `off`.
+machine loses its memory and starts over. It stays off while its folder has a file `off`. With a file
+`disk-first` it tries its disks before the network, unless its BMC overrides that.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from bettercompute.metal.boot_script import folder_of
 from bettercompute.server.dev import RESTART_PAUSE_MAX_S, start_module, stop_process
 from bettercompute.testing.rack import programs
 from bettercompute.testing.rack.hardware import PretendMachine
+from bettercompute.testing.rack.machine_bmc import MachineBmc
 
 __all__ = ["power_on"]
 
@@ -45,22 +47,36 @@ class _Installed:
     join_string: bytes = field(repr=False)
 
 
-async def power_on(machine: PretendMachine, http: httpx.AsyncClient) -> NoReturn:
-    """Run the machine until this is cancelled. The base URL of `http` is the site agent's."""
-    switch = machine.folder / "off"
-    switch.unlink(missing_ok=True)
+async def power_on(bmc: MachineBmc, http: httpx.AsyncClient) -> NoReturn:
+    """Run the BMC's machine until this is cancelled. The base URL of `http` is the site agent's."""
+    machine = bmc.machine
+    machine.off_file.unlink(missing_ok=True)
+    # A stack that was killed has left it, and the BMC must not kill whichever process has that id now.
+    machine.pid_file.unlink(missing_ok=True)
     while True:
         machine.lose_memory()
-        if switch.exists():
+        if machine.off_file.exists():
             await asyncio.sleep(_POLL_S)
-        elif (loaded := await _load_ramdisk(machine, http)) is not None:
+        else:
+            await bmc.supply(_boot(bmc, http))
+
+
+async def _boot(bmc: MachineBmc, http: httpx.AsyncClient) -> None:
+    """Try network and disks in turn, and run the first that boots."""
+    machine = bmc.machine
+    if not bmc.take_override() and (machine.folder / "disk-first").exists() and await _boot_disk(machine):
+        return
+    while not machine.off_file.exists():
+        if (loaded := await _load_ramdisk(machine, http)) is not None:
             left = await _run_ramdisk(machine, *loaded)
             if left == "power-off":
-                switch.touch()
+                machine.off_file.touch()
             elif left == "kexec":
                 await _boot_disk(machine)
-        elif not await _boot_disk(machine):
-            await asyncio.sleep(_POLL_S)
+            return
+        if await _boot_disk(machine):
+            return
+        await asyncio.sleep(_POLL_S)
 
 
 async def _load_ramdisk(machine: PretendMachine, http: httpx.AsyncClient) -> tuple[BootFile, str] | None:
@@ -135,7 +151,7 @@ def _read_cidata(disk: Path) -> _Installed | None:
 
 async def _run_service(machine: PretendMachine, module: str, *arguments: str) -> None:
     """Run a module until it succeeds or is killed. One that fails is started again, as init would."""
-    pid_file, pause_s = machine.folder / "pid", _POLL_S
+    pid_file, pause_s = machine.pid_file, _POLL_S
     while True:
         process = await start_module(module, *arguments, log_path=machine.folder / "console.log")
         try:

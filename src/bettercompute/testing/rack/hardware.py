@@ -49,6 +49,16 @@ class PretendMachine:
         return self.rack_folder / self.name
 
     @property
+    def off_file(self) -> Path:
+        """While this file exists, the machine does not boot."""
+        return self.folder / "off"
+
+    @property
+    def pid_file(self) -> Path:
+        """The file with the id of the process that the machine runs."""
+        return self.folder / "pid"
+
+    @property
     def mac_address(self) -> str:
         """The address that it boots from, which is locally administered."""
         return f"02:bc:00:00:00:{self.number:02x}"

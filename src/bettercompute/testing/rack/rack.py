@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import hashlib
 import socket
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +24,9 @@ from bettercompute.server.app import RunningServer
 from bettercompute.server.dev import DevNode, DevStack, Say, supervised
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.testing.rack import firmware, images
+from bettercompute.testing.rack.bmc import BmcServer
 from bettercompute.testing.rack.hardware import PretendMachine
+from bettercompute.testing.rack.machine_bmc import MachineBmc
 from bettercompute.text.files import toml_string
 
 __all__ = ["Rack", "pretend_rack"]
@@ -39,6 +41,8 @@ class Rack:
 
     agent_id: str
     machines: list[PretendMachine]
+    # What the list says of each machine's BMC, by the machine's name.
+    bmcs: dict[str, dict[str, str]] = field(repr=False)
     machines_file: Path
 
     def described(self) -> dict[str, object]:
@@ -49,6 +53,7 @@ class Rack:
                 {
                     "name": machine.name,
                     "mac": machine.mac_address,
+                    **self.bmcs[machine.name],
                     "folder": str(machine.folder),
                     "disks": [{"serial": disk.serial, "path": str(disk.path)} for disk in machine.disks],
                 }
@@ -64,18 +69,20 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
     machines = [PretendMachine(rack_folder=folder, number=number) for number in range(1, count + 1)]
     for machine in machines:
         machine.build()
-    rack = Rack(agent_id=_AGENT_ID, machines=machines, machines_file=folder / "machines.csv")
-    rows = "".join(f"{machine.name},{machine.mac_address},{machine.serial}\n" for machine in machines)
-    rack.machines_file.write_text(f"name,mac,serial\n{rows}", encoding="utf-8")
+    bmcs = [MachineBmc(machine) for machine in machines]
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     async with (
         _image_server(folder) as images_url,
         supervised([_write_agent(stack, address=address)], stack.running, say=say),
         httpx.AsyncClient(base_url=f"http://{address}", timeout=_HTTP_TIMEOUT_S, trust_env=False) as http,
+        contextlib.AsyncExitStack() as servers,
     ):
         await _add_images(stack.running, folder / "images", url=images_url, say=say)
-        lives = [asyncio.create_task(_run_machine(machine, http, say=say), name=machine.name) for machine in machines]
+        listed = {bmc.machine.name: servers.enter_context(_bmc_server(bmc)) for bmc in bmcs}
+        rack = Rack(agent_id=_AGENT_ID, machines=machines, bmcs=listed, machines_file=folder / "machines.csv")
+        _write_list(rack)
+        lives = [asyncio.create_task(_run_machine(bmc, http, say=say), name=bmc.machine.name) for bmc in bmcs]
         try:
             yield rack
         finally:
@@ -84,11 +91,28 @@ async def pretend_rack(stack: DevStack, *, count: int, say: Say) -> AsyncIterato
             await asyncio.gather(*lives, return_exceptions=True)
 
 
-async def _run_machine(machine: PretendMachine, http: httpx.AsyncClient, *, say: Say) -> None:
+@contextlib.contextmanager
+def _bmc_server(bmc: MachineBmc) -> Iterator[dict[str, str]]:
+    """Serve a BMC, and yield its columns of the list."""
+    listener = _listen_as_before(bmc.machine.folder / "bmc/port")
+    with BmcServer(bmc, certificate=bmc.certificate, listener=listener) as server:
+        yield {"bmc": server.url, "bmc_user": bmc.user, "bmc_password": bmc.first_password}
+
+
+def _write_list(rack: Rack) -> None:
+    rows = [
+        {"name": machine.name, "mac": machine.mac_address, "serial": machine.serial, **rack.bmcs[machine.name]}
+        for machine in rack.machines
+    ]
+    lines = [rows[0].keys(), *(row.values() for row in rows)]
+    rack.machines_file.write_text("".join(f"{','.join(line)}\n" for line in lines), encoding="utf-8")
+
+
+async def _run_machine(bmc: MachineBmc, http: httpx.AsyncClient, *, say: Say) -> None:
     try:
-        await firmware.power_on(machine, http)
+        await firmware.power_on(bmc, http)
     except Exception as error:  # noqa: BLE001 - users edit its files, and the other machines go on
-        say(f"{machine.name} stays off until the stack is started again: {error}")
+        say(f"{bmc.machine.name} stays off until the stack is started again: {error}")
 
 
 def _write_agent(stack: DevStack, *, address: str) -> DevNode:
@@ -121,16 +145,22 @@ cache_dir = {toml_string(str(home / "cache"))}
     return agent
 
 
+def _listen_as_before(saved: Path) -> socket.socket:
+    """Listen on the port that the file names if it is free, because workflows and machines hold the address."""
+    try:
+        listener = listen("127.0.0.1", int(saved.read_bytes()), purpose="rack")
+    except (FileNotFoundError, Refused):
+        listener = listen("127.0.0.1", 0, purpose="rack")
+    durable_files.replace_file(LocalFiles(), saved, str(listener.getsockname()[1]).encode())
+    return listener
+
+
 @contextlib.asynccontextmanager
 async def _image_server(folder: Path) -> AsyncIterator[str]:
-    """Serve the folder `images` and yield its URL. It keeps its port if it can, because workflows hold the URL."""
-    files, saved = folder / "images", folder / "images.port"
+    """Serve the folder `images` and yield its URL."""
+    files = folder / "images"
     files.mkdir(exist_ok=True)
-    try:
-        listener = listen("127.0.0.1", int(saved.read_bytes()), purpose="images")
-    except (FileNotFoundError, Refused):
-        listener = listen("127.0.0.1", 0, purpose="images")
-    durable_files.replace_file(LocalFiles(), saved, str(listener.getsockname()[1]).encode())
+    listener = _listen_as_before(folder / "images.port")
     server = HttpServer(Starlette(routes=[Mount("/", StaticFiles(directory=files))]), listener=listener)
     try:
         yield server.url
