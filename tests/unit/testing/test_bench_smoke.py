@@ -16,6 +16,7 @@ import uvloop
 
 from bench import (
     bcd_idle,
+    bmc_status,
     booking_room,
     commands,
     deploy_image,
@@ -45,6 +46,7 @@ ROWS = {
     "booking_room": {"nodes", "bookings"},
     "bcd_idle": {"rss_mb", "cpu_percent"},
     "deploy_image": {"image_mib", "mb_per_s", "rss_mb"},
+    "bmc_status": {"machines", "all_s", "failed", "rss_mb"},
     "site_agent": {"machines", "rss_mb", "script_p99_ms", "mb_per_s"},
     **{
         name: {"mb_per_s", "gateway_api_cpu_ms_per_mb", "bcd_cpu_ms_per_mb", "client_cpu_ms_per_mb"}
@@ -125,6 +127,12 @@ def test_deploy_image(printed: Printed) -> None:
 def test_site_agent(printed: Printed, running: BenchStack) -> None:
     uvloop.run(site_agent.measure(running, site_agent.QUICK))
     assert printed()["site_agent"]["mb_per_s"] > 0
+
+
+@pytest.mark.long
+def test_bmc_status(printed: Printed) -> None:
+    bmc_status.measure(bmc_status.QUICK_MACHINES)
+    assert printed()["bmc_status"]["failed"] == 0
 
 
 @pytest.mark.long
