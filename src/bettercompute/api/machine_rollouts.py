@@ -62,6 +62,10 @@ class NewMachineRollout(Body):
     network_config: _Lines = ""
     """For cloud-init. `${name}`, `${mac}` and `${KEY}` stand for each machine's values."""
     start: Annotated[Start, AnyCase] = Start.FIRMWARE
+    tenant: Annotated[str, StringConstraints(min_length=1), Storable] | None = None
+    """For a deployment: the customer who gets the machines, with nothing of yours on their disks."""
+    with_bcd: bool = False
+    """With `tenant`: install bcd all the same. Its node gets no secrets."""
     stay: bool = False
     """For an inspection: remain in the ramdisk, and let it run programs as root."""
     interrupt: bool = False
@@ -168,6 +172,8 @@ def _request(body: NewMachineRollout) -> MachineRequest:
         user_data=user_data,
         network_config=body.network_config,
         start=body.start,
+        tenant=body.tenant or "",
+        with_bcd=body.with_bcd,
         stay=body.stay,
         interrupt=body.interrupt,
     )

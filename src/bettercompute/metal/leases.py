@@ -12,7 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from bettercompute.metal.boot_script import ipxe_script
-from bettercompute.metal.steps import Agent, Step
+from bettercompute.metal.step_types import Agent, Step
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import DISCOVERY_REF
 

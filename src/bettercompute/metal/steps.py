@@ -10,45 +10,40 @@ A boot never causes a write. A lease only leads a machine into a ramdisk. Disks 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from enum import Enum, StrEnum, auto
+from dataclasses import replace
 from types import MappingProxyType
-from typing import Final, TypeAlias
+from typing import Final
 
 from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.metal import bmc_steps
+from bettercompute.metal.step_types import (
+    BOOT_MS,
+    REBOOTS_MAX,
+    SILENCE_MS,
+    Agent,
+    Command,
+    Decision,
+    Effect,
+    End,
+    Findings,
+    GoTo,
+    Order,
+    Progress,
+    Seen,
+    Step,
+    System,
+    SystemKind,
+    Wait,
+)
 from bettercompute.pki.attestation import Attestation
-from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, MINUTE_MS, PREPARE_KIND
+from bettercompute.protocol.kinds import BMC_POWER_KIND, IMAGE_KIND, KINDS, MINUTE_MS, PREPARE_KIND
 from bettercompute.rollouts.workflows import ANSWER_GRACE_MS, WorkflowState, WorkflowType
 from bettercompute.session.resume import INTERRUPTED, JOURNAL_LOST
 from bettercompute.text.quantities import format_duration, format_size
 
-__all__ = [
-    "REBOOTS_MAX",
-    "Agent",
-    "Command",
-    "Decision",
-    "Effect",
-    "End",
-    "Findings",
-    "GoTo",
-    "Order",
-    "Progress",
-    "Seen",
-    "Step",
-    "System",
-    "SystemKind",
-    "Wait",
-    "deadline_ms",
-    "may_cancel",
-    "next_step",
-]
+__all__ = ["deadline_ms", "may_cancel", "next_step"]
 
-REBOOTS_MAX: Final = 3
-_BOOT_MS: Final = 20 * MINUTE_MS
-"""Large machines take this long to boot."""
 _START_MS: Final = 30 * MINUTE_MS
-_SILENCE_MS: Final = 2 * MINUTE_MS
-"""How long `start` waits for a site agent or a ramdisk that is away."""
 _DIFFERENCES_NAMED_MAX: Final = 5
 
 # A wipe gives these reasons before it has written a byte. Any other failure may have left a disk half written.
@@ -57,191 +52,10 @@ _NOTHING_WIPED: Final = frozenset({"wrong-boot", "wrong-machine", "wrong-disk", 
 _MAYBE_WRITTEN: Final = frozenset({"write-failed", "timeout", "handler-fault", JOURNAL_LOST, INTERRUPTED})
 
 
-class Step(StrEnum):
-    """Where a running workflow stands."""
-
-    PREPARE = "prepare"
-    BOOT = "boot"
-    WIPE = "wipe"
-    WRITE = "write"
-    START = "start"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
-    """What the operator has asked for one machine."""
-
-    action: WorkflowType
-    name: str
-    agent_id: str
-    interrupt: bool = False
-    stay: bool = False
-    wipe_ms: int = 0
-    """The timeout of its wipe. 0: nothing is wiped."""
-    all_disks: bool = False
-    """It names every disk of the machine."""
-    disk_bytes: int = 0
-    """The size of the smallest disk that it names."""
-    mirror: bool = False
-    held: bool = False
-    """Approvers have signed its commands, so none can be made a second time."""
-    reboots_max: int = REBOOTS_MAX
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
-    """What a workflow remembers. It only gains fields, because another release may read it."""
-
-    step: Step
-    since_ms: int
-    """When the step began."""
-    leased: bool = False
-    """The site agent has confirmed the lease."""
-    boots: int = 0
-    boot_step: str = ""
-    """What the machine fetched last from the site agent."""
-    asked_boot_id: str = ""
-    """The boot that was last asked to end."""
-    reboots: int = 0
-    """How often its node was asked to reboot."""
-    differences: tuple[str, ...] = ()
-    wiped: bool = False
-    written: bool = False
-    """A disk may have been changed."""
-    begun_again: bool = False
-    leaving: bool = False
-    """The workflow's own ramdisk was asked to end."""
-    cancellation: str = ""
-    """Says who has cancelled it. Empty: nobody has."""
-
-
-class SystemKind(Enum):
-    """What a machine runs."""
-
-    OWN_RAMDISK = auto()
-    OTHER_RAMDISK = auto()
-    NODE = auto()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class System:
-    """The ramdisk or the node that is connected from the machine."""
-
-    kind: SystemKind
-    boot_id: str
-    can_reboot: bool = True
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Agent:
-    """The site agent, and what it last reported of this workflow's lease."""
-
-    connected: bool
-    serves: bool = False
-    """It has the lease."""
-    failure: str = ""
-    """Why it cannot apply its leases."""
-    boots: int = 0
-    boot_step: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Command:
-    """The command that the workflow made last."""
-
-    state: CommandState
-    reason: str = ""
-    message: str = ""
-    sent: bool = True
-    attestation: Attestation = Attestation.NONE
-    image_bytes: int = 0
-    """From the result of `boot.prepareRamdisk`."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Findings:
-    """How the inventory of this boot compares with what is known of the machine."""
-
-    differences: tuple[str, ...] = ()
-    other_serial: str = ""
-    """The machine's serial, if it is not the one that the operator gave."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
-    """The world around a running workflow."""
-
-    now_ms: int
-    agent: Agent | None
-    """None: it was forgotten."""
-    system: System | None = None
-    command: Command | None = None
-    findings: Findings | None = None
-    """None: the workflow's ramdisk has not sent its inventory."""
-    joined: bool = False
-    """The deployed system has joined with its credential, and is connected."""
-    root_on_array: bool | None = None
-    """None: the deployed system has not sent its inventory."""
-    old_node_connected: bool = False
-    has_instances: bool = False
-    """The machine's node has instances or bookings, and the order would destroy them."""
-    cancellation: str = ""
-    void: tuple[str, str] | None = None
-    """The reason and the message why the order no longer holds."""
-
-
-class Effect(Enum):
-    """What a decision has its caller do. Leases are no effects: they follow from the step."""
-
-    CANCEL_COMMAND = auto()
-    REBOOT_NODE = auto()
-    RESTART_RAMDISK = auto()
-    """End the ramdisk of an earlier workflow."""
-    ACCEPT_HARDWARE = auto()
-    WIPE = auto()
-    RECORD_ERASURE = auto()
-    WRITE = auto()
-    ADMIT_SYSTEM = auto()
-    """Make the credential a token. The machine is deployed."""
-    LEAVE_RAMDISK = auto()
-    MARK_WIPED = auto()
-    MARK_FAILED = auto()
-    FORGET_NODE = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class Wait:
-    """Nothing follows yet."""
-
-    message: str = ""
-    """What an operator should know meanwhile."""
-    due: bool = False
-    """A report, an inventory or a verdict should come within moments, and none of them wakes the controller."""
-
-
-@dataclass(frozen=True, slots=True)
-class GoTo:
-    """Store this progress, with these effects."""
-
-    progress: Progress
-    effects: tuple[Effect, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class End:
-    """The workflow is over. Its lease ends, and its open commands are cancelled."""
-
-    state: WorkflowState
-    reason: str = ""
-    message: str = ""
-    effects: tuple[Effect, ...] = ()
-
-
-Decision: TypeAlias = Wait | GoTo | End
-
-
 def next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
     """Return what follows for a running workflow."""
+    if (heard := bmc_steps.hear(progress, seen)) is not None:
+        return heard
     if seen.cancellation and may_cancel(progress):
         boot_step = (seen.agent and seen.agent.boot_step) or progress.boot_step
         cancelled = replace(progress, cancellation=seen.cancellation, boot_step=boot_step)
@@ -260,7 +74,7 @@ def deadline_ms(order: Order, progress: Progress) -> int:
     """Return when the workflow gives up on its step."""
     limits_ms = {
         Step.PREPARE: KINDS[PREPARE_KIND].timeout_ms,
-        Step.BOOT: REBOOTS_MAX * _BOOT_MS,
+        Step.BOOT: REBOOTS_MAX * BOOT_MS,
         Step.WIPE: order.wipe_ms + ANSWER_GRACE_MS,
         Step.WRITE: KINDS[IMAGE_KIND].timeout_ms + ANSWER_GRACE_MS,
         Step.START: _START_MS,
@@ -305,13 +119,17 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
         return _fail(order, progress, seen, "has-instances", message)
     if _is_overdue(order, progress, seen):
         return _not_joined(
-            order, progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * _BOOT_MS)}"
+            order, progress, seen, f"no ramdisk has joined within {format_duration(REBOOTS_MAX * BOOT_MS)}"
         )
     if not agent.connected or agent.failure or not agent.serves:
         return _await_lease(order, progress, seen, agent)
     reported = replace(progress, leased=True, boots=agent.boots, boot_step=agent.boot_step)
     if reported != progress:
         return GoTo(reported)
+    if order.bmc and (cycling := bmc_steps.cycle(order, progress, seen)) is not None:
+        return cycling
+    if order.bmc and not _runs(seen, SystemKind.OWN_RAMDISK):
+        return _not_cycled(order, progress, seen)
     if system is None:
         waits_for_person = not progress.boot_step and not progress.asked_boot_id
         return Wait("switch it on or restart it, so that it boots from the network" if waits_for_person else "")
@@ -323,7 +141,7 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
 def _await_lease(order: Order, progress: Progress, seen: Seen, agent: Agent) -> Decision:
     trouble = agent.failure if agent.connected else "it is not connected"
     message = f"site agent {order.agent_id} does not serve the boot: {trouble or 'it has not confirmed the lease'}"
-    if not progress.leased and seen.now_ms >= progress.since_ms + _BOOT_MS:
+    if not progress.leased and seen.now_ms >= progress.since_ms + BOOT_MS:
         return _fail(order, progress, seen, "lease-not-applied", message)
     return Wait(message) if trouble else Wait(due=True)
 
@@ -343,6 +161,14 @@ def _restart(order: Order, progress: Progress, seen: Seen, system: System) -> De
     if asked or not progress.reboots:
         return Wait(by_hand)
     return _not_joined(order, progress, seen, "it has restarted into its old system")
+
+
+def _not_cycled(order: Order, progress: Progress, seen: Seen) -> End:
+    command = seen.command
+    if command is not None and command.kind == BMC_POWER_KIND and command.state is not CommandState.SUCCEEDED:
+        reason, message = _failure_of(command)
+        return _fail(order, progress, seen, reason, message or "its BMC has not restarted it")
+    return _not_joined(order, progress, seen, "its BMC has restarted it, but no ramdisk has joined")
 
 
 def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings) -> Decision:
@@ -366,12 +192,17 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         return _fail(order, progress, seen, "hardware-changed", f"{named}: {cure}")
     if order.wipe_ms and not progress.wiped:
         return GoTo(_enter(Step.WIPE, progress, seen), (*tidy, Effect.WIPE))
-    return GoTo(_enter(Step.WRITE, progress, seen), (*tidy, Effect.WRITE))
+    return GoTo(_enter(Step.WRITE, progress, seen), (*tidy, *_writing(order)))
+
+
+def _writing(order: Order) -> tuple[Effect, ...]:
+    """The tenant comes with the first byte of the image. Any sooner, a failed wipe would leave our data as theirs."""
+    return (Effect.HAND_OVER, Effect.WRITE) if order.tenant else (Effect.WRITE,)
 
 
 def _not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
     last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
-    cure = _BOOT_CURES.get(progress.boot_step, "look at its console")
+    cure = bmc_steps.SECURE_BOOT if progress.secure_boot else _BOOT_CURES.get(progress.boot_step, "look at its console")
     return _fail(order, progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {cure}")
 
 
@@ -390,16 +221,29 @@ def _wipe(order: Order, progress: Progress, seen: Seen) -> Decision:
         return unfinished
     progress = replace(progress, wiped=True, written=True)
     if order.action is WorkflowType.DEPLOY:
-        return GoTo(_enter(Step.WRITE, progress, seen), (Effect.RECORD_ERASURE, Effect.WRITE))
+        return GoTo(_enter(Step.WRITE, progress, seen), (Effect.RECORD_ERASURE, *_writing(order)))
     # With a disk left over, the machine may still hold a system and its data.
     marked = (Effect.MARK_WIPED,) if order.all_disks else ()
-    return GoTo(_enter(Step.START, progress, seen), (Effect.RECORD_ERASURE, *marked))
+    # A tenant may have copied the key of their node, and keep its session open from elsewhere.
+    revoked = (Effect.REVOKE_NODE,) if order.all_disks and order.rented else ()
+    freed = (Effect.FREE,) if order.frees and order.rented else ()
+    return GoTo(_enter(Step.START, progress, seen), (Effect.RECORD_ERASURE, *marked, *revoked, *freed))
 
 
 def _write(order: Order, progress: Progress, seen: Seen) -> Decision:
     if (unfinished := _unless_verified(order, progress, seen)) is not None:
         return unfinished
-    return GoTo(_enter(Step.START, replace(progress, written=True), seen), (Effect.ADMIT_SYSTEM,))
+    starting = _enter(Step.START, replace(progress, written=True), seen)
+    if not order.tenant:
+        return GoTo(starting, (Effect.ADMIT_SYSTEM,))
+    # A tenant inherits neither the spec nor the commands of the old node. Only one without a session can be forgotten.
+    if not seen.old_node_connected:
+        return GoTo(starting, (Effect.FORGET_NODE, Effect.ADMIT_SYSTEM))
+    if not progress.revoked:
+        return GoTo(replace(progress, revoked=True), (Effect.REVOKE_NODE,))
+    if _is_overdue(order, progress, seen):
+        return _fail(order, progress, seen, "no-answer", "no gateway has ended the session of its old node")
+    return Wait(due=True)
 
 
 def _unless_verified(order: Order, progress: Progress, seen: Seen) -> Decision | None:
@@ -420,7 +264,7 @@ def _unless_verified(order: Order, progress: Progress, seen: Seen) -> Decision |
         return _fail(order, progress, seen, *_failure_of(command))
     if seen.system is not None and seen.system.kind is SystemKind.NODE:
         return _fail(order, progress, seen, "left-ramdisk", "the machine has left the ramdisk, and runs a node again")
-    if _is_overdue(order, progress, seen) or (not command.sent and seen.now_ms >= progress.since_ms + _BOOT_MS):
+    if _is_overdue(order, progress, seen) or (not command.sent and seen.now_ms >= progress.since_ms + BOOT_MS):
         return _fail(
             order, progress, seen, "no-answer", "the ramdisk has not answered in time: look at the machine's console"
         )
@@ -431,9 +275,13 @@ def _unless_verified(order: Order, progress: Progress, seen: Seen) -> Decision |
 
 
 def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
+    overdue, leaves_off = _is_overdue(order, progress, seen), bmc_steps.leaves_off(order, progress)
+    if not overdue and (cleaning := bmc_steps.clean_up(progress, seen)) is not None:
+        return cleaning
     if (end := _ending(order, progress, seen)) is not None:
-        return end
-    if _is_overdue(order, progress, seen):
+        checks = leaves_off and progress.leaving and not overdue
+        return (bmc_steps.check_off(progress, seen) if checks else None) or end
+    if overdue:
         return _not_started(order, progress)
     if not _lease_has_ended(progress, seen):
         return Wait(due=seen.agent is not None and seen.agent.connected)
@@ -441,8 +289,10 @@ def _start(order: Order, progress: Progress, seen: Seen) -> Decision:
     if system is None or system.kind is not SystemKind.OWN_RAMDISK:
         return Wait(due=seen.joined)
     if not progress.leaving or system.boot_id != progress.asked_boot_id:
-        leaving = replace(progress, leaving=True, asked_boot_id=system.boot_id)
-        return GoTo(leaving, (Effect.CANCEL_COMMAND, Effect.LEAVE_RAMDISK))
+        leaving = replace(progress, leaving=True, asked_boot_id=system.boot_id, awaits_bmc=False)
+        # A clean-up that waits for its agent is still wanted.
+        cancel = () if progress.awaits_bmc else (Effect.CANCEL_COMMAND,)
+        return GoTo(leaving, (*cancel, Effect.POWER_OFF if leaves_off else Effect.LEAVE_RAMDISK))
     if command is not None and command.state in TERMINAL and command.state is not CommandState.SUCCEEDED:
         return Wait(f"restart it; it did not leave the ramdisk by itself: {command.message or command.reason}")
     return Wait()
@@ -454,35 +304,41 @@ def _ending(order: Order, progress: Progress, seen: Seen) -> End | None:
         # A machine that has fetched its secret is on its way into the ramdisk, and must be led out again.
         entered = progress.leaving or progress.boot_step == "secret" or _runs(seen, SystemKind.OWN_RAMDISK)
         settled = _lease_has_ended(progress, seen) and (not entered or _has_left(progress, seen))
-        return _cancelled(progress) if settled and _node_is_back(progress, seen) else None
-    if order.action is WorkflowType.DEPLOY:
-        if not seen.joined or (order.mirror and seen.root_on_array is None):
-            return None
-        if order.mirror and not seen.root_on_array:
-            message = "its root is on one disk, not on the mirror: deploy an image whose initramfs has mdadm"
-            return End(WorkflowState.FAILED, "mirror-not-used", message)
-        return End(WorkflowState.SUCCEEDED)
+        return _cancelled(progress) if settled and _node_is_back(order, progress, seen) else None
+    if order.action is WorkflowType.DEPLOY and order.with_bcd:
+        return _joined(order, seen)
     if not _lease_has_ended(progress, seen) or not (order.stay or _has_left(progress, seen)):
         return None
     if order.action is WorkflowType.INSPECT:
-        return End(WorkflowState.SUCCEEDED) if order.stay or _node_is_back(progress, seen) else None
+        return End(WorkflowState.SUCCEEDED) if order.stay or _node_is_back(order, progress, seen) else None
+    if order.action is WorkflowType.DEPLOY:
+        return End(WorkflowState.SUCCEEDED)
     # The session of a node that lost its power outlives a quick wipe.
     if order.all_disks and seen.old_node_connected:
         return None
     return End(WorkflowState.SUCCEEDED, effects=(Effect.FORGET_NODE,) if order.all_disks else ())
 
 
+def _joined(order: Order, seen: Seen) -> End | None:
+    if not seen.joined or (order.mirror and seen.root_on_array is None):
+        return None
+    if order.mirror and not seen.root_on_array:
+        message = "its root is on one disk, not on the mirror: deploy an image whose initramfs has mdadm"
+        return End(WorkflowState.FAILED, "mirror-not-used", message)
+    return End(WorkflowState.SUCCEEDED)
+
+
 def _not_started(order: Order, progress: Progress) -> End:
     within = f"within {format_duration(_START_MS)}"
     if progress.cancellation:
         return _cancelled(progress, f"; the machine has not come back {within}: look at its console")
-    if order.action is WorkflowType.DEPLOY:
+    if order.action is WorkflowType.DEPLOY and order.with_bcd:
         message = (
             f"the image was written, but no node has joined {within}: look at the machine's console, and check its "
             "boot order, the image's drivers and cloud-init, and the network configuration"
         )
         return End(WorkflowState.FAILED, "node-not-joined", message)
-    forget = (Effect.FORGET_NODE,) if order.all_disks else ()
+    forget = (Effect.FORGET_NODE,) if order.all_disks and order.action is WorkflowType.WIPE else ()
     return End(WorkflowState.FAILED, "not-back", f"the machine has not come back {within}: look at its console", forget)
 
 
@@ -495,22 +351,24 @@ def _lease_has_ended(progress: Progress, seen: Seen) -> bool:
     if agent is None or (agent.connected and not agent.serves):
         return True
     # An agent without a session gets no join string, and with one it gets the spec. So it starts no further ramdisk.
-    return seen.now_ms >= progress.since_ms + _SILENCE_MS
+    return seen.now_ms >= progress.since_ms + SILENCE_MS
 
 
 def _has_left(progress: Progress, seen: Seen) -> bool:
-    if _runs(seen, SystemKind.NODE):
+    if _runs(seen, SystemKind.NODE) or progress.power_checks:
         return True
     if seen.system is not None and seen.system.boot_id != progress.asked_boot_id:
         return False
     if progress.leaving and seen.command is not None and seen.command.state is CommandState.SUCCEEDED:
         return True
-    patience_ms = _BOOT_MS if progress.cancellation else _SILENCE_MS
+    patience_ms = BOOT_MS if progress.cancellation else SILENCE_MS
     return seen.system is None and seen.now_ms >= progress.since_ms + patience_ms
 
 
-def _node_is_back(progress: Progress, seen: Seen) -> bool:
+def _node_is_back(order: Order, progress: Progress, seen: Seen) -> bool:
     """Return whether a node that the workflow took down is up again."""
+    if progress.leaving and bmc_steps.leaves_off(order, progress):
+        return True
     rebooting = not progress.leaving and seen.command is not None and seen.command.state not in TERMINAL
     return not progress.reboots or (_runs(seen, SystemKind.NODE) and not rebooting)
 

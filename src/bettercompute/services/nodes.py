@@ -50,28 +50,35 @@ async def unlock(context: ServiceContext, *, node_id: str, unlocked_by: str) -> 
 
 async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reason: str = "") -> RevokedWork:
     """End the node's identity: its session, its certificates and its unsent commands. The machine may join again."""
-    notice = rules.revoked_notice(node_id, Revocation(by=revoked_by, reason=reason))
     async with _node_transaction(context, node_id) as transaction:
         await identities.count_ending(transaction, node_id=node_id)
-        ended = await node_locks.revoke(
-            transaction,
-            node_id=node_id,
-            revoked_by=revoked_by,
-            reason=reason,
-            notice=notice.SerializeToString(),
-            draw_id=context.world.ids.uuid7,
-            event_type=telemetry.EVENT_COMMAND_FINISHED,
-        )
-        event = {"by": revoked_by, "reason": reason, "serials": list(ended.serials)}
-        await _publish(context, transaction, telemetry.EVENT_NODE_REVOKED, node_id, event)
-        await context.record(
-            transaction,
-            actor=revoked_by,
-            action="node.revoke",
-            target=f"node/{node_id}",
-            why=reason,
-            details=summary(ended),
-        )
+        return await revoke_in(context, transaction, node_id=node_id, revoked_by=revoked_by, reason=reason)
+
+
+async def revoke_in(
+    context: ServiceContext, transaction: Transaction, *, node_id: str, revoked_by: str, reason: str
+) -> RevokedWork:
+    """Like `revoke`, but in the transaction of a caller who has locked the node's session, and without a limit."""
+    notice = rules.revoked_notice(node_id, Revocation(by=revoked_by, reason=reason))
+    ended = await node_locks.revoke(
+        transaction,
+        node_id=node_id,
+        revoked_by=revoked_by,
+        reason=reason,
+        notice=notice.SerializeToString(),
+        draw_id=context.world.ids.uuid7,
+        event_type=telemetry.EVENT_COMMAND_FINISHED,
+    )
+    event = {"by": revoked_by, "reason": reason, "serials": list(ended.serials)}
+    await _publish(context, transaction, telemetry.EVENT_NODE_REVOKED, node_id, event)
+    await context.record(
+        transaction,
+        actor=revoked_by,
+        action="node.revoke",
+        target=f"node/{node_id}",
+        why=reason,
+        details=summary(ended),
+    )
     return ended
 
 

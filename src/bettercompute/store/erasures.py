@@ -23,6 +23,8 @@ class Erasure:
     """The serialized `CommandUpdate` that ended the command, with its result and the ramdisk's signature."""
     certificate: bytes
     """The certificate of the key that signed it, as DER."""
+    tenant: str = ""
+    """The customer who had the machine."""
 
 
 async def add(transaction: Transaction, erasure: Erasure) -> None:

@@ -8,9 +8,8 @@ from typing import Any, Final, TypeVar
 
 from bettercompute.delivery.desired_state import NodeGenerations, overtaken_by
 from bettercompute.metal.leases import LEASED_STEPS, Lease
-from bettercompute.metal.steps import Progress, Step
+from bettercompute.metal.step_types import Progress, Step
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import PREPARE_KIND
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import StoredRollout
@@ -62,6 +61,10 @@ class Target:
     all_disks: bool = False
     held: Mapping[str, str] = field(default_factory=dict)
     """The commands that approvers sign, by kind."""
+    bmc: bool = False
+    rented: bool = False
+    wipe_level: str = ""
+    """Takes the place of the rollout's level."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +94,8 @@ class RunningMachine:
     command_message: str | None
     command_sent: bool
     attestation: str | None
-    prepare_result: bytes | None
+    command_result: bytes | None
+    """Only that of a site agent."""
     removed: bool
     """No machine has its name and hardware address any more."""
     system_id: str | None
@@ -99,6 +103,7 @@ class RunningMachine:
     system_connected: bool | None
     system_is_new: bool | None
     """Its session has an identity from after the workflow's start. Only the machine's agent can vouch for that."""
+    system_predates_command: bool | None
     boot_id: str | None
     capabilities: Sequence[str] | None
     old_node_connected: bool
@@ -175,7 +180,7 @@ async def get(queries: Queries, *, workflow_ids: Sequence[str]) -> dict[str, Mac
 async def running(transaction: Transaction, *, rollout_id: str) -> list[RunningMachine]:
     """Return the running workflows of a locked rollout, by machine."""
     found = []
-    for row in await transaction.fetch("machine_workflows.running", rollout_id=rollout_id, prepare_kind=PREPARE_KIND):
+    for row in await transaction.fetch("machine_workflows.running", rollout_id=rollout_id):
         columns, data = dict(row), json_columns.decode(row["data"])
         columns |= {"workflow": _workflow(columns, data), "progress": progress_in(data["progress"])}
         found.append(RunningMachine(**{name: columns[name] for name in RunningMachine.__dataclass_fields__}))

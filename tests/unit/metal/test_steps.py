@@ -8,7 +8,7 @@ import pytest
 from bettercompute.delivery.commands import CommandState
 from bettercompute.metal import leases
 from bettercompute.metal.leases import LEASED_STEPS, AgentReport, Lease
-from bettercompute.metal.steps import (
+from bettercompute.metal.step_types import (
     Agent,
     Command,
     Effect,
@@ -22,9 +22,8 @@ from bettercompute.metal.steps import (
     System,
     SystemKind,
     Wait,
-    deadline_ms,
-    next_step,
 )
+from bettercompute.metal.steps import deadline_ms, next_step
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
 from bettercompute.rollouts.workflows import WorkflowType

@@ -132,6 +132,12 @@ def deploy(
     start: Annotated[
         str | None, typer.Option(metavar="firmware|kexec", help="kexec skips the self-test. Default: firmware.")
     ] = None,
+    tenant: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Rent them to this customer, without bcd, until they are wiped.")
+    ] = None,
+    with_bcd: Annotated[
+        bool, typer.Option("--with-bcd", help="With --tenant: install bcd all the same. Its node gets no secrets.")
+    ] = False,
     interrupt: _Interrupt = False,
     max_concurrency: _AtOnce = None,
     max_failures: _Failures = None,
@@ -143,12 +149,13 @@ def deploy(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Write an image onto inspected machines, and wait until they are connected nodes.
+    """Write an image onto inspected machines, and wait until they are connected nodes, or rent them out.
 
     \b
     Examples:
       better-compute machines deploy --all --image debian-12 --disk smallest --ssh-key ~/.ssh/id_ed25519.pub
       better-compute machines deploy --selector rack=7 --image debian-12 --disk mirror --network-config bond.yaml
+      better-compute machines deploy rack7-u12 --image debian-12 --disk smallest --tenant acme --ssh-key acme.pub
     """
     options = _Options(
         names=names,
@@ -167,6 +174,9 @@ def deploy(
     )
     if [*(ssh_keys or ()), user_data, network_config].count("-") > 1:
         raise typer.BadParameter("only one of --ssh-key, --user-data and --network-config can be standard input")
+    # An unset shell variable must not give a customer one of our nodes.
+    if tenant == "":
+        raise typer.BadParameter("--tenant is empty: give the customer's name")
     work = {
         "action": "deploy",
         "image": image,
@@ -176,6 +186,8 @@ def deploy(
         "user_data": guest_files.read_user_data(user_data),
         "network_config": guest_files.read_network_config(network_config),
         "start": _choice(start, option="--start", choices="firmware|kexec"),
+        "tenant": tenant,
+        "with_bcd": with_bcd or None,
     }
     _run(work, options)
 

@@ -21,10 +21,14 @@ async def check_names(
 ) -> None:
     """Refuse a machine with the name of a node on other hardware, which a workflow would restart and replace."""
     by_name = {machine.name: machine for machine in machines}
+    rented = {one.name for one in await stored_machines.summaries(queries, names=list(by_name)) if one.tenant}
     problems = {}
     for node in await nodes.get_many(queries, node_ids=list(by_name)):
         if node.role != ROLE_NODE:
             problems[node.node_id] = f"the node of this name has the role {node.role}"
+        # A tenant's node says of its hardware what it likes, and must not keep its machine from being taken back.
+        elif node.tenant_controlled and node.node_id in rented:
+            continue
         elif not _is_on(node, by_name[node.node_id], inspections.get(node.node_id)):
             problems[node.node_id] = "the node of this name joined from other hardware"
     refuse_each(
@@ -43,7 +47,8 @@ async def in_use(queries: Queries, machines: Sequence[MachineSummary]) -> dict[s
         which = "connected node" if node.connected else "deployed machine" if node.deployed else "disconnected node"
         claim = f"the {which} {node.node_id} has its hardware address"
         found[node.name] = "it is a node" if node.node_id == node.name else claim
-    return found | {machine.name: "it is deployed" for machine in machines if machine.state is MachineState.DEPLOYED}
+    found |= {machine.name: "it is deployed" for machine in machines if machine.state is MachineState.DEPLOYED}
+    return found | {machine.name: f"it is rented to {machine.tenant}" for machine in machines if machine.tenant}
 
 
 def _is_on(node: Node, machine: NewMachine, inspection: messages.NodeInventory | None) -> bool:

@@ -16,7 +16,7 @@ from bettercompute.metal.network_config import Template
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import lookup
+from bettercompute.services.machines import lookup, tenants
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names, in_use
@@ -58,6 +58,9 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     used = await in_use(transaction, chosen)
     skipped = {} if request.interrupt else used
     machines = [machine for machine in chosen if machine.name not in skipped]
+    if request.action is Action.DEPLOY:
+        # Before `in-use`, whose cure would not help.
+        tenants.check_machines(machines if request.names is None else chosen, tenant=request.tenant)
     if request.names is not None:
         await lookup.check_idle(transaction, list(skipped))
         loses = "restart it" if request.action is Action.INSPECT else "restart it and destroy what its disks hold"
@@ -73,7 +76,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         PlannedMachine(machine=machine, in_use=machine.name in used, message=used.get(machine.name, ""))
         for machine in chosen
     ]
-    return [
+    planned = [
         replace(one, skipped=IN_USE, message=f"{one.message}: add --interrupt to include it")
         if (name := one.machine.name) in skipped
         else replace(
@@ -85,6 +88,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         )
         for one in planned
     ]
+    return [await tenants.amend(transaction, request, one) for one in planned]
 
 
 def _check_options(request: MachineRequest) -> None:
@@ -94,6 +98,7 @@ def _check_options(request: MachineRequest) -> None:
         ("SSH keys", request.ssh_keys, deploy),
         ("user data", request.user_data, deploy),
         ("a network configuration", request.network_config, deploy),
+        ("a tenant", request.tenant or request.with_bcd, deploy),
         ("a way to start", request.start is not Start.FIRMWARE, deploy),
         ("disks", request.disks or any(request.disks_by_machine.values()), writing),
         ("a level of wiping", request.wipe_level, writing),
@@ -103,6 +108,7 @@ def _check_options(request: MachineRequest) -> None:
             raise refuse(Reason.BAD_REQUEST, f"`{request.action}` does not take {option}: leave that out")
     if request.action is Action.DEPLOY and not request.image:
         raise refuse(Reason.BAD_REQUEST, "a deployment needs an image: `better-compute images list` shows them")
+    tenants.check_request(request)
     entries.parse_ssh_keys(request.ssh_keys)
     entries.check_user_data(request.user_data)
     network_config.check_cloud_config(request.user_data)

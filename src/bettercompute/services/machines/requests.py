@@ -11,7 +11,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
 from bettercompute.store.machines import Machine
 
-__all__ = ["IN_USE", "RAMDISK_IMAGE", "Action", "MachineRequest", "PlannedMachine", "Start", "WipeLevel"]
+__all__ = ["ERASING", "IN_USE", "RAMDISK_IMAGE", "Action", "MachineRequest", "PlannedMachine", "Start", "WipeLevel"]
 
 RAMDISK_IMAGE: Final = "ramdisk"
 """The name of the image that machines boot, and its format."""
@@ -32,6 +32,10 @@ class WipeLevel(StrEnum):
     SIGNATURES = "signatures"
     CLEAR = "clear"
     PURGE = "purge"
+
+
+ERASING: Final = frozenset({WipeLevel.CLEAR, WipeLevel.PURGE})
+"""The levels that leave no data."""
 
 
 class Start(StrEnum):
@@ -64,6 +68,10 @@ class MachineRequest:
     start: Start = Start.FIRMWARE
     stay: bool = False
     interrupt: bool = False
+    tenant: str = ""
+    """The customer who gets the machines. Empty: they become our nodes."""
+    with_bcd: bool = False
+    """The tenant's system gets bcd, with a certificate that gets no secrets."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,3 +90,5 @@ class PlannedMachine:
     message: str = ""
     """Why it is skipped or in use."""
     warning: str = ""
+    wipe_level: WipeLevel | None = None
+    """Its disks are wiped at this level, whatever the request says."""

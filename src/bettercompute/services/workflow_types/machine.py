@@ -9,15 +9,15 @@ from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.metal import disk_choice, steps
-from bettercompute.metal.steps import Progress, Step
+from bettercompute.metal.step_types import Progress, Step
 from bettercompute.pki.identity import ROLE_NODE
-from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.kinds import BMC_POWER_KIND, IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES, SUPERSEDED, WorkflowState, WorkflowType
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import occupants, planning
+from bettercompute.services.machines import bmcs, occupants, planning, tenants
 from bettercompute.services.machines.requests import (
     IN_USE,
     RAMDISK_IMAGE,
@@ -173,8 +173,14 @@ class MachineWork(Work):
 async def approvals_required(queries: Queries, request: MachineRequest, chosen: Sequence[PlannedMachine]) -> int:
     """Return how many approvers must sign before the first of these machines goes down."""
     chosen = [each for each in chosen if not each.skipped]
-    reboots = request.interrupt and bool(await _node_ids(queries, chosen))
-    wanted = {REBOOT_KIND: reboots, WIPE_KIND: request.wipe_level, IMAGE_KIND: request.image}
+    without_bmc = [each for each in chosen if bmcs.target_of(each.machine) is None]
+    ours = [each for each in without_bmc if not each.machine.tenant]
+    wanted = {
+        BMC_POWER_KIND: len(without_bmc) < len(chosen),
+        REBOOT_KIND: request.interrupt and bool(await _node_ids(queries, ours)),
+        WIPE_KIND: request.wipe_level or any(each.wipe_level for each in chosen),
+        IMAGE_KIND: request.image,
+    }
     return await planned.approvals_required(queries, [kind for kind in wanted if wanted[kind] and chosen])
 
 
@@ -199,6 +205,8 @@ async def _terms(transaction: Transaction, request: RolloutRequest, *, rollout_i
         kexec=asked.start is Start.KEXEC,
         stay=asked.stay,
         interrupt=asked.interrupt,
+        tenant=asked.tenant,
+        with_bcd=asked.with_bcd or not asked.tenant,
     )
 
 
@@ -236,6 +244,9 @@ def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None) 
         has_node=node_id is not None,
         disks=[{"serial": disk.serial, "wwn": disk.wwn, "size_bytes": disk.size_bytes} for disk in named],
         all_disks=bool(named) and all(disk_choice.target_of(disk) in named for disk in built_in),
+        bmc=bmcs.target_of(machine) is not None,
+        rented=bool(machine.tenant),
+        wipe_level=chosen.wipe_level or "",
     )
     return MachineWorkflow(
         workflow_id=workflow_id,
@@ -268,7 +279,7 @@ async def _hold(
         (workflow.name, terms.destructive(kind, workflow, each.machine))
         for each, workflow in pairs
         if not each.skipped
-        for kind in [*([REBOOT_KIND] if terms.interrupt and workflow.target.has_node else []), *terms.writing_kinds]
+        for kind in terms.kinds_to_sign(workflow)
     ]
     command_ids = await planned.hold(
         context, transaction, [each for _, each in wanted], batch_id=rollout.rollout_id, asked_by=rollout.created_by
@@ -301,6 +312,8 @@ async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[Machine
             state, reason, message = WorkflowState.CANCELLED, "machine-removed", REMOVED
         elif machine.hardware is None and terms.writing_kinds:
             reason, message = "not-inspected", f"run `better-compute machines inspect {workflow.name}` first"
+        elif terms.image and (obstacle := tenants.obstacle(machine, tenant=terms.tenant)):
+            reason, message = obstacle
         elif workflow.name in in_use:
             reason, message = IN_USE, f"{in_use[workflow.name]}: --interrupt takes it down"
         elif workflow.target.node_id in hosting:

@@ -7,18 +7,21 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Final, Self
 
 from bettercompute.metal import hardware
-from bettercompute.metal.steps import REBOOTS_MAX, Order
+from bettercompute.metal.step_types import REBOOTS_MAX, Order
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import HOUR_MS, IMAGE_KIND, KINDS, LEAVE_KIND, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.kinds import BMC_POWER_KIND, HOUR_MS, IMAGE_KIND, KINDS, LEAVE_KIND, PREPARE_KIND, WIPE_KIND
 from bettercompute.protocol.limits import MAX_TIMEOUT_MS
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowType
 from bettercompute.services.commands.planned import PlannedCommand
+from bettercompute.services.machines import bmcs
+from bettercompute.services.machines.requests import ERASING
 from bettercompute.store import rollouts
 from bettercompute.store.database import Queries
 from bettercompute.store.machine_workflows import MachineWorkflow
 from bettercompute.store.machines import Machine
 
-__all__ = ["REBOOT_KIND", "Terms"]
+__all__ = ["REBOOT_KIND", "Terms", "for_bmc"]
 
 REBOOT_KIND: Final = "node.reboot"
 _WIPE_MS_PER_TB: Final = 3 * HOUR_MS
@@ -39,6 +42,8 @@ class Terms:
     kexec: bool = False
     stay: bool = False
     interrupt: bool = False
+    tenant: str = ""
+    with_bcd: bool = True
 
     @classmethod
     async def of(cls, queries: Queries, rollout_id: str) -> Self:
@@ -56,6 +61,17 @@ class Terms:
         """Return the kinds that write to each machine's disks, in their order."""
         return [kind for kind, wanted in ((WIPE_KIND, self.wipe_level), (IMAGE_KIND, self.image)) if wanted]
 
+    def kinds_to_sign(self, workflow: MachineWorkflow) -> list[str]:
+        """Return the kinds that take one machine down and write to its disks, in their order."""
+        target = workflow.target
+        wanted = {
+            BMC_POWER_KIND: target.bmc,
+            REBOOT_KIND: self.interrupt and target.has_node and not (target.bmc or target.rented),
+            WIPE_KIND: self._level(workflow),
+            IMAGE_KIND: self.image,
+        }
+        return [kind for kind in wanted if wanted[kind]]
+
     def order(self, workflow: MachineWorkflow) -> Order:
         """Return what the steps need to know of one machine."""
         target = workflow.target
@@ -65,12 +81,17 @@ class Terms:
             agent_id=workflow.agent_id,
             interrupt=self.interrupt,
             stay=self.stay,
-            wipe_ms=_wipe_ms(workflow) if self.wipe_level else 0,
+            wipe_ms=_wipe_ms(workflow) if self._level(workflow) else 0,
             all_disks=target.all_disks,
             disk_bytes=min((disk["size_bytes"] for disk in target.disks), default=0),
             mirror=bool(self.image) and len(target.disks) > 1,
             held=bool(target.held),
-            reboots_max=int(REBOOT_KIND in target.held) if target.held else REBOOTS_MAX,
+            reboots_max=len(target.held.keys() & {REBOOT_KIND, BMC_POWER_KIND}) if target.held else REBOOTS_MAX,
+            bmc=target.bmc,
+            tenant=self.tenant,
+            with_bcd=self.with_bcd,
+            rented=target.rented,
+            frees=target.all_disks and self.wipe_level in ERASING,
         )
 
     def prepare(self, agent_id: str) -> PlannedCommand:
@@ -83,6 +104,11 @@ class Terms:
     def destructive(self, kind: str, workflow: MachineWorkflow, machine: Machine) -> PlannedCommand:
         """Return the reboot, the wipe or the writing of one machine."""
         target = workflow.target
+        if kind == BMC_POWER_KIND:
+            bios = machine.hardware is not None and not machine.hardware.system.uefi
+            return for_bmc(
+                kind, workflow, machine, action=messages.site.POWER_ACTION_CYCLE, network_boot=True, bios=bios
+            )
         if kind == REBOOT_KIND:
             reboot = messages.NodeRebootPayload(reason=f"{self.action} of machine {workflow.name}")
             return PlannedCommand(node_id=target.node_id, kind=kind, payload=reboot)
@@ -90,7 +116,7 @@ class Terms:
         guard = hardware.guard_of(machine.hardware, workflow_id=workflow.workflow_id, mac_address=target.mac_address)
         disks = [messages.DiskTarget(**disk) for disk in target.disks]
         if kind == WIPE_KIND:
-            level = messages.WipeLevel.Value(f"WIPE_LEVEL_{self.wipe_level.upper()}")
+            level = messages.WipeLevel.Value(f"WIPE_LEVEL_{self._level(workflow).upper()}")
             wipe = messages.DiskWipePayload(machine=guard, disks=disks, level=level)
             return PlannedCommand(node_id=target.ramdisk_id, kind=kind, payload=wipe, timeout_ms=_wipe_ms(workflow))
         assert self.image_file is not None, "a deployment has an image"
@@ -102,15 +128,28 @@ class Terms:
             ssh_keys=self.ssh_keys,
             network_config=workflow.network_config,
             user_data_ref=self.user_data_ref,
-            with_bcd=True,
+            with_bcd=self.with_bcd,
         )
         return PlannedCommand(node_id=target.ramdisk_id, kind=kind, payload=write)
 
-    def leave(self, workflow: MachineWorkflow, *, booted_by: str, into_image: bool) -> PlannedCommand:
+    def leave(self, workflow: MachineWorkflow, *, booted_by: str, into_image: bool, off: bool) -> PlannedCommand:
         """Return the command that ends the ramdisk which the workflow `booted_by` has booted."""
         method = messages.LEAVE_METHOD_KEXEC if self.kexec and into_image else messages.LEAVE_METHOD_FIRMWARE
-        payload = messages.BootKexecPayload(method=method, workflow_id=booted_by)
+        payload = messages.BootKexecPayload(
+            method=messages.LEAVE_METHOD_POWER_OFF if off else method, workflow_id=booted_by
+        )
         return PlannedCommand(node_id=workflow.target.ramdisk_id, kind=LEAVE_KIND, payload=payload)
+
+    def _level(self, workflow: MachineWorkflow) -> str:
+        return workflow.target.wipe_level or self.wipe_level
+
+
+def for_bmc(kind: str, workflow: MachineWorkflow, machine: Machine, **more: Any) -> PlannedCommand:
+    """Return a command for the machine's BMC, with `more` fields in its payload."""
+    bmc = bmcs.target_of(machine)
+    if bmc is None:
+        raise refuse(Reason.CONFLICT, "the machine has no BMC any more: begin again")
+    return PlannedCommand(node_id=workflow.agent_id, kind=kind, payload=KINDS[kind].payload(bmc=bmc, **more))
 
 
 def _source(file: Mapping[str, str]) -> messages.site.ImageSource:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, assert_never
@@ -10,11 +11,20 @@ from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
 from bettercompute.metal.leases import LEASED_STEPS
-from bettercompute.metal.steps import Effect, End, GoTo
+from bettercompute.metal.step_types import Effect, End, GoTo
 from bettercompute.pki import attestation, certificates
 from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import HOUR_MS, IMAGE_KIND, MINUTE_MS, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.kinds import (
+    BMC_POWER_KIND,
+    BMC_STATUS_KIND,
+    CLEAN_UP_KIND,
+    HOUR_MS,
+    IMAGE_KIND,
+    MINUTE_MS,
+    PREPARE_KIND,
+    WIPE_KIND,
+)
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import SENT_WITHIN_MS, WorkflowState
 from bettercompute.services import nodes
@@ -22,10 +32,12 @@ from bettercompute.services.attestors import provisioned
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.planned import PlannedCommand
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms
+from bettercompute.services.machines import bmcs
+from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms, for_bmc
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import approvers, commands, erasures, machine_workflows, machines, tokens
 from bettercompute.store import certificates as stored_certificates
+from bettercompute.store import nodes as stored_nodes
 from bettercompute.store.database import Transaction
 from bettercompute.store.machine_workflows import RunningMachine
 from bettercompute.store.machines import Machine, MachineState
@@ -36,6 +48,8 @@ __all__ = ["Effects", "Outcome", "booted_by"]
 _BOOT_CAPABILITY: Final = "boot."
 # A ramdisk that restarts before it has taken its command is back within this time.
 _WRITE_SENT_WITHIN_MS: Final = 20 * MINUTE_MS
+# An agent takes the commands for many BMCs in turn.
+_BMC_SENT_WITHIN_MS: Final = 5 * MINUTE_MS
 # Longer than the step `start`, so that a system joins after all once a person has mended its boot order or its cable.
 _CREDENTIAL_MS: Final = 7 * 24 * HOUR_MS
 _SHA256_BYTES: Final = 32
@@ -88,6 +102,8 @@ class Effects:
             decision = End(WorkflowState.FAILED, "refused", refused.message)
         if isinstance(decision, End):
             await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
+            if self.running.progress.override:
+                await self._apply(Effect.CLEAN_UP)
         return Outcome(decision=decision, command_id=self.command_id, data=self.data, remark=self.remark)
 
     async def _apply(self, effect: Effect) -> None:
@@ -97,13 +113,27 @@ class Effects:
                 await self._cancel(self._own_command())
             case Effect.REBOOT_NODE:
                 await self._send_or_release(REBOOT_KIND, within_ms=SENT_WITHIN_MS)
+            case Effect.CYCLE_POWER:
+                await self._send_or_release(BMC_POWER_KIND, within_ms=_BMC_SENT_WITHIN_MS)
+            case Effect.CLEAN_UP:
+                await self._ask_bmc(CLEAN_UP_KIND, within_ms=HOUR_MS)
+            case Effect.READ_POWER:
+                await self._ask_bmc(BMC_STATUS_KIND, within_ms=_BMC_SENT_WITHIN_MS)
+            case Effect.NOTE_BMC:
+                await self._note_bmc()
+            case Effect.HAND_OVER | Effect.FREE:
+                await self._set_tenant(self.terms.tenant)
+            case Effect.REVOKE_NODE:
+                await self._revoke_node()
             case Effect.WIPE:
                 await self._send_or_release(WIPE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
             case Effect.WRITE:
                 await self._send_or_release(IMAGE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
-            case Effect.RESTART_RAMDISK | Effect.LEAVE_RAMDISK:
+            case Effect.RESTART_RAMDISK | Effect.LEAVE_RAMDISK | Effect.POWER_OFF:
                 into_image = effect is Effect.LEAVE_RAMDISK and progress.written
-                leave = self.terms.leave(workflow, booted_by=booted_by(self.running), into_image=into_image)
+                leave = self.terms.leave(
+                    workflow, booted_by=booted_by(self.running), into_image=into_image, off=effect is Effect.POWER_OFF
+                )
                 await self._send(leave, within_ms=SENT_WITHIN_MS if effect is Effect.RESTART_RAMDISK else HOUR_MS)
             case Effect.ACCEPT_HARDWARE:
                 await self._accept_hardware()
@@ -122,9 +152,9 @@ class Effects:
                 assert_never(effect)
 
     def _own_command(self) -> list[str]:
-        """Return the last command, unless other machines wait for it too."""
-        shared = self.running.command_kind == PREPARE_KIND
-        return [] if shared or self.running.command_id is None else [self.running.command_id]
+        """Return the last command, unless other machines wait for it too, or it may outlive the workflow."""
+        stays = self.running.command_kind in {PREPARE_KIND, CLEAN_UP_KIND}
+        return [] if stays or self.running.command_id is None else [self.running.command_id]
 
     async def _cancel(self, command_ids: Sequence[str]) -> None:
         why = f"the {self.terms.action} of machine {self.running.workflow.name} no longer needs it"
@@ -142,6 +172,29 @@ class Effects:
     async def _send(self, command: PlannedCommand, *, within_ms: int) -> None:
         self.command_id = await planned.send(
             self.context, self.transaction, command, asked_by=self.rollout.created_by, not_after_in_ms=within_ms
+        )
+
+    async def _ask_bmc(self, kind: str, *, within_ms: int) -> None:
+        """No workflow fails for want of these commands, for example because its agent was forgotten."""
+        with contextlib.suppress(Refused):
+            await self._send(for_bmc(kind, self.running.workflow, await self._machine()), within_ms=within_ms)
+
+    async def _note_bmc(self) -> None:
+        command = await commands.get(self.transaction, command_id=self.command_id or "")
+        if command is not None and command.kind in {BMC_POWER_KIND, BMC_STATUS_KIND, CLEAN_UP_KIND}:
+            await bmcs.note(self.transaction, self.running.workflow.name, command)
+
+    async def _set_tenant(self, tenant: str) -> None:
+        machine = await self._machine()
+        if machine.tenant == tenant:
+            return
+        await machines.set_tenant(self.transaction, name=machine.name, tenant=tenant)
+        await self.context.record(
+            self.transaction,
+            actor=self.rollout.created_by,
+            action="machine.hand-over" if tenant else "machine.take-back",
+            target=f"machine/{machine.name}",
+            details={"tenant": tenant or machine.tenant, "rollout_id": self.rollout.rollout_id},
         )
 
     async def _machine(self) -> Machine:
@@ -194,12 +247,20 @@ class Effects:
             ended_at_ms=command.finished_at_ms or self.rollout.now_ms,
             signed_update=update.SerializeToString(),
             certificate=next(signers, b""),
+            tenant=(await self._machine()).tenant,
         )
         await erasures.add(self.transaction, erasure)
 
     async def _admit_system(self) -> None:
-        """Let the written system join once, under the machine's name and from its hardware."""
         machine = await self._machine()
+        if self.terms.with_bcd:
+            await self._make_token(machine)
+        else:
+            await machine_workflows.revoke_credentials(self.transaction, name=machine.name, revoked_by=ACTOR)
+        await self._set_state(MachineState.DEPLOYED, image=self.terms.image)
+
+    async def _make_token(self, machine: Machine) -> None:
+        """Let the written system join once, under the machine's name and from its hardware."""
         try:
             digest = messages.DeployImageResult.FromString(
                 (await self._signed_result()).result or b""
@@ -221,7 +282,9 @@ class Effects:
             node_id=machine.name,
             attestor=provisioned.NAME,
             machine={name: value for name, value in claims.items() if value},
-            labels=machine.labels,
+            # Our labels would bring a tenant the scripts and specs that are meant for our nodes.
+            labels={} if self.terms.tenant else machine.labels,
+            tenant_controlled=bool(self.terms.tenant),
         )
         await machine_workflows.revoke_credentials(self.transaction, name=machine.name, revoked_by=ACTOR)
         await tokens.create(self.transaction, token)
@@ -233,19 +296,31 @@ class Effects:
             why=f"deployment of machine {machine.name}",
         )
         self.data["token_id"] = token.token_id
-        await self._set_state(MachineState.DEPLOYED, image=self.terms.image)
+
+    async def _revoke_node(self) -> None:
+        node_id = self._old_node_id()
+        if node_id and await stored_nodes.lock_session(self.transaction, node_id=node_id):
+            reason = f"the system of machine {self.running.workflow.name} was overwritten"
+            await nodes.revoke_in(
+                self.context, self.transaction, node_id=node_id, revoked_by=self.rollout.created_by, reason=reason
+            )
+
+    def _old_node_id(self) -> str:
+        """A tenant may have kept their credential, and used it only after the plan was made."""
+        target = self.running.workflow.target
+        return target.node_id if target.has_node or target.rented else ""
 
     async def _forget_node(self) -> None:
-        target = self.running.workflow.target
-        if not target.has_node:
+        name, node_id, tenant = self.running.workflow.name, self._old_node_id(), self.terms.tenant
+        if not node_id:
             return
         try:
             await nodes.forget_in(
                 self.context,
                 self.transaction,
-                node_id=target.node_id,
+                node_id=node_id,
                 forgotten_by=self.rollout.created_by,
-                reason=f"all disks of machine {self.running.workflow.name} were wiped",
+                reason=f"machine {name} went to {tenant}" if tenant else f"all disks of machine {name} were wiped",
                 wiped=True,
             )
         except Refused as refused:

@@ -5,8 +5,9 @@ Progress, commands, tokens and leases commit together under the rollout's lock.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -14,10 +15,11 @@ from google.protobuf.message import DecodeError
 from bettercompute.delivery.commands import CommandState
 from bettercompute.metal import hardware, leases, steps
 from bettercompute.metal.leases import LEASED_STEPS, AgentReport
-from bettercompute.metal.steps import Decision, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
+from bettercompute.metal.step_types import Command, Decision, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import REBOOT
+from bettercompute.protocol.kinds import BMC_POWER_KIND, BMC_STATUS_KIND, PREPARE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
@@ -207,24 +209,35 @@ def _system(machine: RunningMachine) -> System | None:
         # The capability is only the ramdisk's word, and an older key may be in other hands.
         own = machine.system_is_new and booted_by(machine) == machine.workflow.workflow_id
         kind = SystemKind.OWN_RAMDISK if own else SystemKind.OTHER_RAMDISK
-    return System(kind=kind, boot_id=machine.boot_id or "", can_reboot=REBOOT in (machine.capabilities or ()))
+    return System(
+        kind=kind,
+        boot_id=machine.boot_id or "",
+        can_reboot=REBOOT in (machine.capabilities or ()),
+        predates_command=bool(machine.system_predates_command),
+    )
 
 
-def _command(machine: RunningMachine) -> steps.Command | None:
+def _command(machine: RunningMachine) -> Command | None:
     if machine.command_state is None:
         return None
-    try:
-        image_bytes = messages.site.BootPrepareRamdiskResult.FromString(machine.prepare_result or b"").image_bytes
-    except DecodeError:
-        image_bytes = 0
-    return steps.Command(
+    command = Command(
         state=CommandState(machine.command_state),
+        kind=machine.command_kind or "",
         reason=machine.command_reason or "",
         message=machine.command_message or "",
         sent=machine.command_sent,
         attestation=Attestation(machine.attestation or Attestation.NONE),
-        image_bytes=image_bytes,
     )
+    result = machine.command_result or b""
+    with contextlib.suppress(DecodeError):
+        if command.kind == PREPARE_KIND:
+            return replace(command, image_bytes=messages.site.BootPrepareRamdiskResult.FromString(result).image_bytes)
+        if command.kind == BMC_STATUS_KIND:
+            return replace(command, power=messages.site.BmcStatusResult.FromString(result).contact.power)
+        if command.kind == BMC_POWER_KIND:
+            switched = messages.site.BmcPowerResult.FromString(result)
+            return replace(command, power_before=switched.power_before, secure_boot=switched.contact.secure_boot)
+    return command
 
 
 async def _inventory_of_boot(queries: Queries, machine: RunningMachine) -> messages.NodeInventory | None:

@@ -7,16 +7,16 @@ SELECT workflow_id, subject, agent_id, data::text AS data, superseded_by FROM wo
 
 -- name: machine_workflows.running
 -- other: read at each step under the rollout's lock. A node that the plan did not find counts only with the
--- machine's hardware address
+-- machine's hardware address, and a tenant's node never says what the machine runs
 SELECT w.workflow_id, w.subject, w.agent_id, (w.data - 'network_config')::text AS data, w.message, w.superseded_by,
        w.command_id, c.kind AS command_kind, c.state AS command_state, c.reason AS command_reason,
        c.message AS command_message, c.dispatched_at IS NOT NULL AS command_sent, c.attestation,
-       CASE WHEN c.kind = :prepare_kind THEN c.result END AS prepare_result,
+       CASE WHEN c.node_id = w.agent_id THEN c.result END AS command_result,
        NOT EXISTS (SELECT FROM machines m WHERE m.name = w.subject AND m.ramdisk_id = o.ramdisk_id) AS removed,
        newest.node_id AS system_id, newest.connected AS system_connected, newest.is_new AS system_is_new,
-       newest.boot_id, newest.capabilities,
-       o.has_node AND EXISTS (SELECT FROM nodes n WHERE n.node_id = o.node_id AND n.state = 'connected')
-         AS old_node_connected,
+       newest.connected_at < c.finished_at AS system_predates_command, newest.boot_id, newest.capabilities,
+       EXISTS (SELECT FROM nodes n WHERE n.node_id = o.node_id AND n.state = 'connected'
+                                     AND (o.has_node OR n.tenant_controlled)) AS old_node_connected,
        EXISTS (SELECT FROM join_tokens t JOIN nodes n ON n.node_id = t.used_node_id AND n.state = 'connected'
                  JOIN node_sessions s ON s.node_id = n.node_id AND s.connected_at >= t.used_at
                 WHERE t.token_id = o.token_id AND t.created_at >= w.started_at) AS joined
@@ -27,10 +27,10 @@ SELECT w.workflow_id, w.subject, w.agent_id, (w.data - 'network_config')::text A
           (w.data #> '{target,has_node}')::boolean AS has_node) o
   LEFT JOIN commands c ON c.id = w.command_id
   LEFT JOIN LATERAL (
-    SELECT n.node_id, n.state = 'connected' AS connected, s.boot_id, s.capabilities,
+    SELECT n.node_id, n.state = 'connected' AS connected, s.connected_at, s.boot_id, s.capabilities,
            n.joined_at BETWEEN w.started_at AND s.connected_at AS is_new
       FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
-     WHERE n.node_id = ANY (ARRAY[o.ramdisk_id, o.node_id]) AND s.connected_at IS NOT NULL
+     WHERE n.node_id = ANY (ARRAY[o.ramdisk_id, o.node_id]) AND s.connected_at IS NOT NULL AND NOT n.tenant_controlled
        AND CASE WHEN n.node_id = o.ramdisk_id THEN n.attestor = 'discovery'
                 ELSE o.has_node OR n.hardware_claims -> 'mac_addresses' ? o.mac_address END
      ORDER BY s.connected_at DESC LIMIT 1) newest ON true

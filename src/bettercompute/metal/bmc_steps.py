@@ -1,0 +1,105 @@
+"""What the steps of a workflow ask of a machine's BMC. As pure as `steps`, which calls it. See docs/bmc.md."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.metal.step_types import BOOT_MS, SILENCE_MS, Effect, GoTo, Order, Progress, Seen, SystemKind, Wait
+from bettercompute.protocol.kinds import BMC_POWER_KIND, SECOND_MS
+from bettercompute.rollouts.workflows import WorkflowType
+
+__all__ = ["SECURE_BOOT", "check_off", "clean_up", "cycle", "hear", "leaves_off"]
+
+SECURE_BOOT: Final = "its BMC says that Secure Boot is on, which refuses iPXE: switch it off"
+
+# Only a person can mend these, and a few more logins would lock the account.
+_REFUSALS: Final = frozenset({"bmc-auth", "wrong-machine", "bmc-certificate-changed", "ipmi-disabled"})
+_POWER_CHECKS_MAX: Final = 5
+_POWER_CHECK_PAUSE_MS: Final = 2 * SECOND_MS
+
+
+def hear(progress: Progress, seen: Seen) -> GoTo | None:
+    """Note the end of a command for the BMC, before anything else is decided."""
+    command = seen.command
+    if not progress.awaits_bmc or command is None or command.state not in TERMINAL:
+        return None
+    heard = replace(
+        progress,
+        awaits_bmc=False,
+        bmc_ms=seen.now_ms,
+        override=progress.override and command.reason not in _REFUSALS,
+        # A later try may find the machine off only because an earlier one got that far.
+        found_off=progress.found_off or (progress.cycles == 1 and command.power_before == "off"),
+        secure_boot=progress.secure_boot or command.secure_boot,
+    )
+    return GoTo(heard, (Effect.NOTE_BMC,))
+
+
+def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
+    """Boot the machine from the network. None: the BMC has done what it can, or the ramdisk is there to stay."""
+    system, command = seen.system, seen.command
+    if progress.awaits_bmc:
+        return Wait()
+    tried = command if command is not None and command.kind == BMC_POWER_KIND else None
+    waited_ms = seen.now_ms - progress.bmc_ms
+    if system is not None and system.kind is SystemKind.OWN_RAMDISK:
+        # It may have come by itself and lost its power since, which its session shows only later.
+        doubtful = tried is not None and system.predates_command and tried.power_before != "off"
+        return Wait() if doubtful and waited_ms < SILENCE_MS else None
+    runs_node = system is not None and system.kind is SystemKind.NODE
+    if tried is not None and tried.state is CommandState.SUCCEEDED:
+        is_new = system is not None and system.boot_id != progress.asked_boot_id and not system.predates_command
+        if waited_ms < BOOT_MS and not (runs_node and is_new):
+            return Wait(SECURE_BOOT if progress.secure_boot else "")
+    elif tried is not None and (tried.state is CommandState.CANCELLED or tried.reason in _REFUSALS):
+        return None
+    if progress.cycles >= order.reboots_max:
+        return None
+    cycling = replace(
+        progress,
+        cycles=progress.cycles + 1,
+        reboots=progress.reboots + runs_node,
+        asked_boot_id="" if system is None else system.boot_id,
+        override=True,
+    )
+    return _ask(Effect.CYCLE_POWER, cycling, seen)
+
+
+def clean_up(progress: Progress, seen: Seen) -> Wait | GoTo | None:
+    """Take the override back before the machine leaves its ramdisk. None: that is done, or the agent is away."""
+    if _is_awaited(progress, seen):
+        return Wait()
+    return _ask(Effect.CLEAN_UP, replace(progress, override=False), seen) if progress.override else None
+
+
+def leaves_off(order: Order, progress: Progress) -> bool:
+    """Return whether the machine is off when its workflow ends."""
+    if progress.cancellation:
+        return progress.found_off
+    if order.action is WorkflowType.INSPECT:
+        return progress.found_off and not order.stay
+    return order.action is WorkflowType.WIPE and order.bmc
+
+
+def check_off(progress: Progress, seen: Seen) -> Wait | GoTo | None:
+    """Ask the BMC until it has seen the ramdisk switch off. None: it has, or will not."""
+    command = seen.command
+    if _is_awaited(progress, seen):
+        return Wait()
+    if progress.power_checks:
+        if command is None or command.power != "on" or progress.power_checks >= _POWER_CHECKS_MAX:
+            return None
+        if seen.now_ms < progress.bmc_ms + progress.power_checks * _POWER_CHECK_PAUSE_MS:
+            return Wait(due=True)
+    return _ask(Effect.READ_POWER, replace(progress, power_checks=progress.power_checks + 1), seen)
+
+
+def _ask(effect: Effect, progress: Progress, seen: Seen) -> GoTo:
+    return GoTo(replace(progress, awaits_bmc=True, bmc_ms=seen.now_ms), (effect,))
+
+
+def _is_awaited(progress: Progress, seen: Seen) -> bool:
+    connected = seen.agent is not None and seen.agent.connected
+    return progress.awaits_bmc and connected and seen.now_ms < progress.bmc_ms + SILENCE_MS

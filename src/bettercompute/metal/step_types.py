@@ -1,0 +1,265 @@
+"""What the steps of a machine's workflow know, remember, see and decide. `steps` has the rules."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+from typing import Final, TypeAlias
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.pki.attestation import Attestation
+from bettercompute.protocol.kinds import MINUTE_MS
+from bettercompute.rollouts.workflows import WorkflowState, WorkflowType
+
+__all__ = [
+    "BOOT_MS",
+    "REBOOTS_MAX",
+    "SILENCE_MS",
+    "Agent",
+    "Command",
+    "Decision",
+    "Effect",
+    "End",
+    "Findings",
+    "GoTo",
+    "Order",
+    "Progress",
+    "Seen",
+    "Step",
+    "System",
+    "SystemKind",
+    "Wait",
+]
+
+REBOOTS_MAX: Final = 3
+BOOT_MS: Final = 20 * MINUTE_MS
+"""Large machines take this long to boot."""
+SILENCE_MS: Final = 2 * MINUTE_MS
+"""How long a step waits for a site agent or a ramdisk that is away, or for a dead session to end."""
+
+
+class Step(StrEnum):
+    """Where a running workflow stands."""
+
+    PREPARE = "prepare"
+    BOOT = "boot"
+    WIPE = "wipe"
+    WRITE = "write"
+    START = "start"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """What the operator has asked for one machine."""
+
+    action: WorkflowType
+    name: str
+    agent_id: str
+    interrupt: bool = False
+    stay: bool = False
+    wipe_ms: int = 0
+    """The timeout of its wipe. 0: nothing is wiped."""
+    all_disks: bool = False
+    """It names every disk of the machine."""
+    disk_bytes: int = 0
+    """The size of the smallest disk that it names."""
+    mirror: bool = False
+    held: bool = False
+    """Approvers have signed its commands, so none can be made a second time."""
+    reboots_max: int = REBOOTS_MAX
+    bmc: bool = False
+    """The machine is restarted by its BMC, whatever it runs."""
+    tenant: str = ""
+    """The customer who gets the machine."""
+    with_bcd: bool = True
+    rented: bool = False
+    """It had a tenant when the order was given."""
+    frees: bool = False
+    """Its wipe leaves no data on any disk."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """What a workflow remembers. It only gains fields, because another release may read it."""
+
+    step: Step
+    since_ms: int
+    """When the step began."""
+    leased: bool = False
+    """The site agent has confirmed the lease."""
+    boots: int = 0
+    boot_step: str = ""
+    """What the machine fetched last from the site agent."""
+    asked_boot_id: str = ""
+    """The boot that was last asked to end."""
+    reboots: int = 0
+    """How often its node was taken down."""
+    cycles: int = 0
+    """How often its BMC was asked to boot it from the network."""
+    awaits_bmc: bool = False
+    """The last command is for the BMC, and its end has not been noted."""
+    bmc_ms: int = 0
+    """When the BMC was last asked, or its answer noted."""
+    override: bool = False
+    """The BMC may have a boot override, and can be asked to take it back."""
+    found_off: bool = False
+    secure_boot: bool = False
+    power_checks: int = 0
+    """How often the BMC was asked whether the machine has switched itself off."""
+    revoked: bool = False
+    """The node of the overwritten system was revoked."""
+    differences: tuple[str, ...] = ()
+    wiped: bool = False
+    written: bool = False
+    """A disk may have been changed."""
+    begun_again: bool = False
+    leaving: bool = False
+    """The workflow's own ramdisk was asked to end."""
+    cancellation: str = ""
+    """Says who has cancelled it. Empty: nobody has."""
+
+
+class SystemKind(Enum):
+    """What a machine runs."""
+
+    OWN_RAMDISK = auto()
+    OTHER_RAMDISK = auto()
+    NODE = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class System:
+    """The ramdisk or the node that is connected from the machine. A tenant's node could be anywhere, and is none."""
+
+    kind: SystemKind
+    boot_id: str
+    can_reboot: bool = True
+    predates_command: bool = False
+    """Its session began before the last command ended."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agent:
+    """The site agent, and what it last reported of this workflow's lease."""
+
+    connected: bool
+    serves: bool = False
+    """It has the lease."""
+    failure: str = ""
+    """Why it cannot apply its leases."""
+    boots: int = 0
+    boot_step: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """The command that the workflow made last."""
+
+    state: CommandState
+    kind: str = ""
+    reason: str = ""
+    message: str = ""
+    sent: bool = True
+    attestation: Attestation = Attestation.NONE
+    image_bytes: int = 0
+    """From the result of `boot.prepareRamdisk`."""
+    power_before: str = ""
+    """From the result of a command for the BMC, like the next two."""
+    power: str = ""
+    secure_boot: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Findings:
+    """How the inventory of this boot compares with what is known of the machine."""
+
+    differences: tuple[str, ...] = ()
+    other_serial: str = ""
+    """The machine's serial, if it is not the one that the operator gave."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Seen:
+    """The world around a running workflow."""
+
+    now_ms: int
+    agent: Agent | None
+    """None: it was forgotten."""
+    system: System | None = None
+    command: Command | None = None
+    findings: Findings | None = None
+    """None: the workflow's ramdisk has not sent its inventory."""
+    joined: bool = False
+    """The deployed system has joined with its credential, and is connected."""
+    root_on_array: bool | None = None
+    """None: the deployed system has not sent its inventory."""
+    old_node_connected: bool = False
+    has_instances: bool = False
+    """The machine's node has instances or bookings, and the order would destroy them."""
+    cancellation: str = ""
+    void: tuple[str, str] | None = None
+    """The reason and the message why the order no longer holds."""
+
+
+class Effect(Enum):
+    """What a decision has its caller do. Leases are no effects: they follow from the step."""
+
+    CANCEL_COMMAND = auto()
+    REBOOT_NODE = auto()
+    CYCLE_POWER = auto()
+    """Have the BMC boot the machine from the network once."""
+    CLEAN_UP = auto()
+    """Have the BMC take the boot override back."""
+    READ_POWER = auto()
+    NOTE_BMC = auto()
+    """Store what the last command has learned of the BMC."""
+    RESTART_RAMDISK = auto()
+    """End the ramdisk of an earlier workflow."""
+    ACCEPT_HARDWARE = auto()
+    WIPE = auto()
+    RECORD_ERASURE = auto()
+    FREE = auto()
+    """The machine has no tenant any more."""
+    HAND_OVER = auto()
+    """The machine has the order's tenant."""
+    WRITE = auto()
+    ADMIT_SYSTEM = auto()
+    """Make the credential a token, if the system has bcd. The machine is deployed."""
+    LEAVE_RAMDISK = auto()
+    POWER_OFF = auto()
+    """Leave the ramdisk by switching the machine off."""
+    MARK_WIPED = auto()
+    MARK_FAILED = auto()
+    REVOKE_NODE = auto()
+    FORGET_NODE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Nothing follows yet."""
+
+    message: str = ""
+    """What an operator should know meanwhile."""
+    due: bool = False
+    """A report, an inventory or a verdict should come within moments, and none of them wakes the controller."""
+
+
+@dataclass(frozen=True, slots=True)
+class GoTo:
+    """Store this progress, with these effects."""
+
+    progress: Progress
+    effects: tuple[Effect, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """The workflow is over. Its lease ends, and its open commands are cancelled."""
+
+    state: WorkflowState
+    reason: str = ""
+    message: str = ""
+    effects: tuple[Effect, ...] = ()
+
+
+Decision: TypeAlias = Wait | GoTo | End

@@ -1,0 +1,107 @@
+"""The rules that keep one party's data from reaching the next on a rented machine. See docs/tenants.md."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from bettercompute.metal import disk_choice
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.machines import bmcs, erasures
+from bettercompute.services.machines.lookup import refuse_each
+from bettercompute.services.machines.requests import ERASING, Action, MachineRequest, PlannedMachine, WipeLevel
+from bettercompute.store import erasures as stored_erasures
+from bettercompute.store.database import Queries
+from bettercompute.store.machines import Machine, MachineState
+from bettercompute.text.quoting import shown
+
+__all__ = ["amend", "check_machines", "check_request", "obstacle"]
+
+_TENANT: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{1,256}")
+_NOT_WIPED: Final = "not-wiped"
+_NO_BMC: Final = "no-bmc"
+_CURES: Final = {
+    _NOT_WIPED: "first erase all its disks with `better-compute machines wipe NAME --interrupt`",
+    _NO_BMC: "give it one with `better-compute machines add NAME --bmc HOST --bmc-user USER --bmc-password-file FILE`",
+}
+
+
+def check_request(request: MachineRequest) -> None:
+    """Refuse a bad name, and `with_bcd` alone: whoever forgot the tenant would give a customer one of our nodes."""
+    if request.tenant and not _TENANT.fullmatch(request.tenant):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"{shown(request.tenant)} cannot name a tenant: use up to 256 letters, digits and any of . _ : / @ + ~ -",
+        )
+    if request.with_bcd and not request.tenant:
+        raise refuse(Reason.BAD_REQUEST, "--with-bcd needs --tenant; your own machines always get bcd")
+
+
+def check_machines(machines: Sequence[Machine], *, tenant: str) -> None:
+    """Refuse to deploy these machines for this tenant, or for ourselves if it is empty, unless all of them may be."""
+    problems = {machine.name: _problem(machine, tenant) for machine in machines}
+    for reason, cure in _CURES.items():
+        refuse_each(reason, {name: one[1] for name, one in problems.items() if one and one[0] == reason}, cure=cure)
+
+
+def obstacle(machine: Machine, *, tenant: str) -> tuple[str, str] | None:
+    """Return the reason and the message why one machine may not be deployed for this tenant."""
+    if (problem := _problem(machine, tenant)) is None:
+        return None
+    reason, what = problem
+    return reason, f"{what}: {_CURES[reason].replace('NAME', machine.name)}"
+
+
+async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachine) -> PlannedMachine:
+    """Add to a machine's plan what its next tenant needs, or say that a wipe leaves its present one."""
+    machine = planned.machine
+    if planned.skipped or machine.hardware is None:
+        return planned
+    others = [disk for disk in disk_choice.built_in(machine.hardware.disks.disks) if disk not in planned.disks]
+    if request.action is Action.WIPE and machine.tenant and (others or request.wipe_level not in ERASING):
+        return _warned(planned, f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge")
+    if not request.tenant or machine.tenant:
+        return planned
+    ours = await _with_our_data(queries, planned, [*planned.disks, *others])
+    if request.wipe_level not in ERASING and any(disk in ours for disk in planned.disks):
+        clearing = replace(planned, wipe_level=WipeLevel.CLEAR)
+        planned = _warned(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
+    if left := [disk for disk in others if disk in ours]:
+        cure = f"`better-compute machines wipe {machine.name}` erases all disks"
+        planned = _warned(planned, f"{request.tenant} can read what your system has left on {_names(left)}: {cure}")
+    return planned
+
+
+def _problem(machine: Machine, tenant: str) -> tuple[str, str] | None:
+    if machine.tenant not in {"", tenant}:
+        return _NOT_WIPED, f"its disks may hold data of {machine.tenant}"
+    if tenant and bmcs.target_of(machine) is None:
+        return _NO_BMC, "without a BMC, its user and its password, it could not be taken back"
+    return None
+
+
+async def _with_our_data(
+    queries: Queries, planned: PlannedMachine, disks: Sequence[messages.Disk]
+) -> Sequence[messages.Disk]:
+    """Return those of the disks that a system of ours could write to, and that were not erased afterwards."""
+    machine = planned.machine
+    if planned.in_use or machine.state is MachineState.FAILED:
+        return disks
+    if machine.state is not MachineState.WIPED:
+        return ()
+    # The state `wiped` also follows a wipe that has removed only signatures.
+    last = await stored_erasures.page(queries, machine=machine.name, before=None, page_size=1)
+    readings = [reading for reading in map(erasures.read, last) if reading.level in ERASING]
+    erased = {(disk.serial, disk.wwn) for reading in readings for disk in reading.result.disks}
+    return [disk for disk in disks if (disk.serial, disk.wwn) not in erased]
+
+
+def _warned(planned: PlannedMachine, warning: str) -> PlannedMachine:
+    return replace(planned, warning="; ".join(filter(None, (planned.warning, warning))))
+
+
+def _names(disks: Iterable[messages.Disk]) -> str:
+    return ", ".join(disk.serial or disk.wwn for disk in disks)
