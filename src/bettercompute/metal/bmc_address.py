@@ -10,11 +10,12 @@ from typing import Final
 from bettercompute.protocol.addresses import PORT_MAX, authority_of, is_host, plain_host
 from bettercompute.text.quoting import shown
 
-__all__ = ["IPMI", "REDFISH", "BmcAddress", "parse"]
+__all__ = ["IPMI", "IPMI_PORT", "REDFISH", "BmcAddress", "parse"]
 
 REDFISH: Final = "redfish+https"
 IPMI: Final = "ipmi"
-_PORTS: Final = {REDFISH: 443, IPMI: 623}
+IPMI_PORT: Final = 623
+_PORTS: Final = {REDFISH: 443, IPMI: IPMI_PORT}
 # Suppliers' lists give the address of the BMC's web page.
 _PROTOCOLS: Final = {"": REDFISH, "https": REDFISH, "redfish": REDFISH, REDFISH: REDFISH, IPMI: IPMI}
 _ADDRESS: Final = re.compile(

@@ -264,8 +264,50 @@ class Ramdisk(Protocol):
         ...
 
 
+class BmcCommands(Protocol):
+    """`site.bmc.control.BmcControl`. Its methods fill `result` as far as they come, and raise what handlers raise."""
+
+    async def status(
+        self, context: HandlerContext, payload: messages.site.BmcStatusPayload, result: messages.site.BmcStatusResult
+    ) -> None:
+        """Read the power state."""
+        ...
+
+    async def power(
+        self, context: HandlerContext, payload: messages.site.BmcPowerPayload, result: messages.site.BmcPowerResult
+    ) -> None:
+        """Switch the machine."""
+        ...
+
+    async def clean_up(
+        self,
+        context: HandlerContext,
+        payload: messages.site.BootCleanUpPayload,
+        result: messages.site.BootCleanUpResult,
+    ) -> None:
+        """Take the boot override back."""
+        ...
+
+    async def rotate(
+        self, context: HandlerContext, payload: messages.site.BmcRotatePayload, result: messages.site.BmcRotateResult
+    ) -> None:
+        """Change the password."""
+        ...
+
+    async def console(
+        self, context: HandlerContext, payload: messages.site.BmcConsolePayload, result: messages.site.BmcConsoleResult
+    ) -> None:
+        """Show the serial console."""
+        ...
+
+
 class SiteAgent(Protocol):
     """The daemon's part for machines that boot from the network: `site.part.SitePart`."""
+
+    @property
+    def bmcs(self) -> BmcCommands:
+        """The machines' BMCs."""
+        ...
 
     async def prepare(
         self, payload: messages.site.BootPrepareRamdiskPayload, *, progress: Callable[[str], Awaitable[None]]

@@ -24,6 +24,7 @@ from bettercompute.daemon.journal.records import PutDocument
 from bettercompute.daemon.optional import Offer
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.site import http, sockets
+from bettercompute.daemon.site.bmc.control import BmcControl
 from bettercompute.daemon.site.boot_server import BootServer
 from bettercompute.daemon.site.cache import BootCache
 from bettercompute.daemon.site.dnsmasq import Dnsmasq
@@ -74,6 +75,7 @@ class SitePart:
     """Serves machines, and is the reconciler of the section `site`."""
 
     def __init__(self, node: SiteDependencies) -> None:
+        self.bmcs = BmcControl()
         self._node = node
         self._changed = asyncio.Event()
         self._hosts_due = asyncio.Event()

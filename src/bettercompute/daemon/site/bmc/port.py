@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from bettercompute.metal.bmc_identity import BmcIdentity
 
-__all__ = ["AUTH", "BAD_ANSWER", "BUSY", "REFUSED", "SILENCE_S", "UNREACHABLE", "Bmc", "Switch"]
+__all__ = ["AUTH", "BAD_ANSWER", "BUSY", "NOT_RECOGNIZED", "REFUSED", "SILENCE_S", "UNREACHABLE", "Bmc", "Switch"]
 
 SILENCE_S: Final = 15.0
 
@@ -23,6 +23,7 @@ REFUSED: Final = "bmc-refused"
 """The BMC has understood, and will not do it."""
 BUSY: Final = "bmc-busy"
 """The BMC will not do it now, as during the machine's self-test. The caller tries again for a while."""
+NOT_RECOGNIZED: Final = "machine-not-recognized"
 
 
 class Switch(enum.Enum):

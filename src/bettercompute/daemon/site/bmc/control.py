@@ -1,0 +1,370 @@
+"""Run the commands for BMCs, by the rules that hold for both protocols.
+
+A BMC serves one command at a time. Nothing is written before the BMC has been compared with the machine, and every
+write is read back, because a BMC may agree and do nothing. A cancel is heeded before the first write, because half a
+power cycle would leave the machine off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
+from bettercompute.daemon.site.bmc.ipmi import IpmiBmc
+from bettercompute.daemon.site.bmc.port import AUTH, BUSY, NOT_RECOGNIZED, REFUSED, UNREACHABLE, Bmc, Switch
+from bettercompute.daemon.site.bmc.redfish import RedfishBmc
+from bettercompute.metal import bmc_address
+from bettercompute.metal.bmc_identity import WrongMachine, recognize
+from bettercompute.protocol import messages
+
+__all__ = ["BmcControl", "Pace"]
+
+_T = TypeVar("_T")
+# A command ends this long before its timeout, so that its result can say what was learned.
+_MARGIN_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pace:
+    """How long BMCs are waited for."""
+
+    pause_s: float = 1.0
+    """Between two tries, and between two readings."""
+    busy_s: float = 30.0
+    power_s: float = 60.0
+    shutdown_s: float = 20.0
+    """A system may take longer, or ignore the button. The result then says that it is still on."""
+    setting_s: float = 4.0
+    """Until a setting that was accepted must show."""
+    power_on_gap_s: float = 1.0
+    """Machines that start together trip breakers."""
+
+
+@dataclass
+class _Queue:
+    """The commands for one BMC."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    silence: HandlerFailed | None = None
+    """How the last command ended, if the BMC did not answer it."""
+
+
+class BmcControl:
+    """A `handlers.BmcCommands`. An agent has one."""
+
+    def __init__(self, pace: Pace | None = None) -> None:
+        self._pace = pace or Pace()
+        self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
+        self._next_power_on = 0.0
+
+    async def status(
+        self, context: HandlerContext, payload: messages.site.BmcStatusPayload, result: messages.site.BmcStatusResult
+    ) -> None:
+        """Read the power state."""
+        async with self._visit(context, payload.bmc, result.contact) as visit:
+            await visit.is_on()
+
+    async def power(
+        self, context: HandlerContext, payload: messages.site.BmcPowerPayload, result: messages.site.BmcPowerResult
+    ) -> None:
+        """Switch the machine, and wait until that shows."""
+        async with self._visit(context, payload.bmc, result.contact) as visit:
+            was_on = await visit.is_on()
+            result.power_before = result.contact.power
+            match payload.action:
+                case messages.site.POWER_ACTION_ON:
+                    await self._switch_on(visit)
+                case messages.site.POWER_ACTION_OFF:
+                    await visit.switch_off(Switch.OFF)
+                case messages.site.POWER_ACTION_SOFT_OFF:
+                    await visit.switch_off(Switch.SOFT_OFF)
+                case messages.site.POWER_ACTION_CYCLE:
+                    await self._cycle(visit, payload, was_on=was_on)
+                case _:
+                    raise HandlerFailed("invalid-payload", f"this agent does not know power action {payload.action}")
+
+    async def clean_up(
+        self,
+        context: HandlerContext,
+        payload: messages.site.BootCleanUpPayload,
+        result: messages.site.BootCleanUpResult,
+    ) -> None:
+        """Take the boot override back, if the machine has not used it up."""
+        async with self._visit(context, payload.bmc, result.contact) as visit:
+            await visit.clear_boot_override()
+            await visit.is_on()
+
+    async def rotate(
+        self, context: HandlerContext, payload: messages.site.BmcRotatePayload, result: messages.site.BmcRotateResult
+    ) -> None:
+        """Give the account its next password, unless an earlier try has."""
+        if not payload.bmc.next_password_ref:
+            raise HandlerFailed("invalid-payload", "the command names no new password")
+        async with self._visit(context, payload.bmc, result.contact, old_password_first=True) as visit:
+            if result.contact.password_reference != payload.bmc.next_password_ref:
+                await visit.change_password()
+
+    async def console(
+        self, context: HandlerContext, payload: messages.site.BmcConsolePayload, result: messages.site.BmcConsoleResult
+    ) -> None:
+        """Show the serial console. Other commands reach the BMC meanwhile, so that a boot can be watched."""
+        async with self._visit(context, payload.bmc, result.contact) as visit:
+            ipmi = await visit.by_ipmi()
+        await ipmi.console()
+
+    @contextlib.asynccontextmanager
+    async def _visit(
+        self,
+        context: HandlerContext,
+        target: messages.site.BmcTarget,
+        contact: messages.site.BmcContact,
+        *,
+        old_password_first: bool = False,
+    ) -> AsyncIterator[_Visit]:
+        """Wait for the BMC's turn, log in, and refuse another machine's."""
+        try:
+            address = bmc_address.parse(target.url)
+        except ValueError as error:
+            raise HandlerFailed("invalid-payload", str(error)) from None
+        visit = _Visit(context, address, target, contact, self._pace)
+        # A rotation expects the old password to hold, and spares the account a wrong login.
+        references = [reference for reference in (target.next_password_ref, target.password_ref) if reference]
+        seconds = max(context.timeout_ms / 1000 - _MARGIN_S, _MARGIN_S)
+        try:
+            async with asyncio.timeout(seconds), self._turn(address.url):
+                await visit.log_in(references[::-1] if old_password_first else references)
+                await visit.compare()
+                if context.cancelled.is_set():
+                    raise HandlerCancelled
+                yield visit
+        except TimeoutError:
+            raise HandlerFailed(
+                BUSY, f"{address.url} was too slow, or in use by other commands, for {seconds:.0f} s: try again"
+            ) from None
+        finally:
+            contact.certificate_sha256 = visit.bmc.certificate_sha256
+            contact.secure_boot = visit.bmc.secure_boot
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, url: str) -> AsyncIterator[None]:
+        queue = self._queues.setdefault(url, _Queue())
+        earlier = queue.silence
+        async with queue.lock:
+            # Commands that have waited out a silence together end together, and give their lane back.
+            if queue.silence is not None and queue.silence is not earlier:
+                raise HandlerFailed(UNREACHABLE, queue.silence.message)
+            try:
+                yield
+            except HandlerFailed as failure:
+                if failure.reason == UNREACHABLE:
+                    queue.silence = HandlerFailed(UNREACHABLE, failure.message)
+                raise
+
+    async def _cycle(self, visit: _Visit, payload: messages.site.BmcPowerPayload, *, was_on: bool) -> None:
+        """Not every BMC has a power cycle of its own, and some take no override during the self-test."""
+        if was_on:
+            await visit.switch_off(Switch.OFF)
+        try:
+            if payload.network_boot:
+                await visit.set_network_boot(bios=payload.bios)
+        except HandlerFailed as failure:
+            if was_on and failure.reason not in {AUTH, UNREACHABLE}:
+                with contextlib.suppress(HandlerFailed):
+                    await self._switch_on(visit)
+            raise
+        await self._switch_on(visit)
+
+    async def _switch_on(self, visit: _Visit) -> None:
+        if visit.contact.power == "on":
+            return
+        now = asyncio.get_running_loop().time()
+        turn = max(now, self._next_power_on)
+        self._next_power_on = turn + self._pace.power_on_gap_s
+        await asyncio.sleep(turn - now)
+        await visit.switch(Switch.ON)
+
+
+class _Visit:
+    """One command's use of a BMC. It keeps `contact` up to date."""
+
+    def __init__(
+        self,
+        context: HandlerContext,
+        address: bmc_address.BmcAddress,
+        target: messages.site.BmcTarget,
+        contact: messages.site.BmcContact,
+        pace: Pace,
+    ) -> None:
+        self.contact = contact
+        self.bmc: Bmc = (
+            IpmiBmc(context, address, user=target.user)
+            if address.protocol == bmc_address.IPMI
+            else RedfishBmc(address, target)
+        )
+        self._context = context
+        self._target = target
+        self._pace = pace
+        self._passwords: dict[str, bytes] = {}
+
+    async def log_in(self, references: Sequence[str]) -> None:
+        """Try each password once. The end of a rotation may have deleted one since the command was made."""
+        refusal: HandlerFailed | None = None
+        for reference in references:
+            try:
+                await self._patiently(partial(self.bmc.log_in, await self._password(reference)))
+            except HandlerFailed as failure:
+                if failure.reason not in {AUTH, "secret-not-found"}:
+                    raise
+                refusal = failure if refusal is None or failure.reason == AUTH else refusal
+            else:
+                self.contact.password_reference = reference
+                return
+        raise refusal or HandlerFailed(AUTH, "the BMC has no stored password: give it with `machines add`")
+
+    async def compare(self) -> None:
+        """Raise `wrong-machine` for another machine's BMC."""
+        machine, said = self._target.machine, await self._patiently(self.bmc.identity)
+        with contextlib.suppress(WrongMachine):
+            self.contact.recognized_by = recognize(machine, said)
+        if self.contact.recognized_by:
+            return
+        said = replace(said, mac_addresses=said.mac_addresses + await self._patiently(self.bmc.mac_addresses))
+        try:
+            self.contact.recognized_by = recognize(machine, said)
+        except WrongMachine as difference:
+            raise HandlerFailed(
+                "wrong-machine", f"{self._target.url} is another machine's BMC: {difference}. Correct the address"
+            ) from None
+
+    async def is_on(self) -> bool:
+        """Read the power state."""
+        is_on = await self._patiently(self.bmc.is_on)
+        self.contact.power = "on" if is_on else "off"
+        return is_on
+
+    async def switch_off(self, how: Switch) -> None:
+        """Switch off a machine that was recognized."""
+        self._require_recognized("switch off")
+        await self.switch(how)
+
+    async def switch(self, to: Switch) -> None:
+        """Reach a power state. A BMC may refuse to switch off what is off, so each try begins by reading."""
+
+        async def reached() -> bool:
+            return await self.is_on() == (to is Switch.ON)
+
+        async def ask() -> None:
+            if not await reached():
+                await self.bmc.switch(to)
+
+        await self._patiently(ask)
+        if to is Switch.SOFT_OFF:
+            await self._until(reached, self._pace.shutdown_s)
+        elif not await self._until(reached, self._pace.power_s):
+            raise HandlerFailed(
+                "power-unchanged",
+                f"the BMC has agreed, but the machine is still {self.contact.power} after {self._pace.power_s:.0f} s: "
+                "see the BMC's event log",
+            )
+
+    async def set_network_boot(self, *, bios: bool) -> None:
+        """Make the next boot one from the network."""
+        await self._patiently(partial(self.bmc.set_network_boot, bios=bios))
+        if not await self._until(self._boots_from_network, self._pace.setting_s):
+            raise HandlerFailed(
+                "override-ignored",
+                "the BMC has accepted the boot from the network, but does not show it: restart the BMC, or update it",
+            )
+
+    async def clear_boot_override(self) -> None:
+        """Let the next boot follow the boot order."""
+
+        async def cleared() -> bool:
+            return not await self._boots_from_network()
+
+        if await cleared():
+            return
+        await self._patiently(self.bmc.clear_boot_override)
+        if not await self._until(cleared, self._pace.setting_s):
+            raise HandlerFailed("override-ignored", "the BMC keeps the boot from the network: clear it on its web page")
+
+    async def change_password(self) -> None:
+        """Set the next password. Whatever the BMC answers, the one that logs in afterwards counts."""
+        self._require_recognized("change its password")
+        old, new = self._target.password_ref, self._target.next_password_ref
+        password = await self._password(new)
+        refusal = HandlerFailed(REFUSED, "the BMC has accepted the new password, but keeps the old one")
+        self.contact.password_reference = ""
+        try:
+            await self._patiently(partial(self.bmc.set_password, password))
+        except HandlerFailed as failure:
+            if failure.reason == UNREACHABLE:
+                raise
+            refusal = failure
+        await asyncio.sleep(self._pace.pause_s)  # some BMCs answer before the password holds
+        try:
+            await self.log_in([new])
+        except HandlerFailed as failure:
+            if failure.reason != AUTH:
+                raise
+            # If the old one logs in, the new one is deleted. So a slow BMC gets time to drop the old one.
+            await asyncio.sleep(self._pace.setting_s)
+            await self.log_in([old])
+            raise refusal from None
+
+    async def by_ipmi(self) -> IpmiBmc:
+        """Return the same BMC as one that has a serial console."""
+        self._require_recognized("show its console")
+        if isinstance(self.bmc, IpmiBmc):
+            return self.bmc
+        assert isinstance(self.bmc, RedfishBmc), "there are two protocols"
+        address = await self._patiently(self.bmc.ipmi_address)
+        if address is None:
+            raise HandlerFailed(
+                "ipmi-disabled", "the console needs IPMI, which this BMC does not offer: enable IPMI over LAN on it"
+            )
+        ipmi = IpmiBmc(self._context, address, user=self._target.user)
+        await ipmi.log_in(await self._password(self.contact.password_reference))
+        return ipmi
+
+    def _require_recognized(self, action: str) -> None:
+        if not self.contact.recognized_by:
+            raise HandlerFailed(
+                NOT_RECOGNIZED,
+                f"{self._target.url} names nothing that is known of this machine, so it may switch on but not "
+                f"{action}: add the machine with its serial, or inspect it",
+            )
+
+    async def _boots_from_network(self) -> bool:
+        return await self._patiently(self.bmc.boots_from_network)
+
+    async def _password(self, reference: str) -> bytes:
+        if reference not in self._passwords:
+            self._passwords[reference] = (await self._context.secret(reference)).rstrip(b"\r\n")
+        return self._passwords[reference]
+
+    async def _patiently(self, call: Callable[[], Awaitable[_T]]) -> _T:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._pace.busy_s
+        while True:
+            try:
+                return await call()
+            except HandlerFailed as failure:
+                if failure.reason != BUSY or clock() >= deadline:
+                    raise
+            await asyncio.sleep(self._pace.pause_s)
+
+    async def _until(self, holds: Callable[[], Awaitable[bool]], seconds: float) -> bool:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + seconds
+        while not await holds():
+            if clock() >= deadline:
+                return False
+            await asyncio.sleep(self._pace.pause_s)
+        return True

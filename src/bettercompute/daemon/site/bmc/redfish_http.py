@@ -1,0 +1,284 @@
+"""Exchange JSON with one Redfish BMC, and with no other host, whatever it answers.
+
+Each request has Basic authentication and a connection of its own, because sessions leak and reused connections break.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import json
+import os
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any, Final
+
+import httpx
+
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.site.bmc.port import AUTH, BAD_ANSWER, BUSY, REFUSED, SILENCE_S, UNREACHABLE
+from bettercompute.metal.bmc_address import BmcAddress
+from bettercompute.protocol.addresses import authority_of
+from bettercompute.text.quoting import printable, shown
+
+__all__ = ["RedfishHttp", "Resource"]
+
+_ANSWER_BYTES_MAX: Final = 1 << 20
+_EXPLANATION_CHARACTERS_MAX: Final = 200
+_LINK_CHARACTERS_MAX: Final = 1024
+_REDIRECTS_MAX: Final = 3
+_REDIRECTS: Final = frozenset({301, 302, 307, 308})
+_READ_TRIES: Final = 3
+_STALE: Final = frozenset({HTTPStatus.PRECONDITION_FAILED, HTTPStatus.PRECONDITION_REQUIRED})
+_BUSY: Final = frozenset({HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE})
+# BMCs also refuse writes with these during the machine's self-test, and while its power changes.
+_BUSY_WRITING: Final = _BUSY | {HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT}
+_OP_LEGACY_SERVER_CONNECT: Final = 0x4  # `ssl` names it from Python 3.12 on
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """A JSON object. Any field may be missing, null or of another type, and then reads as empty."""
+
+    body: Mapping[str, Any]
+    path: str = ""
+    etag: str = ""
+
+    def part(self, name: str) -> Resource:
+        """Return a nested object."""
+        value = self.body.get(name)
+        return Resource(value if isinstance(value, dict) else {})
+
+    def parts(self, name: str) -> list[Resource]:
+        """Return the objects of a list."""
+        return [Resource(item) for item in self._list(name) if isinstance(item, dict)]
+
+    def text(self, name: str) -> str:
+        """Return a string."""
+        value = self.body.get(name)
+        return value if isinstance(value, str) else ""
+
+    def texts(self, name: str) -> list[str]:
+        """Return the strings of a list."""
+        return [item for item in self._list(name) if isinstance(item, str)]
+
+    def link(self, name: str) -> str:
+        """Return where a field points."""
+        return self.part(name).text("@odata.id")
+
+    def _list(self, name: str) -> list[Any]:
+        value = self.body.get(name)
+        return value if isinstance(value, list) else []
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    status: int
+    headers: httpx.Headers
+    content: bytes
+
+
+class _Dropped(HandlerFailed):
+    """The connection ended before the answer did."""
+
+
+class RedfishHttp:
+    """Its methods raise `HandlerFailed`. Without a pin, the first certificate holds for the following requests."""
+
+    def __init__(self, address: BmcAddress, *, pin: bytes) -> None:
+        self.certificate_sha256 = b""
+        self._origin = httpx.URL(scheme="https", host=address.host, port=address.port, path="/")
+        self._name = authority_of(address.host, address.port)
+        self._pin = pin
+        self._authorization: dict[str, str] = {}
+        self._secrets: list[str] = []
+        self._tls = self._pinned_context()
+
+    def authorize(self, user: str, password: bytes) -> None:
+        """Send this login with every request from now on."""
+        token = base64.b64encode(user.encode() + b":" + password).decode()
+        self._authorization = {"authorization": f"Basic {token}"}
+        self.conceal(token)
+        self.conceal(password.decode(errors="replace"))
+
+    def conceal(self, secret: str) -> None:
+        """Keep a value out of messages. A BMC's error may quote the value that it refuses."""
+        self._secrets.append(secret)
+
+    async def get(self, link: str, *, logging_in: bool = False) -> Resource:
+        """Read a resource. Some BMCs refuse a login with 403, which later only means a missing privilege."""
+        answer = await self._read(link)
+        if logging_in and answer.status == HTTPStatus.FORBIDDEN:
+            raise self._login_refused(answer)
+        self._check(answer, f"GET {shown(link)}", busy=_BUSY)
+        body = _object(answer.content)
+        if body is None:
+            raise HandlerFailed(
+                BAD_ANSWER, f"the answer of {self._name} for {shown(link)} is no JSON object: is it a Redfish BMC?"
+            )
+        etag = (answer.headers.get("etag") or Resource(body).text("@odata.etag")).strip()
+        return Resource(body, link, etag if etag.isascii() and etag.isprintable() else "")
+
+    async def patch(self, resource: Resource, changes: Mapping[str, Any]) -> None:
+        """Change fields of a resource."""
+        await self._write("PATCH", resource.path, changes, etag=resource.etag, owner=resource.path)
+
+    async def post(self, link: str, parameters: Mapping[str, Any], *, owner: Resource) -> None:
+        """Run an action of a resource."""
+        await self._write("POST", link, parameters, etag="", owner=owner.path)
+
+    async def _read(self, link: str) -> _Answer:
+        for _ in range(_READ_TRIES - 1):
+            try:
+                return await self._follow("GET", link)
+            except _Dropped:
+                await asyncio.sleep(0.2)
+        return await self._follow("GET", link)
+
+    async def _write(self, method: str, link: str, body: Mapping[str, Any], *, etag: str, owner: str) -> None:
+        try:
+            answer = await self._follow(method, link, body, etag)
+            if answer.status in _STALE:
+                fresh = (await self.get(owner)).etag
+                # A weak ETag never matches by the rules of HTTP, so some BMCs want it without its mark.
+                for retry in filter(None, dict.fromkeys([fresh, fresh.removeprefix("W/"), "*"])):
+                    answer = await self._follow(method, link, body, retry)
+                    if answer.status not in _STALE:
+                        break
+        except _Dropped as dropped:  # it may have acted, so the caller reads before it writes again
+            raise HandlerFailed(BUSY, dropped.message) from None
+        self._check(answer, f"{method} {shown(link)}", busy=_BUSY_WRITING)
+
+    def _check(self, answer: _Answer, request: str, *, busy: frozenset[HTTPStatus]) -> None:
+        if httpx.codes.is_success(answer.status):
+            return
+        if answer.status == HTTPStatus.UNAUTHORIZED:
+            raise self._login_refused(answer)
+        said = f"{self._name} has answered {request} with status {answer.status}{self._explanation(answer)}"
+        raise HandlerFailed(BUSY if answer.status in busy else REFUSED, said)
+
+    def _login_refused(self, answer: _Answer) -> HandlerFailed:
+        return HandlerFailed(
+            AUTH,
+            f"{self._name} has refused the login{self._explanation(answer)}: correct user and password with "
+            "`machines add --replace-passwords` first, because more wrong logins may lock the account",
+        )
+
+    def _explanation(self, answer: _Answer) -> str:
+        error = Resource(_object(answer.content) or {}).part("error")
+        details = [each.text("Message") or each.text("MessageId") for each in error.parts("@Message.ExtendedInfo")]
+        text = self._quoted(" ".join(details).strip() or error.text("message"))
+        return f" ({text})" if text else ""
+
+    def _quoted(self, text: str) -> str:
+        for secret in sorted(filter(None, self._secrets), key=len, reverse=True):
+            text = text.replace(secret, "***")
+        return printable(text[:_EXPLANATION_CHARACTERS_MAX])
+
+    async def _follow(self, method: str, link: str, body: Mapping[str, Any] | None = None, etag: str = "") -> _Answer:
+        url = self._origin
+        for _ in range(_REDIRECTS_MAX + 1):
+            url = self._resolve(url, link)
+            answer = await self._exchange(method, url, body, etag)
+            if answer.status not in _REDIRECTS:
+                return answer
+            link = answer.headers.get("location", "")
+        raise HandlerFailed(BAD_ANSWER, f"{self._name} redirects more than {_REDIRECTS_MAX} times")
+
+    def _resolve(self, base: httpx.URL, link: str) -> httpx.URL:
+        origin = self._origin
+        try:
+            url = base.join(link) if 0 < len(link) <= _LINK_CHARACTERS_MAX else None
+            if url and (url.scheme, url.raw_host, url.port) == (origin.scheme, origin.raw_host, origin.port):
+                return origin.copy_with(raw_path=url.raw_path)
+        except (httpx.InvalidURL, ValueError):
+            pass
+        raise HandlerFailed(
+            BAD_ANSWER, f"{self._name} points to {shown(self._quoted(link))}, which is not on it and is not followed"
+        )
+
+    async def _exchange(self, method: str, url: httpx.URL, body: Mapping[str, Any] | None, etag: str) -> _Answer:
+        headers = {
+            "accept": "application/json",
+            "accept-encoding": "identity",
+            "connection": "close",
+            "odata-version": "4.0",
+            **self._authorization,
+            **({"if-match": etag} if etag else {}),
+        }
+        try:
+            # A bare transport knows no proxy, cookie or redirect.
+            async with asyncio.timeout(SILENCE_S), httpx.AsyncHTTPTransport(verify=self._tls) as transport:
+                response = await transport.handle_async_request(httpx.Request(method, url, headers=headers, json=body))
+                return _Answer(response.status_code, response.headers, await self._content(response))
+        except TimeoutError:
+            raise HandlerFailed(
+                UNREACHABLE, f"{self._name} has not answered in {SILENCE_S:.0f} s: check its address and its cable"
+            ) from None
+        except (httpx.HTTPError, OSError) as error:
+            raise self._failure(error) from None
+
+    async def _content(self, response: httpx.Response) -> bytes:
+        content = bytearray()
+        try:
+            async for piece in response.aiter_raw():
+                content += piece
+                if len(content) > _ANSWER_BYTES_MAX:
+                    raise HandlerFailed(BAD_ANSWER, f"an answer of {self._name} is longer than 1 MiB")
+        except httpx.TransportError:
+            if response.is_success:  # otherwise the status says enough, and a refused login must not be repeated
+                raise _Dropped(BAD_ANSWER, f"an answer of {self._name} was cut off") from None
+        finally:
+            await response.aclose()
+        return bytes(content)
+
+    def _failure(self, error: Exception) -> HandlerFailed:
+        if self.certificate_sha256 not in {b"", self._pin}:
+            return HandlerFailed(
+                "bmc-certificate-changed",
+                f"{self._name} shows another certificate (SHA-256 {self.certificate_sha256.hex()}), and got no "
+                "password: if you expect that, run `machines power NAME status --accept-certificate`",
+            )
+        cause: BaseException = error
+        while earlier := cause.__cause__ or cause.__context__:
+            if isinstance(cause, OSError) and cause.errno:
+                break
+            cause = earlier
+        why = os.strerror(cause.errno) if isinstance(cause, ConnectionError) and cause.errno else str(cause)
+        kind = HandlerFailed if isinstance(cause, ConnectionRefusedError) else _Dropped
+        return kind(UNREACHABLE, f"the connection to {self._name} failed: {self._quoted(why) or 'it was closed'}")
+
+    def _pinned_context(self) -> ssl.SSLContext:
+        check = self._check_certificate
+
+        class Pinned(ssl.SSLObject):
+            def do_handshake(self) -> None:
+                super().do_handshake()
+                check(self.getpeercert(binary_form=True) or b"")
+
+        # BMCs sign their own certificates, with any name and dates, and many never get newer ciphers.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
+        context.set_ciphers("DEFAULT:!aNULL:!eNULL:@SECLEVEL=0")
+        context.options |= _OP_LEGACY_SERVER_CONNECT
+        context.sslobject_class = Pinned
+        return context
+
+    def _check_certificate(self, certificate: bytes) -> None:
+        self.certificate_sha256 = hashlib.sha256(certificate).digest()
+        self._pin = self._pin or self.certificate_sha256
+        if self.certificate_sha256 != self._pin:
+            raise ssl.SSLCertVerificationError("the certificate is not the pinned one")
+
+
+def _object(content: bytes) -> dict[str, Any] | None:
+    try:
+        value = json.loads(content.decode("utf-8-sig", errors="replace"), strict=False)
+    except (ValueError, RecursionError):
+        return None
+    return value if isinstance(value, dict) else None
